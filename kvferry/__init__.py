@@ -1,8 +1,15 @@
-"""The vocabulary of kvferry: the words every other folder speaks in.
+"""KV-cache transfer for prefill/decode disaggregation.
 
-Nothing in this package imports the code folders, except ``kvferry.cli``, which is the top of the import order.
+The top-level modules define the types, errors and configuration that the subpackages share. They import no subpackage.
 """
+
+import sys
+
+from kvferry.aliases import MOVED_MODULES, MOVED_NAMES, AliasFinder
 
 __all__ = ["__version__"]
 
 __version__ = "0.1.0"
+
+# The hook goes first. Otherwise the path finder would load a second copy of a moved package's submodules under their old names.
+sys.meta_path.insert(0, AliasFinder(MOVED_MODULES, MOVED_NAMES))

@@ -1,0 +1,140 @@
+"""Keeps released import paths working after a module or name has moved.
+
+Importing ``kvferry`` installs the import hook that serves the two tables below. A target is imported only when its old path
+is used. Code in this project always uses the new paths.
+"""
+
+import importlib
+import importlib.util
+import sys
+from collections.abc import Sequence
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+
+__all__ = ["MOVED_MODULES", "MOVED_NAMES", "AliasFinder"]
+
+# "old.module": "new.module". An entry for a package also covers each submodule that has no entry of its own.
+MOVED_MODULES: dict[str, str] = {
+    # kvferry.cli
+    # kvferry.kvstore
+    # kvferry.router
+    # kvferry.transfer
+    # kvferry.workers
+}
+
+# "old.module": {"Name": "new.module:NewName"}. The old module may still exist, have moved, or be gone.
+MOVED_NAMES: dict[str, dict[str, str]] = {
+    # kvferry.cli
+    # kvferry.kvstore
+    # kvferry.router
+    # kvferry.transfer
+    # kvferry.workers
+}
+
+
+class AliasFinder(MetaPathFinder):
+    """Import hook that resolves old paths, given tables in the format of ``MOVED_MODULES`` and ``MOVED_NAMES``.
+
+    An old path yields the same module object as the new path. The exception is a moved package whose submodules have entries
+    of their own, which yields a proxy: Python binds each imported submodule to an attribute of its parent, and an old name
+    could overwrite a different submodule of the new package.
+    """
+
+    def __init__(self, modules: dict[str, str], names: dict[str, dict[str, str]]) -> None:
+        self._modules = modules
+        self._names = names
+        self._parents = {parent for old in (*modules, *names) for parent in _list_parents(old)}
+
+    def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return the spec for a path that the tables affect, or None to leave it to the standard finders."""
+        names = self._names.get(fullname, {})
+        is_parent = fullname in self._parents
+        new_name = self._resolve(fullname)
+        if new_name is not None:
+            if (moved := importlib.util.find_spec(new_name)) is not None:
+                children = {old.rpartition(".")[2]: old for old in self._list_children(fullname)}
+                loader = _AliasLoader(new_name, children | names, proxy=is_parent)
+                is_package = is_parent or moved.submodule_search_locations is not None
+                return ModuleSpec(fullname, loader, origin=moved.origin, is_package=is_package)
+        elif (names or is_parent) and (existing := PathFinder.find_spec(fullname, path)) is not None:
+            if not names:
+                return None
+            if existing.origin is not None:  # A directory that holds only a stale __pycache__ has no origin.
+                existing.loader = _ExtendingLoader(fullname, existing.origin, names)
+                return existing
+        if names or is_parent:
+            return ModuleSpec(fullname, _AliasLoader(None, names, proxy=True), is_package=is_parent)
+        return None
+
+    def _resolve(self, name: str) -> str | None:
+        """Return the module's new path according to the most specific entry, or None if it has not moved."""
+        for old in (name, *_list_parents(name)):
+            if old in self._modules:
+                return self._modules[old] + name.removeprefix(old)
+        return None
+
+    def _list_children(self, package: str) -> list[str]:
+        return [old for old in (*self._modules, *self._names, *self._parents) if old.rpartition(".")[0] == package]
+
+
+class _AliasLoader(Loader):
+    """Loads an old path that has no source file. ``new_name`` is None if no single module replaces it."""
+
+    def __init__(self, new_name: str | None, names: dict[str, str], *, proxy: bool) -> None:
+        self._new_name = new_name
+        self._names = names
+        self._proxy = proxy
+
+    def exec_module(self, module: ModuleType) -> None:
+        if self._new_name is None:
+            vars(module)["__all__"] = list(self._names)
+        elif self._proxy:
+            moved = importlib.import_module(self._new_name)
+            vars(module)["__getattr__"] = lambda name: getattr(moved, name)
+        else:
+            # The import system returns whatever sys.modules holds after this call.
+            old_name = module.__name__
+            module = sys.modules[old_name] = importlib.import_module(self._new_name)
+        if self._names:
+            _forward_names(module, self._names)
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """Return the code that ``python -m old.path`` runs."""
+        if self._new_name is None:
+            return None
+        return compile(f"import runpy; runpy.run_module({self._new_name!r}, None, '__main__', True)", fullname, "exec")
+
+
+class _ExtendingLoader(SourceFileLoader):
+    """Loads a module from source and adds the names that have moved out of it."""
+
+    def __init__(self, fullname: str, path: str, names: dict[str, str]) -> None:
+        super().__init__(fullname, path)
+        self._names = names
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _forward_names(module, self._names)
+
+
+def _forward_names(module: ModuleType, names: dict[str, str]) -> None:
+    """Give the module a ``__getattr__`` that imports ``names`` on demand and leaves other names to the one it had."""
+    fallback = vars(module).get("__getattr__")
+
+    def get_attribute(name: str) -> object:
+        if name in names:
+            module_name, _, attribute = names[name].partition(":")
+            found = importlib.import_module(module_name)
+            return getattr(found, attribute) if attribute else found
+        if fallback is not None:
+            return fallback(name)
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+
+    vars(module)["__getattr__"] = get_attribute
+
+
+def _list_parents(name: str) -> list[str]:
+    """Return the packages that contain a module, innermost first."""
+    parts = name.split(".")
+    return [".".join(parts[:end]) for end in range(len(parts) - 1, 0, -1)]
