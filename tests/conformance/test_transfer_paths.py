@@ -867,7 +867,7 @@ def test_a_device_without_room_is_done_without(
     assert report.path is Path.TCP
     assert "not by RDMA" in report.detail
     assert "no queue pair for us" in report.detail
-    assert ("the peer says" in report.detail) is (full != "ours")
+    assert ("the peer reports" in report.detail) is (full != "ours")
     assert len([record for record in caplog.records if "not reached by RDMA, TCP instead" in record.message]) == 1
 
 

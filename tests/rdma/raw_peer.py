@@ -12,6 +12,7 @@ import numpy as np
 from kvferry.handoff import Grant
 from kvferry.transfer.native.verbs import VerbsLink, connect_verbs
 from kvferry.transfer.sockets import receive_into
+from kvferry.transfer.verbs import constants
 from kvferry.transfer.verbs.connection import SEND_DEPTH, Adapter, Queue
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.faults import WorkStatus
@@ -88,7 +89,6 @@ class RawPeer(Writer):
 
     def tell(self, slot: int, command: bytes) -> WorkStatus:
         """Write ``command`` into a slot of our mailbox, and say that ``slot`` has one."""
-        from pyverbs import enums
         from pyverbs.wr import SGE, SendWR
 
         address, key, slots = self.rail.mailbox
@@ -96,7 +96,7 @@ class RawPeer(Writer):
         place[:] = np.frombuffer(command, np.uint8)
         with (
             SGE(place.ctypes.data, len(command), self.memory.lkey) as extent,
-            SendWR(opcode=enums.IBV_WR_RDMA_WRITE_WITH_IMM, num_sge=1, imm_data=socket.htonl(slot), sg=[extent]) as request,
+            SendWR(opcode=constants.IBV_WR_RDMA_WRITE_WITH_IMM, num_sge=1, imm_data=socket.htonl(slot), sg=[extent]) as request,
         ):
             request.set_wr_rdma(key, address + slot % slots * SLOT_BYTES)
             return end_of(self.queue, request)

@@ -85,8 +85,8 @@ async def test_a_daemon_that_may_not_lock_its_pool_serves_by_tcp(limited: str, t
     async with daemons(tmp_path, hosts, "allow=rdma,tcp", limited) as pair:
         report = await pair.hand_off("r")
         assert report.path is DataPath.TCP
-        assert ("not by RDMA: the peer says" in report.detail) is (limited == "d")
-        said = [line for line in (tmp_path / f"{limited}.log").read_text().splitlines() if "do not travel by RDMA" in line]
+        assert ("the peer reports" in report.detail) is (limited == "d")
+        said = [line for line in (tmp_path / f"{limited}.log").read_text().splitlines() if "RDMA is unavailable" in line]
         assert len(said) == 1
         assert "instead=tcp" in said[0]
         assert "ulimit -l" in said[0]

@@ -27,13 +27,13 @@ from tests.unit.transfer.hand_made import Writer, refused
 @contextlib.contextmanager
 def small_devices() -> Iterator[None]:
     """Those opened within say that they have room for so few queue pairs that a link may have one."""
-    read = connection._limits
+    read = connection._read_limits
 
     def limits(device: Any) -> Limits:
         return replace(read(device), qp=3)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(connection, "_limits", limits)
+        patch.setattr(connection, "_read_limits", limits)
         yield
 
 

@@ -162,7 +162,7 @@ def test_a_dma_buf_is_registered_or_refused_and_the_trial_says_which(port: Port,
         adapter.register_dma_buf(dma_buf, PAGE, PAGE).close()
     else:
         assert isinstance(refusal, ConfigError)
-        with pytest.raises(ConfigError, match="cannot do that"):
+        with pytest.raises(ConfigError, match="does not support"):
             adapter.register_dma_buf(dma_buf, PAGE, PAGE)
     assert (refusal is not None) is (port.driver == "rxe")
     assert resources() == before

@@ -85,4 +85,4 @@ def test_a_peer_without_a_way_to_it(hosts: tuple[Host, Host], start: Start) -> N
     address = one.told()
     refusal = one.ask({**address, "gid": "0000:0000:0000:0000:0000:ffff:cb00:7101"})  # 203.0.113.1
     assert refusal["reason"] == "config"
-    assert "no way to the peer's GID" in refusal["text"]
+    assert "no route to the peer's GID" in refusal["text"]

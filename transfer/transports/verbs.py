@@ -1,7 +1,7 @@
-"""Any machine with an RDMA device on both sides: the devices read and write the pages, no processor copies one.
+"""The RDMA transport: NICs move pages with one-sided operations and no CPU copy.
 
-A rail is a queue pair beside a TCP connection. The connection greets as on the other paths, and then carries what is short: the
-keys of a grant's bytes, notes, and, by its end, the news that a peer has died. Bytes of a region travel by the queue pair only.
+A rail is a queue pair plus a TCP connection. The connection carries the handshake, each grant's rkeys and control messages, and
+its closure signals the peer's death. Region data travels only over the queue pair.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from kvferry.transfer.transports.native_link import NativeTransport
 from kvferry.transfer.verbs.adapters import Way, Ways
 from kvferry.transfer.verbs.connection import Queue, sending_queue
 from kvferry.transfer.verbs.device import Gid, Port
-from kvferry.transfer.verbs.faults import WorkStatus, work_error
+from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
 from kvferry.transfer.verbs.port_choice import PortChoice
 from kvferry.transfer.verbs.port_uses import PortUses
 from kvferry.transfer.verbs.served import SLOT_BYTES
@@ -49,15 +49,15 @@ __all__ = ["RdmaLink", "RdmaTransport"]
 
 log = logging.getLogger(__name__)
 
-_TRY_SECONDS = 2.0
-"""In which a device that is reached answers, or ours has tried for the last time; another path gets the rest."""
+_PROBE_SECONDS = 2.0
+"""Timeout for a new rail's test write. It covers the device's retransmissions and leaves time to try another path."""
 
 Remote = tuple[int, int, int, bool]
-"""Address, bytes and key of a region of the target, and whether it may be read."""
+"""A region of the target: (address, size in bytes, rkey, readable)."""
 
 
 class RdmaTransport(NativeTransport):
-    """``rails``: queue pairs to each peer, where devices have room, by as many of the ports that reach it as there are."""
+    """Connects to each peer with up to ``rails`` queue pairs, spread over the ports that can reach it."""
 
     path = Path.RDMA
 
@@ -67,35 +67,38 @@ class RdmaTransport(NativeTransport):
         self._clock = clock
 
     def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> RdmaLink:
-        """As every transport; PeerUnavailableError also where no device of one side reaches the other, or has room for a rail."""
-        native_link = connect_verbs(self._regions.endpoint)
+        """Open a link to ``target`` within ``seconds``. An RDMA set-up failure on either side raises PeerUnavailableError."""
+        with _allow_fallback(target):
+            native_link = connect_verbs(self._regions.endpoint)
         adapters = self._regions.adapters
-        token, known = "", 0  # the peer's link, and how many rails of it were begun, good or not: it takes its ports in turn
-        answered = endpoint  # with the address that did the last time
+        token, num_attempts = "", 0  # The target rotates through its ports by attempt number, so failed attempts count too.
+        last_reached = endpoint  # Narrowed to the address that accepted the previous connection.
 
-        def join(rail: int, patience: float) -> None:
-            nonlocal token, known, answered
-            if rail == 0:  # what an earlier try has begun there is over, or will be
-                token, known = secrets.token_hex(8), 0
-            place, answered = answered, endpoint
+        def join(rail: int, timeout: float) -> None:
+            nonlocal token, num_attempts, last_reached
+            if rail == 0:  # The target discards any link that an earlier attempt started.
+                token, num_attempts = secrets.token_hex(8), 0
+            destination, last_reached = last_reached, endpoint
             with (
-                _set_up(target),
-                dial(place, target, Path.RDMA, patience) as sock,
+                _allow_fallback(target),
+                dial(destination, target, Path.RDMA, timeout) as sock,
                 adapters.toward(ip_address(sock.getpeername()[0]), link.choose) as way,
                 link.trying(way.adapter.port),
             ):
                 queue = sending_queue(way.adapter, token)
                 try:
-                    hello = Hello(self._identity, Path.RDMA, token, known, (), queue.address(way.gid))
-                    known += 1  # whatever becomes of this one
-                    welcome, stray = greet(sock, hello, [], target, patience)
+                    hello = Hello(self._identity, Path.RDMA, token, num_attempts, (), queue.address(way.gid))
+                    num_attempts += 1
+                    welcome, stray = greet(sock, hello, [], target, timeout)
                     close_all(stray)
-                    answered = reached(endpoint, sock)
+                    last_reached = reached(endpoint, sock)
                     if welcome.rail is None:
-                        raise ProtocolError("the peer answered without a queue pair")
+                        raise ProtocolError("the peer's handshake response has no queue pair")
                     queue.connect(welcome.rail.queue, way.gid)
-                    _try_out(queue, way, welcome.rail.mailbox, target, min(patience, _TRY_SECONDS))
-                    link.add_rail(sock.fileno(), queue, way, welcome.rail.mailbox, _remote(welcome.regions, welcome.rail))
+                    _probe_rail(queue, way, welcome.rail.mailbox, target, min(timeout, _PROBE_SECONDS))
+                    link.add_rail(
+                        sock.fileno(), queue, way, welcome.rail.mailbox, _describe_remote_regions(welcome.regions, welcome.rail)
+                    )
                 except BaseException:
                     queue.close()
                     raise
@@ -107,10 +110,10 @@ class RdmaTransport(NativeTransport):
 
 
 class RdmaLink(MendedLink):
-    """Owns the queue pairs of its rails, which are closed when the native link has let them go.
+    """An outgoing RDMA link. It owns its rails' queue pairs and closes each once the native link has released it.
 
-    A rail that breaks is made anew on the port that serves best now. A port that has rested gets one of its own again, beside
-    those that others carry meanwhile. ``uses`` is told of all.
+    A failed rail reconnects on the best available port. A port whose backoff has ended gets a new rail, in addition to those
+    that replaced it. Rail events and bytes sent are recorded in ``uses``.
     """
 
     def __init__(
@@ -122,16 +125,16 @@ class RdmaLink(MendedLink):
         self._uses = uses
         self._ports = PortChoice()
         self._queues: dict[int, tuple[Queue, Port]] = {}
-        self._queues_lock = threading.Lock()  # of the two above
+        self._queues_lock = threading.Lock()  # Guards _ports and _queues.
 
     def choose(self, ways: Ways) -> tuple[Port, Gid]:
-        """The one for the next rail."""
+        """Select the port and source GID for the next rail."""
         with self._queues_lock:
             return self._ports.choose(ways, self._clock.now())
 
     @contextlib.contextmanager
     def trying(self, port: Port) -> Iterator[None]:
-        """A rail is being made on ``port``, which is left alone for a while where that fails."""
+        """Wrap a connection attempt on ``port``, and put the port in backoff if the attempt raises."""
         try:
             yield
         except BaseException:
@@ -140,14 +143,14 @@ class RdmaLink(MendedLink):
             raise
 
     def add_rail(self, sock: int, queue: Queue, way: Way, mailbox: tuple[int, int, int], remote: list[Remote]) -> None:
-        """As the native link's; owns ``queue`` from then on."""
+        """Add a connected rail to the native link and take ownership of ``queue``."""
         local = [region.mr.lkey if region else 0 for region in way.regions]
         port = way.adapter.port
         with self._queues_lock:
             self._queues[self._rails.add_rail(sock, queue.qp, local, mailbox, remote)] = queue, port
             self._ports.made(port)
         self._uses.made(port)
-        log.info("a rail is up %s", shown(peer=self._target, port=port, gid=way.gid))
+        log.info("RDMA rail connected %s", shown(peer=self._target, port=port, gid=way.gid))
 
     def left(self) -> int:
         return self._rails.rails
@@ -165,7 +168,7 @@ class RdmaLink(MendedLink):
         now = self._clock.now()
         with self._queues_lock:
             ended = self._rails.gone_rails()
-            for rail, nbytes in self._rails.carried().items():  # after the other: of those that have gone this is all
+            for rail, nbytes in self._rails.carried().items():  # Read after gone_rails(), so ended rails' counts are final.
                 self._uses.sent(self._queues[rail][1], nbytes)
             gone = [(*self._queues.pop(rail), WorkStatus(why)) for rail, why in ended]
             for _, port, _ in gone:
@@ -174,7 +177,7 @@ class RdmaLink(MendedLink):
             queue.close()
             self._uses.ended(port, broke=not self._stopped.is_set())
             if why is not WorkStatus.SUCCESS:
-                log.warning("a rail failed %s", shown(port=port, error=work_error(why, self._where)))
+                log.warning("RDMA rail failed %s", shown(port=port, error=work_error(why, self._where)))
         return len(gone)
 
     def end(self) -> None:
@@ -184,7 +187,9 @@ class RdmaLink(MendedLink):
     def _is_made_later(self, error: PeerUnavailableError) -> bool:
         if not self.left() or not unreached(error):
             return False
-        log.warning("a link begins with fewer rails %s", shown(peer=self._target, rails=self.left(), error=error))
+        log.warning(
+            "RDMA link starts with fewer rails than requested %s", shown(peer=self._target, rails=self.left(), error=error)
+        )
         self._mend()
         return True
 
@@ -194,20 +199,22 @@ class RdmaLink(MendedLink):
 
 
 @contextlib.contextmanager
-def _set_up(target: NodeAddress) -> Iterator[None]:
-    """What a device of ours or of the peer refuses says nothing of the peer itself: another path or try may do better."""
+def _allow_fallback(target: NodeAddress) -> Iterator[None]:
+    """Re-raise an RDMA set-up failure on either side as PeerUnavailableError, so that the caller tries another port or path."""
     try:
-        yield
+        with translate_errors("cannot set up an RDMA rail"):
+            yield
     except (ConfigError, MemoryUnavailableError, OverloadedError, InternalError) as error:
         where = Where(stage=Stage.CONNECT, peer=str(target), path=Path.RDMA)
-        why = f"{'the peer says: ' if error.where.peer else ''}{error.what}: {error.why}"
-        raise PeerUnavailableError("RDMA does not lead to the peer", where=where, why=why, hint=error.hint) from error
+        why = f"{'the peer reports: ' if error.where.peer else ''}{error.what}: {error.why}"
+        raise PeerUnavailableError("cannot connect to the peer over RDMA", where=where, why=why, hint=error.hint) from error
 
 
-def _try_out(queue: Queue, way: Way, mailbox: tuple[int, int, int], target: NodeAddress, seconds: float) -> None:
-    """A greeting by TCP says nothing of the way between the devices. Raises as where nobody answers.
+def _probe_rail(queue: Queue, way: Way, mailbox: tuple[int, int, int], target: NodeAddress, seconds: float) -> None:
+    """Verify the RDMA route, which the TCP handshake does not exercise. Raises PeerUnavailableError on failure.
 
-    One full packet goes to the peer's mailbox, where nobody looks before it is told to: a switch may drop large ones alone.
+    The test write fills one MTU because a switch may drop only large packets. It goes to the peer's mailbox, which the peer does
+    not read until notified.
     """
     where = Where(stage=Stage.CONNECT, peer=str(target), path=Path.RDMA)
     address, key, slots = mailbox
@@ -218,12 +225,12 @@ def _try_out(queue: Queue, way: Way, mailbox: tuple[int, int, int], target: Node
         if status is not WorkStatus.SUCCESS:
             raise TimeoutError(str(work_error(status, where)))
     except OSError as error:
-        hint = f"See whether `ping -I {way.gid.netdev or way.gid.address}` reaches it, and what `kvferry doctor` says there."
-        what = f"the peer's device does not answer {way.adapter.port} ({way.gid})"
+        hint = f"Try `ping -I {way.gid.netdev or way.gid.address}` to the peer, and run `kvferry doctor` on its host."
+        what = f"the peer's RDMA device is unreachable from {way.adapter.port} ({way.gid})"
         raise PeerUnavailableError(what, where=where, why=str(error), hint=hint) from error
 
 
-def _remote(regions: tuple[RegionInfo, ...], rail: RailInfo) -> list[Remote]:
+def _describe_remote_regions(regions: tuple[RegionInfo, ...], rail: RailInfo) -> list[Remote]:
     if len(rail.keys) != len(regions):
-        raise ProtocolError(f"{len(rail.keys)} keys of {len(regions)} regions came")
+        raise ProtocolError(f"the peer sent {len(rail.keys)} rkeys for {len(regions)} regions")
     return [(address, info.size, key, info.readable) for info, (address, key) in zip(regions, rail.keys, strict=True)]

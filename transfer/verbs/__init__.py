@@ -1,6 +1,6 @@
-"""RDMA devices by their verbs: what there is, which port and GID reach a peer, and queue pairs on them.
+"""RDMA set-up through libibverbs: device discovery, port and GID selection, memory registration and queue pairs.
 
-``device`` lists ports without opening them, ``gid`` chooses among them (pure), ``connection`` opens one and connects queue pairs,
-``budget`` says how many of them a link may have (pure), ``faults`` names what went wrong (pure). ``binding`` finds the
-distribution's pyverbs, which only ``connection`` needs.
+``device`` lists ports from sysfs, ``gid`` and ``port_choice`` select among them, and ``connection`` opens devices and connects
+queue pairs. ``adapters`` keeps regions registered on every open device. ``binding`` loads pyverbs on demand, so this package
+imports on hosts without it. The native core posts the work requests that carry KV data.
 """

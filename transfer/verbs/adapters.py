@@ -1,4 +1,4 @@
-"""The devices that pages may travel by, opened, with all our regions registered on each."""
+"""Selects the usable RDMA ports and keeps every local region registered on each of them."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.binding import load
 from kvferry.transfer.verbs.connection import Adapter, sending_queue
 from kvferry.transfer.verbs.device import Gid, IPAddress, Port, discover, node_of_memory
+from kvferry.transfer.verbs.faults import translate_errors
 from kvferry.transfer.verbs.gid import ports_toward
 from kvferry.transfer.verbs.port_uses import PortUses
 from kvferry.types import Path
@@ -32,7 +33,13 @@ _POOL = 0
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """A region of ours as one device knows it. ``mr``: a pyverbs MR; ``address``: of its first byte; ``readable``: by peers."""
+    """A local region's registration on one device.
+
+    Attributes:
+        mr: The pyverbs memory region.
+        address: Virtual address of the first byte.
+        readable: Whether peers may read the region with RDMA READ.
+    """
 
     mr: Any
     address: int
@@ -41,7 +48,10 @@ class Registered:
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """From one port of ours, with its GID, to a peer. ``regions``: ours, by id; None for one given up."""
+    """A route to a peer: the local adapter, the source GID, and the adapter's registrations.
+
+    ``regions`` is indexed by region ID and holds None for a deregistered region.
+    """
 
     adapter: Adapter
     gid: Gid
@@ -49,40 +59,47 @@ class Way:
 
 
 def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8]) -> tuple[Port, ...]:
-    """The ports to open under ``policy``, which were tried: they reach ``memory``, all of it, as a pool's life will need.
+    """Return the RDMA ports that ``policy`` allows and that pass a probe, which includes registering all of ``memory``.
 
-    None where the policy does not name RDMA, or RDMA is not to be had here. Where it allows nothing else, the latter raises the
-    error that says why; where it prefers RDMA, or a device is there, a warning says that and what is used instead.
+    If RDMA is unusable for any reason and the policy allows another path, the result is empty. The cause is logged as a warning
+    if the policy prefers RDMA or the host may have an active port.
+
+    Raises:
+        KvferryError: RDMA is unusable and the policy allows no other path.
     """
     if Path.RDMA not in policy.paths:
         return ()
-    ports = tuple(port for port in discover() if port.active and not port.iwarp)
+    should_warn = True
     try:
-        if not ports:
-            raise ConfigError(
-                "there is no RDMA device to use",
-                why="none is there, or none with an active RoCE or InfiniBand port",
-                hint="`kvferry doctor` lists devices, ports and what would mend them.",
-            )
-        require_core()
-        load()
-        return _usable(ports, memory)
+        with translate_errors("cannot set up RDMA"):
+            ports = tuple(port for port in discover() if port.active and not port.iwarp)
+            if not ports:
+                should_warn = policy.paths[0] is Path.RDMA
+                raise ConfigError(
+                    "there is no RDMA device to use",
+                    why="no active RoCE or InfiniBand port was found",
+                    hint="Run `kvferry doctor` to check devices and ports.",
+                )
+            require_core()
+            load()
+            return _probe_ports(ports, memory)
     except KvferryError as error:
         if policy.paths == (Path.RDMA,):
             raise
-        if policy.paths[0] is Path.RDMA or ports:
+        if should_warn:
             instead = ", ".join(path.value for path in policy.paths if path is not Path.RDMA)
-            log.warning("pages do not travel by RDMA %s", shown(instead=instead, error=error))
+            log.warning("RDMA is unavailable, falling back %s", shown(instead=instead, error=error))
         return ()
 
 
-def _usable(ports: Sequence[Port], memory: npt.NDArray[np.uint8]) -> tuple[Port, ...]:
-    """Those by which links can be made, all at once: limits are for all of them together. Warns of each other one.
+def _probe_ports(ports: Sequence[Port], memory: npt.NDArray[np.uint8]) -> tuple[Port, ...]:
+    """Return the ports that can create a queue pair and register ``memory``, and log a warning for each other port.
 
-    Raises the error of the first where there is none.
+    All registrations are held until the end because the locked-memory limit applies to their sum. If no port is usable, the
+    first port's error is raised.
     """
     usable = []
-    refused = []
+    failures = []
     with contextlib.ExitStack() as opened:
         for port in ports:
             try:
@@ -90,37 +107,38 @@ def _usable(ports: Sequence[Port], memory: npt.NDArray[np.uint8]) -> tuple[Port,
                 sending_queue(adapter).close()
                 opened.enter_context(contextlib.closing(adapter.register(memory.ctypes.data, len(memory), readable=False)))
             except KvferryError as error:
-                refused.append(error)
+                failures.append(error)
             else:
                 usable.append(port)
     if not usable:
-        raise refused[0]
-    for why in refused:
-        log.warning("an RDMA port is not used %s", shown(error=why))
+        raise failures[0]
+    for failure in failures:
+        log.warning("skipping an unusable RDMA port %s", shown(error=failure))
     return tuple(usable)
 
 
 Ways = Sequence[tuple[Port, Gid]]
-"""Ports, each with the GID that a peer is reached from; the best one first."""
+"""The (port, source GID) pairs that can reach a peer, best first."""
 
 
-def _best(ways: Ways) -> tuple[Port, Gid]:
+def _choose_first(ways: Ways) -> tuple[Port, Gid]:
     return ways[0]
 
 
 class Adapters:
-    """Opens ``ports``. Thread-safe. ``close`` after all queue pairs on them.
+    """The open adapters of a process, one per port. Thread-safe.
 
-    ``uses``: counts what leaves by each; whoever sends tells it.
+    Attributes:
+        uses: Per-port counters, which outgoing links update.
     """
 
     def __init__(self, ports: Sequence[Port]) -> None:
         self.uses = PortUses(ports)
         self._lock = threading.Condition()
-        self._connecting = 0
+        self._num_connecting = 0
         self._opened: dict[Port, Adapter] = {}
         self._regions: dict[int, dict[Port, Registered]] = {}
-        self._numa_node: int | None = None  # of the pool
+        self._numa_node: int | None = None  # The node that holds the KV pool.
         try:
             for port in ports:
                 self._opened[port] = Adapter(port)
@@ -132,29 +150,30 @@ class Adapters:
         return len(self._opened)
 
     def register(self, region: int, memory: npt.NDArray[np.uint8], *, readable: bool) -> None:
-        """Let every device reach ``memory``. Raises MemoryUnavailableError at the limit of locked memory."""
+        """Register ``memory`` on every device. Raises MemoryUnavailableError at the locked-memory limit."""
         address = memory.ctypes.data
         found = {
             port: Registered(adapter.register(address, len(memory), readable=readable), address, readable)
             for port, adapter in self._opened.items()
         }
-        if region == _POOL and len(found) > 1:  # else there is nothing to choose
-            self._numa_node = node_of_memory(address)
+        if region == _POOL and len(found) > 1:  # NUMA locality matters only when there is a choice of ports.
+            with translate_errors("cannot find the NUMA node of the KV pool"):
+                self._numa_node = node_of_memory(address)
         with self._lock:
             self._regions[region] = found
 
     def deregister(self, region: int) -> None:
-        """No device touches it after this; a peer that reads it all the same loses its rail."""
+        """Deregister a region from every device. A peer that reads it afterwards loses its rail."""
         with self._lock:
-            given_up = self._regions.pop(region, {})
-        for registered in given_up.values():
+            registrations = self._regions.pop(region, {})
+        for registered in registrations.values():
             registered.mr.close()
 
     @contextlib.contextmanager
-    def toward(self, peer: IPAddress, choose: Callable[[Ways], tuple[Port, Gid]] = _best) -> Iterator[Way]:
-        """The way to ``peer`` that ``choose`` takes of all there are; else the best one, from near the pool.
+    def toward(self, peer: IPAddress, choose: Callable[[Ways], tuple[Port, Gid]] = _choose_first) -> Iterator[Way]:
+        """Yield the route to ``peer`` that ``choose`` selects; by default the best one, preferring the pool's NUMA node.
 
-        Connect within the context: devices stay open as long. Raises ConfigError where no port reaches it.
+        Connect inside the context, which keeps the devices open. Raises ConfigError if no port can reach the peer.
         """
         port, gid = choose(ports_toward(list(self._opened), peer, self._numa_node))
         with self._lock:
@@ -162,18 +181,18 @@ class Adapters:
                 raise ConfigError("RDMA devices are being closed")
             regions = [self._regions.get(region, {}).get(port) for region in range(max(self._regions, default=-1) + 1)]
             way = Way(self._opened[port], gid, regions)
-            self._connecting += 1
+            self._num_connecting += 1
         try:
             yield way
         finally:
             with self._lock:
-                self._connecting -= 1
+                self._num_connecting -= 1
                 self._lock.notify_all()
 
     def close(self) -> None:
-        """Close the devices, with all that is registered on them."""
+        """Close the devices and release their registrations. Close all links that use them first."""
         with self._lock:
             opened, self._opened = self._opened, {}
-            self._lock.wait_for(lambda: not self._connecting)
+            self._lock.wait_for(lambda: not self._num_connecting)
         for adapter in opened.values():
             adapter.close()

@@ -1,4 +1,4 @@
-"""The Python binding of libibverbs, which comes from the distribution: it has to match the libibverbs that is installed."""
+"""Loads pyverbs, the Python binding of libibverbs. Versions 44 and later are supported."""
 
 from __future__ import annotations
 
@@ -21,36 +21,47 @@ _FOLDERS = (
 
 
 def load(folders: Sequence[str] = _FOLDERS) -> ModuleType:
-    """The package ``pyverbs``; ``import pyverbs.device`` and the like work from then on, within a virtual environment too.
+    """Import and return ``pyverbs``, after which its submodules can be imported normally.
 
-    Raises ConfigError where it is not installed, or cannot be loaded here.
+    Args:
+        folders: System package directories to search if the current environment has no pyverbs.
+
+    Raises:
+        ConfigError: pyverbs is not installed or fails to import.
     """
+    package = None
     try:
-        package = importlib.import_module("pyverbs")
-    except ModuleNotFoundError:
-        package = _load_from(folders)
-    try:
+        package = importlib.import_module("pyverbs") if importlib.util.find_spec("pyverbs") else _load_from(folders)
         importlib.import_module("pyverbs.device")
-    except ImportError as error:
-        built = ", ".join(file.name for file in Path(package.__path__[0]).glob("device.*.so"))
+    except ConfigError:
+        raise
+    except Exception as error:  # Cython reports some binary incompatibilities as ValueError, TypeError or KeyError.
+        why = f"{type(error).__name__}: {error}"
+        binaries = [str(file) for folder in getattr(package, "__path__", ()) for file in Path(folder).glob("device.*so")]
+        if binaries:
+            why += f"; {', '.join(binaries)} may not match Python {sys.version.split()[0]} or the installed libibverbs"
         raise ConfigError(
-            "pyverbs cannot be loaded",
-            why=f"{built} was built for another Python than {sys.version.split()[0]}, or for another libibverbs: {error}",
-            hint="Run kvferry with the distribution's own python3, and install python3-pyverbs and libibverbs1 of one version.",
+            "cannot load pyverbs",
+            why=why,
+            hint="Run kvferry with the distribution's python3, and install matching versions of python3-pyverbs and libibverbs1.",
         ) from error
     return package
 
 
 def _load_from(folders: Sequence[str]) -> ModuleType:
-    """Only this package: the folder around it holds others, which must not shadow those of our environment."""
+    """Import pyverbs without extending ``sys.path``, so that other system packages cannot shadow the environment's."""
     spec = PathFinder.find_spec("pyverbs", folders)
     if spec is None or spec.loader is None:
         raise ConfigError(
             "pyverbs is not installed",
-            why="RDMA devices are set up through it, and it has to be that of the distribution",
-            hint="Install it: apt-get install python3-pyverbs, or dnf install python3-pyverbs.",
+            why="kvferry needs it to set up RDMA devices",
+            hint="Run `apt-get install python3-pyverbs` or `dnf install python3-pyverbs`.",
         )
     package = importlib.util.module_from_spec(spec)
     sys.modules["pyverbs"] = package
-    spec.loader.exec_module(package)
+    try:
+        spec.loader.exec_module(package)
+    except BaseException:
+        del sys.modules["pyverbs"]
+        raise
     return package

@@ -1,4 +1,4 @@
-"""How many queue pairs of a device one link may have. Pure."""
+"""Divides a device's queue pairs among links. Pure."""
 
 from __future__ import annotations
 
@@ -6,9 +6,14 @@ __all__ = ["most_rails"]
 
 
 def most_rails(limit: int, others: int, links: int) -> int:
-    """That one of ``links`` may have on a device with room for ``limit`` queue pairs, of which ``others`` are not its own.
+    """Return the maximum number of rails for one link on a device, which is at least 1.
 
-    One at least. Half of the device is kept for the first rails of links that are still to come, and for other processes. Of what
-    is left of the other half a link gets an equal share, so that those who come late find more than one for a long time.
+    Half of the queue pairs are reserved for other processes and for the first rails of future links. A link gets an equal share
+    of what remains of the other half, so that links created later can still have several rails.
+
+    Args:
+        limit: Maximum number of queue pairs on the device.
+        others: Number of queue pairs that other links use.
+        links: Number of links on the device, including this one.
     """
     return max(1, (limit // 2 - others) // links)

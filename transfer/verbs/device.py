@@ -1,4 +1,4 @@
-"""RDMA devices, their ports and their GIDs, as the kernel lists them. Nothing is opened."""
+"""Discovers RDMA devices, ports and GIDs from sysfs without opening a device."""
 
 from __future__ import annotations
 
@@ -18,25 +18,30 @@ IPNetwork = IPv4Network | IPv6Network
 
 
 class GidKind(Enum):
-    """What packets from a GID look like."""
+    """The wire protocol that a GID selects."""
 
     INFINIBAND = "InfiniBand"
     ROCE_V1 = "RoCE v1"
-    """Ethernet frames without an IP header: no router passes them on."""
+    """Ethernet frames without an IP header, which cannot be routed."""
     ROCE_V2 = "RoCE v2"
 
 
 class LinkLayer(Enum):
+    """A port's link layer, as named in sysfs."""
+
     INFINIBAND = "InfiniBand"
     ETHERNET = "Ethernet"
+    UNKNOWN = "Unknown"
+    """Reported by devices that use neither, such as AWS EFA."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gid:
-    """A source address of a port, by its ``index`` in the port's table.
+    """An entry in a port's GID table.
 
-    ``netdev``: the network device whose address it is, empty where that is in another network namespace, and for InfiniBand;
-    ``network``: what this address reaches without a router.
+    Attributes:
+        netdev: The interface that has this address. Empty for InfiniBand, or if it is in another network namespace.
+        network: The directly connected subnet.
     """
 
     index: int
@@ -47,8 +52,9 @@ class Gid:
 
     @property
     def raw(self) -> str:
-        """All 128 bits, as eight groups of four hex digits."""
-        return (IPv6Address(f"::ffff:{self.address}") if self.address.version == 4 else self.address).exploded
+        """The 128-bit GID as eight groups of four hex digits."""
+        # Recent Python versions format IPv4-mapped addresses in dotted notation, even in `exploded`.
+        return (IPv6Address(f"::ffff:{self.address}") if self.address.version == 4 else self.address).packed.hex(":", 2)
 
     def __str__(self) -> str:
         return f"{self.kind.value} {self.address}"
@@ -56,10 +62,14 @@ class Gid:
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """One port of a device.
+    """One port of an RDMA device.
 
-    ``iwarp``: its queue pairs can be connected by a connection manager only; ``state``: ACTIVE where it can be used;
-    ``mtu``: bytes, of its network device, 0 where none is seen; ``gbps``: 10⁹ bytes a second; ``numa_node``: None where unknown.
+    Attributes:
+        iwarp: Whether the device uses iWARP, which needs the RDMA connection manager.
+        state: The kernel's port state. Only ACTIVE ports are usable.
+        mtu: MTU of the network interface in bytes, or 0 if no interface is visible.
+        gbps: Link rate in gigabytes (not gigabits) per second.
+        numa_node: The device's NUMA node, or None if unknown.
     """
 
     device: str
@@ -83,7 +93,7 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What a device allows: counts of each kind, of all processes together; those in the first row are of one queue."""
+    """A device's resource limits. The first four apply per queue; the rest are totals across all processes."""
 
     sge: int
     wr: int
@@ -97,18 +107,18 @@ class Limits:
 
 
 def discover(root: Path = Path("/")) -> tuple[Port, ...]:
-    """Every port of every device that this network namespace has, ordered by name. ``root``: where /sys and /proc are."""
+    """Return the RDMA ports in this network namespace, sorted by name. ``root`` contains /sys and /proc."""
     devices = root / "sys/class/infiniband"
-    networks = _networks(root / "proc/net")
+    networks = _read_networks(root / "proc/net")
     return tuple(
-        _port(device, number, root, networks)
-        for device in _entries(devices)
-        for number in sorted(int(port.name) for port in _entries(device / "ports"))
+        _read_port(device, number, root, networks)
+        for device in _list_dir(devices)
+        for number in sorted(int(port.name) for port in _list_dir(device / "ports"))
     )
 
 
 def node_of_memory(address: int, root: Path = Path("/")) -> int | None:
-    """The NUMA node that holds most of what this process has mapped from ``address`` on; None where the kernel does not tell."""
+    """Return the NUMA node that holds most pages of the mapping that starts at ``address``, or None if unknown."""
     for line in _read(root / "proc/self/numa_maps").splitlines():
         if int(line.partition(" ")[0], 16) == address:
             pages = {int(node): int(count) for node, count in re.findall(r" N(\d+)=(\d+)", line)}
@@ -116,18 +126,18 @@ def node_of_memory(address: int, root: Path = Path("/")) -> int | None:
     return None
 
 
-def _port(device: Path, number: int, root: Path, networks: dict[str, list[IPNetwork]]) -> Port:
+def _read_port(device: Path, number: int, root: Path, networks: dict[str, list[IPNetwork]]) -> Port:
     folder = device / "ports" / str(number)
     link_layer = LinkLayer(_read(folder / "link_layer") or LinkLayer.INFINIBAND.value)
     iwarp = _read(device / "node_type").endswith("RNIC")
-    gids = () if iwarp else tuple(_gids(folder, link_layer, networks))
+    gids = () if iwarp else tuple(_read_gids(folder, link_layer, networks))
     netdev = next((gid.netdev for gid in gids if gid.netdev), "")
     driver = device / "device/driver"
     numa_node = int(_read(device / "device/numa_node") or -1)
     return Port(
         device=device.name,
         number=number,
-        driver=driver.resolve().name if driver.exists() else _read(device / "node_desc"),  # soft devices have no hardware
+        driver=driver.resolve().name if driver.exists() else _read(device / "node_desc"),  # Software devices have no driver link.
         link_layer=link_layer,
         iwarp=iwarp,
         state=_read(folder / "state").partition(": ")[2],
@@ -138,46 +148,46 @@ def _port(device: Path, number: int, root: Path, networks: dict[str, list[IPNetw
     )
 
 
-def _gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNetwork]]) -> Iterator[Gid]:
-    for index in sorted(int(entry.name) for entry in _entries(port / "gids")):
+def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNetwork]]) -> Iterator[Gid]:
+    for index in sorted(int(entry.name) for entry in _list_dir(port / "gids")):
         raw = IPv6Address(_read(port / "gids" / str(index)) or 0)
         if raw.is_unspecified:
-            continue  # an empty place in the table
+            continue  # Unused table entry.
         address = raw.ipv4_mapped or raw
         netdev = _read(port / "gid_attrs/ndevs" / str(index))
         if link_layer is LinkLayer.INFINIBAND:
             kind = GidKind.INFINIBAND
         else:
             kind = GidKind.ROCE_V2 if _read(port / "gid_attrs/types" / str(index)) == "RoCE v2" else GidKind.ROCE_V1
-        around = [network for network in networks.get(netdev, []) if address in network]
-        network = max(around, key=lambda found: found.prefixlen, default=ipaddress.ip_network(address))
+        subnets = [network for network in networks.get(netdev, []) if address in network]
+        network = max(subnets, key=lambda found: found.prefixlen, default=ipaddress.ip_network(address))
         yield Gid(index, kind, address, netdev, network)
 
 
-def _networks(proc: Path) -> dict[str, list[IPNetwork]]:
-    """The networks that each network device reaches without a router."""
+def _read_networks(proc: Path) -> dict[str, list[IPNetwork]]:
+    """Return the directly connected subnets of each network interface."""
     found: dict[str, list[IPNetwork]] = {}
     for line in _read(proc / "route").splitlines()[1:]:
         netdev, destination, gateway, *_, mask = line.split()[:8]
         if int(gateway, 16) == 0:
-            found.setdefault(netdev, []).append(IPv4Network((_ipv4(destination), str(_ipv4(mask)))))
+            found.setdefault(netdev, []).append(IPv4Network((_parse_ipv4(destination), str(_parse_ipv4(mask)))))
     for line in _read(proc / "if_inet6").splitlines():
         address, _, prefix, *_, netdev = line.split()
         found.setdefault(netdev, []).append(IPv6Network((int(address, 16), int(prefix, 16)), strict=False))
     return found
 
 
-def _ipv4(word: str) -> IPv4Address:
-    """From the kernel's hex of a number in network order, read on this machine."""
+def _parse_ipv4(word: str) -> IPv4Address:
+    """Parse an address from /proc/net/route, which prints network-order bytes as a host-order hex integer."""
     return IPv4Address(int(word, 16).to_bytes(4, sys.byteorder))
 
 
-def _entries(folder: Path) -> list[Path]:
+def _list_dir(folder: Path) -> list[Path]:
     return sorted(folder.iterdir()) if folder.exists() else []
 
 
 def _read(file: Path) -> str:
-    """Its text; empty where there is none, as for attributes of an empty place in a table of GIDs."""
+    """Return a file's stripped text, or "" if it is unreadable, as the attributes of unused GID entries are."""
     try:
         return file.read_text().strip()
     except OSError:

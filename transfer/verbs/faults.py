@@ -1,9 +1,11 @@
-"""What a failed work request, or a refused call to set something up, means: the likely cause, and what to look at. Pure."""
+"""Translates failed work completions and verbs calls into typed errors with a likely cause and a hint. Pure."""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
+from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -15,15 +17,17 @@ from kvferry.errors import (
     MemoryUnavailableError,
     PeerUnavailableError,
     ProtocolError,
+    Stage,
     StaleGrantError,
     Where,
 )
+from kvferry.types import Path
 
-__all__ = ["WorkStatus", "set_up_error", "work_error"]
+__all__ = ["WorkStatus", "set_up_error", "translate_errors", "work_error"]
 
 
 class WorkStatus(IntEnum):
-    """``enum ibv_wc_status``: how a work request ended."""
+    """The status of a work completion (``enum ibv_wc_status``)."""
 
     SUCCESS = 0
     LOC_LEN_ERR = 1
@@ -51,100 +55,120 @@ class WorkStatus(IntEnum):
     TM_RNDV_INCOMPLETE = 23
 
 
-class _Said(NamedTuple):
+class _Cause(NamedTuple):
     error: type[KvferryError]
     why: str
     hint: str
 
 
-_DEFECT = "Please report this."
-_VERSIONS = "Run one version of kvferry on both sides."
-_DEVICE = "Look for the device's messages in `dmesg`, and at its driver and firmware (`ibv_devinfo`)."
-_UNUSED = _Said(InternalError, "it belongs to a kind of queue that kvferry does not use", _DEFECT)
+_BUG = "Please report this as a kvferry bug."
+_VERSIONS = "Run the same kvferry version on both hosts."
+_DEVICE = "Check `dmesg` for device errors and `ibv_devinfo` for the firmware version."
+_PEER = "Check whether the peer is stopped or overloaded."
+_UNUSED = _Cause(InternalError, "this status applies to a queue type that kvferry does not use", _BUG)
 
-_WORK: dict[WorkStatus, _Said] = {
-    WorkStatus.LOC_LEN_ERR: _Said(InternalError, "it is longer than a message or a posted receive may be", _DEFECT),
-    WorkStatus.LOC_QP_OP_ERR: _Said(InternalError, "the queue pair cannot carry it out", _DEFECT),
+_WORK: dict[WorkStatus, _Cause] = {
+    WorkStatus.LOC_LEN_ERR: _Cause(InternalError, "the message exceeds the size limit or the receive buffer", _BUG),
+    WorkStatus.LOC_QP_OP_ERR: _Cause(InternalError, "the operation is invalid for this queue pair", _BUG),
     WorkStatus.LOC_EEC_OP_ERR: _UNUSED,
-    WorkStatus.LOC_PROT_ERR: _Said(InternalError, "it names local memory that is not registered, or not any more", _DEFECT),
-    WorkStatus.WR_FLUSH_ERR: _Said(
-        CancelledByCallerError, "the queue pair was closed, or an earlier request on it failed", "The first error tells why."
+    WorkStatus.LOC_PROT_ERR: _Cause(InternalError, "the local buffer is not registered", _BUG),
+    WorkStatus.WR_FLUSH_ERR: _Cause(
+        CancelledByCallerError, "the queue pair was closed or an earlier request failed", "See the first error for the cause."
     ),
-    WorkStatus.MW_BIND_ERR: _Said(InternalError, "a memory window cannot be bound to that memory", _DEFECT),
-    WorkStatus.BAD_RESP_ERR: _Said(ProtocolError, "the peer's device answered with what is no answer", _DEVICE),
-    WorkStatus.LOC_ACCESS_ERR: _Said(InternalError, "local memory does not permit what came for it", _DEFECT),
-    WorkStatus.REM_INV_REQ_ERR: _Said(ProtocolError, "the peer's device does not take such a request", _VERSIONS),
-    WorkStatus.REM_ACCESS_ERR: _Said(
-        StaleGrantError,
-        "the peer does not permit access to that memory: the grant was revoked or is over",
-        "Ask for a new grant.",
+    WorkStatus.MW_BIND_ERR: _Cause(InternalError, "the memory window cannot be bound to the region", _BUG),
+    WorkStatus.BAD_RESP_ERR: _Cause(ProtocolError, "the peer's device sent an invalid response", _DEVICE),
+    WorkStatus.LOC_ACCESS_ERR: _Cause(InternalError, "the local region's access flags forbid the incoming operation", _BUG),
+    WorkStatus.REM_INV_REQ_ERR: _Cause(ProtocolError, "the peer's device rejected the request as invalid", _VERSIONS),
+    WorkStatus.REM_ACCESS_ERR: _Cause(
+        StaleGrantError, "the peer denied access to its memory; the grant was revoked or has expired", "Request a new grant."
     ),
-    WorkStatus.REM_OP_ERR: _Said(PeerUnavailableError, "the peer's device could not carry it out", f"On the peer: {_DEVICE}"),
-    WorkStatus.RETRY_EXC_ERR: _Said(
+    WorkStatus.REM_OP_ERR: _Cause(PeerUnavailableError, "the operation failed on the peer's device", f"On the peer: {_DEVICE}"),
+    WorkStatus.RETRY_EXC_ERR: _Cause(
         PeerUnavailableError,
-        "the peer's device did not answer: the peer is gone, its GID is out of reach, or packets are lost",
-        "See whether the peer runs and `ping` reaches it from this port's address. Where it does, packets are dropped: compare "
-        "MTUs, and look at flow control (PFC, ECN) by `ethtool -S` and `rdma statistic`.",
+        "no ACK arrived; the peer is down, its GID is unreachable, or packets are being dropped",
+        "Check that the peer is running and responds to `ping` from this port's address. If so, compare MTUs and check flow "
+        "control (PFC, ECN) with `ethtool -S` and `rdma statistic`.",
     ),
-    WorkStatus.RNR_RETRY_EXC_ERR: _Said(
-        PeerUnavailableError, "the peer had no receive posted for too long", "See whether the peer is stopped or overloaded."
-    ),
+    WorkStatus.RNR_RETRY_EXC_ERR: _Cause(PeerUnavailableError, "the peer did not post a receive buffer in time", _PEER),
     WorkStatus.LOC_RDD_VIOL_ERR: _UNUSED,
     WorkStatus.REM_INV_RD_REQ_ERR: _UNUSED,
-    WorkStatus.REM_ABORT_ERR: _Said(PeerUnavailableError, "the peer's device gave it up", f"On the peer: {_DEVICE}"),
+    WorkStatus.REM_ABORT_ERR: _Cause(PeerUnavailableError, "the peer's device aborted the operation", f"On the peer: {_DEVICE}"),
     WorkStatus.INV_EECN_ERR: _UNUSED,
     WorkStatus.INV_EEC_STATE_ERR: _UNUSED,
-    WorkStatus.FATAL_ERR: _Said(InternalError, "the device has failed", _DEVICE),
-    WorkStatus.RESP_TIMEOUT_ERR: _Said(PeerUnavailableError, "the peer's answer did not come in time", "See whether it runs."),
-    WorkStatus.GENERAL_ERR: _Said(InternalError, "the device reports an error without a name", _DEVICE),
+    WorkStatus.FATAL_ERR: _Cause(InternalError, "the device reported a fatal error", _DEVICE),
+    WorkStatus.RESP_TIMEOUT_ERR: _Cause(PeerUnavailableError, "the peer's response timed out", _PEER),
+    WorkStatus.GENERAL_ERR: _Cause(InternalError, "the device reported an unspecified error", _DEVICE),
     WorkStatus.TM_ERR: _UNUSED,
     WorkStatus.TM_RNDV_INCOMPLETE: _UNUSED,
 }
 
-_OUT_OF_REACH = _Said(
+_UNREACHABLE = _Cause(
     ConfigError,
-    "there is no way to the peer's GID",
-    "See whether `ping` reaches its address from this port's network device; `kvferry doctor` lists GIDs on both sides.",
+    "there is no route to the peer's GID",
+    "Try to `ping` the peer from this port's network interface. Run `kvferry doctor` on both hosts to list their GIDs.",
 )
-_SET_UP: dict[int, _Said] = {
-    errno.ENOMEM: _Said(
+_SET_UP: dict[int, _Cause] = {
+    errno.ENOMEM: _Cause(
         MemoryUnavailableError,
-        "the limit of locked memory is too low, or the device has no more room",
-        "See `ulimit -l` and raise it (LimitMEMLOCK=infinity for a service, --ulimit memlock=-1 for a container); "
-        "`rdma resource show` tells what is in use.",
+        "the locked-memory limit is too low or the device is out of resources",
+        "Raise `ulimit -l` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker). "
+        "`rdma resource show` lists the resources in use.",
     ),
-    errno.EPERM: _Said(
-        ConfigError, "the kernel does not permit it", "Give the process the capability IPC_LOCK, or raise `ulimit -l`."
-    ),
-    errno.EACCES: _Said(
+    errno.EPERM: _Cause(ConfigError, "the kernel denied the operation", "Grant the IPC_LOCK capability or raise `ulimit -l`."),
+    errno.EACCES: _Cause(
         ConfigError,
-        "the device's file may not be opened, or the memory is mapped read-only",
-        "Let this user open /dev/infiniband/uverbs*, and pass it into the container.",
+        "access to the device file was denied or the memory is mapped read-only",
+        "Give this user access to /dev/infiniband/uverbs*, and expose those devices to the container.",
     ),
-    errno.EFAULT: _Said(
+    errno.EFAULT: _Cause(
         ConfigError,
-        "the device cannot reach that memory: it is not mapped, or belongs to an accelerator",
-        "For an accelerator's memory load nvidia-peermem, or use a driver with dma-buf; `kvferry doctor` tells which there is.",
+        "the memory is not mapped, or is GPU memory that the device cannot access",
+        "For GPU memory, load nvidia-peermem or use a driver that supports dma-buf. `kvferry doctor` checks for both.",
     ),
-    errno.EOPNOTSUPP: _Said(
-        ConfigError, "the device or its driver cannot do that", "Use newer firmware and drivers, another device, or the path tcp."
+    errno.EOPNOTSUPP: _Cause(
+        ConfigError,
+        "the device or its driver does not support the operation",
+        "Update the firmware and driver, or use another device or --path tcp.",
     ),
-    errno.EMFILE: _Said(ConfigError, "too many files are open", "Raise `ulimit -n`."),
-    errno.ENODEV: _Said(ConfigError, "the device is gone", "See `rdma link show` and `dmesg`."),
-    errno.EHOSTUNREACH: _OUT_OF_REACH,
-    errno.ENETUNREACH: _OUT_OF_REACH,
-    errno.ETIMEDOUT: _OUT_OF_REACH,
+    errno.EMFILE: _Cause(ConfigError, "the open-file limit is reached", "Raise `ulimit -n`."),
+    errno.ENODEV: _Cause(ConfigError, "the device was removed", "Check `rdma link show` and `dmesg`."),
+    errno.EHOSTUNREACH: _UNREACHABLE,
+    errno.ENETUNREACH: _UNREACHABLE,
+    errno.ETIMEDOUT: _UNREACHABLE,
 }
 
 
 def work_error(status: WorkStatus, where: Where) -> KvferryError:
-    """The typed error of a work request that ended with ``status``, which is not SUCCESS."""
-    said = _WORK[status]
-    return said.error(f"an RDMA request failed ({status.name})", where=where, why=said.why, hint=said.hint)
+    """Return the error for a failed work completion. ``status`` must not be SUCCESS."""
+    cause = _WORK[status]
+    return cause.error(f"an RDMA request failed ({status.name})", where=where, why=cause.why, hint=cause.hint)
 
 
 def set_up_error(what: str, number: int, where: Where) -> KvferryError:
-    """The typed error of ``what``, a call that the kernel or libibverbs refused with the errno ``number``."""
-    said = _SET_UP.get(number, _Said(InternalError, "the arguments were refused, or the device failed", _DEVICE))
+    """Return the error, with the message ``what``, for a verbs call that failed with the errno ``number``."""
+    cause = _SET_UP.get(number, _Cause(InternalError, "the device rejected the arguments or failed", _DEVICE))
     name = errno.errorcode.get(number, str(number))
-    return said.error(what, where=where, why=f"{said.why} ({name}: {os.strerror(number)})", hint=said.hint)
+    return cause.error(what, where=where, why=f"{cause.why} ({name}: {os.strerror(number)})", hint=cause.hint)
+
+
+@contextlib.contextmanager
+def translate_errors(what: str) -> Iterator[None]:
+    """Re-raise any exception from RDMA set-up as a KvferryError with the message ``what``. A KvferryError passes unchanged.
+
+    Callers fall back to another path on KvferryError. pyverbs, the providers and sysfs come from the host and can fail with any
+    exception type, so all types are translated.
+    """
+    try:
+        yield
+    except KvferryError:
+        raise
+    except Exception as error:
+        where = Where(Stage.CONNECT, path=Path.RDMA)
+        number = getattr(error, "error_code", None)  # The errno of a PyverbsRDMAError, or -1 if it has none.
+        if isinstance(number, int) and number > 0:
+            raise set_up_error(what, number, where) from error
+        hint = (
+            "Check that /dev/infiniband is accessible and that python3-pyverbs, libibverbs1 and ibverbs-providers are installed "
+            "in the same version (44 or later)."
+        )
+        raise ConfigError(what, where=where, why=f"{type(error).__name__}: {error}", hint=hint) from error

@@ -1,4 +1,4 @@
-"""Which port, and which of its GIDs, a peer is reached from. Pure."""
+"""Selects the local ports and source GIDs that can reach a peer. Pure."""
 
 from __future__ import annotations
 
@@ -12,39 +12,41 @@ __all__ = ["choose_gid", "ports_toward"]
 
 
 def choose_gid(port: Port, peer: IPAddress) -> Gid:
-    """The GID of ``port`` to reach ``peer`` from: RoCE v2 before v1, then one whose network ``peer`` is in.
+    """Return the source GID on ``port`` for ``peer``, preferring RoCE v2 over v1, then a GID in the peer's subnet.
 
-    On InfiniBand ``peer`` does not matter. Raises ConfigError, which lists the GIDs that there are.
+    On InfiniBand, every GID qualifies. Raises ConfigError if the port uses iWARP or no GID can reach the peer.
     """
     if port.iwarp:
         raise ConfigError(
             f"{port} cannot be used",
-            why="it is an iWARP device, whose queue pairs need a connection manager",
-            hint="Use a RoCE or InfiniBand device, or the path tcp.",
+            why="iWARP devices need the RDMA connection manager, which kvferry does not support",
+            hint="Use a RoCE or InfiniBand device, or --path tcp.",
         )
-    peer = _plain(peer)
+    peer = _unmap_ipv4(peer)
     reaching = [gid for gid in port.gids if _reaches(gid, peer)]
     if not reaching:
         raise ConfigError(
             f"no GID of {port} reaches {peer}",
-            why=f"it has {', '.join(map(str, port.gids)) or 'none'}",
-            hint=f"Give its network device an IPv{peer.version} address; `kvferry doctor` lists ports and GIDs.",
+            why=f"available GIDs: {', '.join(map(str, port.gids)) or 'none'}",
+            hint=f"Assign an IPv{peer.version} address to the port's network interface. `kvferry doctor` lists ports and GIDs.",
         )
     return min(reaching, key=lambda gid: (gid.kind is GidKind.ROCE_V1, peer not in gid.network, gid.index))
 
 
 def ports_toward(ports: Sequence[Port], peer: IPAddress, numa_node: int | None) -> list[tuple[Port, Gid]]:
-    """The active ports that reach ``peer``, each with its GID: those without a router on the way where there are any, the nearest
-    to the memory on ``numa_node`` first, then the fastest.
+    """Return the active ports that can reach ``peer``, each with its source GID, best first.
 
-    Raises ConfigError where there is none, which says of each port why not.
+    If any port is in the peer's subnet, only such ports are returned. Ports on ``numa_node`` come first, then faster ones.
+
+    Raises:
+        ConfigError: No port can reach the peer. The message gives the reason for each port.
     """
-    peer = _plain(peer)
+    peer = _unmap_ipv4(peer)
     reaching: list[tuple[Port, Gid]] = []
     reasons = []
     for port in ports:
         if not port.active:
-            reasons.append(f"{port} is {port.state or 'in no state'}")
+            reasons.append(f"{port} is {port.state or 'in an unknown state'}")
             continue
         try:
             reaching.append((port, choose_gid(port, peer)))
@@ -54,27 +56,27 @@ def ports_toward(ports: Sequence[Port], peer: IPAddress, numa_node: int | None) 
         raise ConfigError(
             f"no RDMA port reaches {peer}",
             why="; ".join(reasons) or "there is no RDMA device",
-            hint="`kvferry doctor` lists ports and what would mend them.",
+            hint="Run `kvferry doctor` to check ports and GIDs.",
         )
-    near = [found for found in reaching if peer in found[1].network]
+    same_subnet = [found for found in reaching if peer in found[1].network]
 
     def distance(found: tuple[Port, Gid]) -> tuple[bool, float, str, int]:
         port, _ = found
         far = None not in (numa_node, port.numa_node) and numa_node != port.numa_node
         return far, -port.gbps, port.device, port.number
 
-    return sorted(near or reaching, key=distance)
+    return sorted(same_subnet or reaching, key=distance)
 
 
 def _reaches(gid: Gid, peer: IPAddress) -> bool:
     if gid.kind is GidKind.INFINIBAND:
-        return True  # its subnet manager knows the way; IP addresses mean nothing there
+        return True  # InfiniBand routes come from the subnet manager and do not depend on IP addresses.
     if gid.address.version != peer.version or gid.address.is_unspecified:
         return False
-    within_its_network = gid.kind is GidKind.ROCE_V1 or gid.address.is_link_local or gid.address.is_loopback
-    return peer in gid.network or not within_its_network
+    unroutable = gid.kind is GidKind.ROCE_V1 or gid.address.is_link_local or gid.address.is_loopback
+    return peer in gid.network or not unroutable
 
 
-def _plain(peer: IPAddress) -> IPAddress:
-    """An IPv4 address that came as an IPv6 one, as from a socket that takes both."""
+def _unmap_ipv4(peer: IPAddress) -> IPAddress:
+    """Convert an IPv4-mapped IPv6 address, as a dual-stack socket reports it, to IPv4."""
     return (isinstance(peer, IPv6Address) and peer.ipv4_mapped) or peer

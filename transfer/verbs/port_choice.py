@@ -1,4 +1,4 @@
-"""Which port each rail of a link takes, and when one that failed is tried again. Pure."""
+"""Balances a link's rails across ports and backs off from ports that fail. Pure."""
 
 from __future__ import annotations
 
@@ -11,61 +11,64 @@ from kvferry.transfer.verbs.device import Gid, Port
 
 __all__ = ["PortChoice"]
 
-_REST_SECONDS = 5.0
-_LONGEST_REST_SECONDS = 300.0
-_FORGOTTEN_SECONDS = 2 * _LONGEST_REST_SECONDS
+_MIN_BACKOFF_SECONDS = 5.0
+_MAX_BACKOFF_SECONDS = 300.0
+_BACKOFF_RESET_SECONDS = 2 * _MAX_BACKOFF_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
-class _Rest:
-    """``failed_at``: the last time; ``until``: it comes last; ``tries``: how often it was used again and has failed, and once."""
+class _Backoff:
+    """A port's latest failure time, the end of its backoff, and the number of consecutive backoff periods."""
 
     failed_at: float
     until: float
-    tries: int
+    num_periods: int
 
 
 class PortChoice:
-    """Of one link, which tells it what becomes of its rails.
+    """Port selection for one link, which reports each rail that connects or fails.
 
-    A port that fails rests: for some seconds it is taken where nothing else is left only, each time for twice as long.
+    A failed port enters exponential backoff, during which it is chosen only as a last resort.
     """
 
     def __init__(self) -> None:
         self._rails: Counter[Port] = Counter()
-        self._rests: dict[Port, _Rest] = {}
+        self._backoffs: dict[Port, _Backoff] = {}
 
     def choose(self, ways: Sequence[tuple[Port, Gid]], now: float) -> tuple[Port, Gid]:
-        """The port with the fewest rails of those that do not rest, the first of several; where all rest, the one that has
-        failed longest ago."""
+        """Return the candidate with the fewest rails that is not in backoff. Ties go to the earlier candidate.
+
+        If all are in backoff, return the one that failed least recently.
+        """
 
         def order(way: tuple[Port, Gid]) -> tuple[float, int]:
-            rest = self._rests.get(way[0])
-            return (rest.failed_at if rest and now < rest.until else -math.inf), self._rails[way[0]]
+            backoff = self._backoffs.get(way[0])
+            return (backoff.failed_at if backoff and now < backoff.until else -math.inf), self._rails[way[0]]
 
         return min(ways, key=order)
 
     def made(self, port: Port) -> None:
-        """A rail is up there."""
+        """Record that a rail connected on ``port``, which ends its backoff."""
         self._rails[port] += 1
-        if port in self._rests:  # remembered: what fails again soon rests longer, though it could be made
-            self._rests[port] = replace(self._rests[port], until=-math.inf)
+        if port in self._backoffs:  # Keep the history so that a flapping port backs off longer each time.
+            self._backoffs[port] = replace(self._backoffs[port], until=-math.inf)
 
     def broke(self, port: Port, now: float) -> None:
-        """A rail that was up there is not any more."""
+        """Record that an established rail on ``port`` failed."""
         self._rails[port] -= 1
         self.failed(port, now)
 
     def failed(self, port: Port, now: float) -> None:
-        """No rail could be made there."""
-        before = self._rests.get(port)
-        if before and now < before.until:
-            self._rests[port] = _Rest(now, before.until, before.tries)
+        """Record a failed connection attempt on ``port``. A failure during backoff does not extend it."""
+        previous = self._backoffs.get(port)
+        if previous and now < previous.until:
+            self._backoffs[port] = replace(previous, failed_at=now)
             return
-        tries = before.tries + 1 if before and now - before.failed_at < _FORGOTTEN_SECONDS else 1
-        self._rests[port] = _Rest(now, now + min(_REST_SECONDS * 2.0 ** min(tries - 1, 16), _LONGEST_REST_SECONDS), tries)
+        num_periods = previous.num_periods + 1 if previous and now - previous.failed_at < _BACKOFF_RESET_SECONDS else 1
+        seconds = min(_MIN_BACKOFF_SECONDS * 2.0 ** min(num_periods - 1, 16), _MAX_BACKOFF_SECONDS)
+        self._backoffs[port] = _Backoff(now, now + seconds, num_periods)
 
     def is_back(self, now: float) -> bool:
-        """Whether a port without a rail has rested, while others carry several."""
-        rested = any(now >= rest.until and not self._rails[port] for port, rest in self._rests.items())
-        return rested and max(self._rails.values(), default=0) > 1
+        """Return whether an unused port has finished its backoff while another port carries several rails."""
+        recovered = any(now >= backoff.until and not self._rails[port] for port, backoff in self._backoffs.items())
+        return recovered and max(self._rails.values(), default=0) > 1

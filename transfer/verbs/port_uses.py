@@ -1,4 +1,4 @@
-"""What the rails of all links carry, by the port that they leave from."""
+"""Per-port statistics of outgoing RDMA rails."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ __all__ = ["PortUses"]
 
 
 class PortUses:
-    """Of ``ports``. Thread-safe."""
+    """Counts active rails, failed rails and bytes sent on each port, across all links. Thread-safe."""
 
     def __init__(self, ports: Iterable[Port]) -> None:
         self._lock = threading.Lock()
         self._uses = {port: RailUse(str(port), 0, 0, 0) for port in ports}
 
     def made(self, port: Port) -> None:
-        """One more rail is up there."""
+        """Record that a rail connected on ``port``."""
         self._add(port, rails=1)
 
     def ended(self, port: Port, *, broke: bool) -> None:
-        """A rail is not up any more; ``broke``: its link still wanted it."""
+        """Record that a rail ended. ``broke`` distinguishes a failure from the shutdown of its link."""
         self._add(port, rails=-1, broken=int(broke))
 
     def sent(self, port: Port, nbytes: int) -> None:

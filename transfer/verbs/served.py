@@ -1,4 +1,4 @@
-"""Our end of a rail that a peer writes and reads by."""
+"""The target side of an RDMA rail."""
 
 from __future__ import annotations
 
@@ -6,40 +6,49 @@ from typing import Any
 
 import numpy as np
 
+from kvferry.errors import CancelledByCallerError, ConfigError, PeerError
 from kvferry.transfer.verbs.adapters import Way
 from kvferry.transfer.verbs.connection import Queue, QueueAddress
 from kvferry.transfer.wire import RailInfo
 
 __all__ = ["SLOT_BYTES", "ServedRail"]
 
-_SLOTS = 512
-"""Writes that may have ended before our processor has looked; more wait at the initiator's device."""
+_MAX_SLOTS = 512
+"""Mailbox slots, which bound the completed writes that the target has not yet processed. Further writes wait at the initiator."""
 
 SLOT_BYTES = 128
-"""Of a mailbox, which has many."""
+"""Size of one mailbox slot."""
 
-_KEYS = 512
-"""Keys that are bound or taken back at once, at most."""
+_SEND_DEPTH = 512
+"""Maximum number of memory window binds and invalidations in flight."""
 
 
 class ServedRail:
-    """A queue pair connected to ``peer``'s, and the mailbox where it says which writes have ended.
+    """A queue pair connected to an initiator, and the mailbox in which the initiator reports completed writes.
 
-    ``close`` when the native endpoint has let both go. ``link`` and what is raised: as of :class:`Queue`.
+    Call ``close`` only after the native endpoint has released both. See :class:`Queue` for ``link`` and the errors raised.
     """
 
     def __init__(self, way: Way, peer: QueueAddress, link: str = "") -> None:
         self._way = way
-        self._queue = Queue(way.adapter, _KEYS, _SLOTS, link)
+        self._queue = Queue(way.adapter, _SEND_DEPTH, _MAX_SLOTS, link)
         try:
-            slots = min(_SLOTS, self._queue.capacity.receives)
+            slots = min(_MAX_SLOTS, self._queue.capacity.receives)
             self.mailbox = np.zeros(slots * SLOT_BYTES, dtype=np.uint8)
             self._registered = way.adapter.register(self.mailbox.ctypes.data, self.mailbox.nbytes, readable=False)
             self._queue.connect(peer, way.gid)
-            self._key = self._queue.let_write(self._registered, self.mailbox.ctypes.data, self.mailbox.nbytes)
+            self._key = self._bind_mailbox()
         except BaseException:
             self._queue.close()
             raise
+
+    def _bind_mailbox(self) -> int:
+        try:
+            return self._queue.let_write(self._registered, self.mailbox.ctypes.data, self.mailbox.nbytes)
+        except (PeerError, CancelledByCallerError) as error:
+            # A bind is local, so its timeout or flush is a device failure. ConfigError makes the initiator try another path.
+            what = f"{self._way.adapter.port} cannot bind a memory window"
+            raise ConfigError(what, why=f"{error.what}: {error.why}", hint=error.hint) from error
 
     @property
     def pair(self) -> Any:
@@ -48,16 +57,16 @@ class ServedRail:
 
     @property
     def regions(self) -> list[Any]:
-        """pyverbs MRs of our regions, by id."""
+        """The pyverbs MRs of the local regions, indexed by region ID."""
         return [region and region.mr for region in self._way.regions]
 
     def info(self) -> RailInfo:
-        """What the peer needs to know."""
+        """Return the queue pair address, mailbox and read keys to send to the initiator."""
         mailbox = (self.mailbox.ctypes.data, self._key, len(self.mailbox) // SLOT_BYTES)
         keys = tuple((region.address, region.mr.rkey) if region and region.readable else (0, 0) for region in self._way.regions)
         return RailInfo(self._queue.address(self._way.gid), mailbox, keys)
 
     def close(self) -> None:
-        """Destroy the queue pair, then give the mailbox up."""
+        """Destroy the queue pair, then deregister the mailbox."""
         self._queue.close()
         self._registered.close()

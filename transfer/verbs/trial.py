@@ -1,4 +1,4 @@
-"""Trials of ports: with a page, which is written to a peer, or to oneself, read back and compared; and what they can register."""
+"""Port self-tests for ``kvferry doctor``: an RDMA write with read-back, and a probe for dma-buf support."""
 
 from __future__ import annotations
 
@@ -9,74 +9,92 @@ from pathlib import Path
 
 import numpy as np
 
-from kvferry.errors import InternalError, KvferryError
+from kvferry.errors import InternalError, KvferryError, Stage, Where
+from kvferry.transfer.native.verbs import try_pair
+from kvferry.transfer.verbs import constants
 from kvferry.transfer.verbs.connection import Adapter, QueueAddress, sending_queue
 from kvferry.transfer.verbs.device import Gid
+from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
 
 __all__ = ["Trial", "refusal_of_dma_bufs", "write_and_read"]
 
-_PAGE = 4096
-"""Bytes, the same on every host: as many as the largest packet carries."""
+_WRITE_SECONDS = 10.0
+_PAGE_BYTES = 4096
+"""Size of the test page in bytes. It equals the largest RDMA MTU and must be the same on both hosts."""
 
 
 class Trial:
-    """One end of a trial, with a queue pair as links have them; ``address``: what the other end connects to.
+    """One end of a write/read test, on a queue pair configured like a link's. Methods raise KvferryError on failure.
 
-    Raises the typed error of what the device refuses.
+    Attributes:
+        address: The queue pair address to send to the other end.
     """
 
     def __init__(self, adapter: Adapter, gid: Gid) -> None:
         self._port, self._gid = adapter.port, gid
-        self._pages = np.zeros((3, _PAGE), np.uint8)  # one to write, one that the peer writes, one to read back into
-        self._pages[0] = np.random.default_rng().integers(1, 256, _PAGE, np.uint8)
-        with contextlib.ExitStack() as made:
+        self._pages = np.zeros((3, _PAGE_BYTES), np.uint8)  # Write source, target of the peer's write, read-back buffer.
+        self._pages[0] = np.random.default_rng().integers(1, 256, _PAGE_BYTES, np.uint8)
+        with contextlib.ExitStack() as cleanup:
             registered = adapter.register(self._pages.ctypes.data, self._pages.nbytes, readable=False)
-            self._memory = made.enter_context(contextlib.closing(registered))
-            self._queue = made.enter_context(contextlib.closing(sending_queue(adapter)))
+            self._memory = cleanup.enter_context(contextlib.closing(registered))
+            self._queue = cleanup.enter_context(contextlib.closing(sending_queue(adapter)))
             self.address = self._queue.address(gid)
-            self._made = made.pop_all()
+            self._cleanup = cleanup.pop_all()
 
     def connect(self, peer: QueueAddress) -> tuple[int, int]:
-        """Address and key by which this peer alone may write a page here, and read it, until the end of the trial."""
+        """Connect to ``peer`` and return the address and rkey of a page that only this peer may write and read."""
         self._queue.connect(peer, self._gid)
         landing = self._pages[1].ctypes.data
-        return landing, self._queue.let_write(self._memory, landing, _PAGE, readable=True)
+        return landing, self._queue.let_write(self._memory, landing, _PAGE_BYTES, readable=True)
 
     def write_and_read(self, landing: int, key: int) -> None:
-        """Write a page through the peer's memory window, as under a grant, read it back, and compare.
+        """Write a page to the peer's memory window at address ``landing`` with rkey ``key``, and read it back.
 
-        Raises the typed error of what failed; InternalError where bytes differ.
+        Raises InternalError if the data differs.
         """
-        from pyverbs import enums
-        from pyverbs.wr import SGE, SendWR
-
         written, _, read = self._pages
-        for local, verb in ((written, enums.IBV_WR_RDMA_WRITE), (read, enums.IBV_WR_RDMA_READ)):
-            with (
-                SGE(local.ctypes.data, _PAGE, self._memory.lkey) as extent,
-                SendWR(opcode=verb, num_sge=1, sg=[extent]) as request,
-            ):
-                request.set_wr_rdma(key, landing)
-                self._queue.carry_out(request)
+        with translate_errors(f"the write/read test failed on {self._port}"):
+            from pyverbs.wr import SGE, SendWR
+
+            for local, verb in ((written, constants.IBV_WR_RDMA_WRITE), (read, constants.IBV_WR_RDMA_READ)):
+                with (
+                    SGE(local.ctypes.data, _PAGE_BYTES, self._memory.lkey) as extent,
+                    SendWR(opcode=verb, num_sge=1, sg=[extent]) as request,
+                ):
+                    request.set_wr_rdma(key, landing)
+                    self._queue.carry_out(request)
         if not (written == read).all():
-            raise InternalError(f"{self._port} changed bytes", why="a page that was written and read back differs")
+            raise InternalError(f"data was corrupted on {self._port}", why="the page read back differs from the page written")
+
+    def write_natively(self, landing: int, key: int) -> None:
+        """Write the page through the native core, which depends on pyverbs' object layout and on the libibverbs it loaded."""
+        page = (self._pages[0].ctypes.data, _PAGE_BYTES, self._memory.lkey)
+        with translate_errors(f"the native core cannot use the queue pairs of {self._port}"):
+            status = WorkStatus(try_pair(self._queue.qp, _WRITE_SECONDS, page, (landing, key)))
+        if status is not WorkStatus.SUCCESS:
+            raise work_error(status, Where(Stage.CONNECT))
 
     def close(self) -> None:
-        """The peer's key is void after this."""
-        self._made.close()
+        """Destroy the queue pair and invalidate the peer's rkey."""
+        with translate_errors(f"{self._port} cannot release the test resources"):
+            self._cleanup.close()
 
 
 def write_and_read(adapter: Adapter, gid: Gid) -> None:
-    """Try a port alone, between two queue pairs of its own. Raises as :class:`Trial`."""
-    with contextlib.closing(Trial(adapter, gid)) as here, contextlib.closing(Trial(adapter, gid)) as there:
-        here.connect(there.address)
-        here.write_and_read(*there.connect(here.address))
+    """Run the write/read test in loopback between two queue pairs of one port. Raises KvferryError on failure."""
+    with contextlib.closing(Trial(adapter, gid)) as initiator, contextlib.closing(Trial(adapter, gid)) as target:
+        initiator.connect(target.address)
+        window = target.connect(initiator.address)
+        initiator.write_and_read(*window)
+        if try_pair is not None:
+            initiator.write_natively(*window)
 
 
 def refusal_of_dma_bufs(adapter: Adapter) -> KvferryError | None:
-    """Why the device does not take an accelerator's memory as a dma-buf; None where it does.
+    """Return None if the device can register dma-bufs, otherwise the error that explains why it cannot.
 
-    It is given a descriptor that is none: only who takes them looks at it, and finds it invalid.
+    The probe needs no GPU. It passes a descriptor that is not a dma-buf, which only a driver with dma-buf support inspects and
+    rejects with EINVAL.
     """
     with Path("/dev/null").open("rb") as no_dma_buf:
         try:

@@ -266,7 +266,7 @@ def test_a_port_that_links_would_refuse_is_not_ok(
     add_device(root, "mlx5_0", {0: ("10.0.1.1", "RoCE v2", "eth1")})
     rows = {row.what: row for row in rdma.examine(GIB, True, root)}
     assert (rows["RDMA mlx5_0/1"].state, rows["RDMA"].state) == (State.MISSING, State.MISSING)
-    assert f"take {sends} requests, with {inline} bytes" in rows["RDMA mlx5_0/1"].why
+    assert f"support {sends} work requests and {inline} inline bytes" in rows["RDMA mlx5_0/1"].why
 
 
 @pytest.mark.parametrize(("limit", "state"), [(GIB, State.OK), (GIB - 1, State.MISSING)])

@@ -30,7 +30,7 @@ def test_one_for_another_python_is_told(tmp_path: Path) -> None:
     (tmp_path / "pyverbs/__init__.py").touch()
     (tmp_path / "pyverbs/device.cpython-27-x86_64-linux-gnu.so").touch()
     said = loaded_from(tmp_path)
-    assert "device.cpython-27-x86_64-linux-gnu.so was built for another Python" in said
+    assert "device.cpython-27-x86_64-linux-gnu.so may not match Python" in said
 
 
 def test_nothing_else_of_its_folder_can_be_imported(tmp_path: Path) -> None:

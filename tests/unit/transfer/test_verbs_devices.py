@@ -72,5 +72,5 @@ def test_ports_that_cannot_be_used_are_refused_by_name(tmp_path: Path) -> None:
     assert [port.iwarp for port in ports] == [False, False, True]
     with pytest.raises(ConfigError) as refused:
         ports_toward(ports, ip_address("10.0.1.2"), None)
-    for reason in ("mlx5_2/1 is DOWN", "it has RoCE v2 fe80::1", "siw0/1 cannot be used: it is an iWARP device"):
+    for reason in ("mlx5_2/1 is DOWN", "available GIDs: RoCE v2 fe80::1", "siw0/1 cannot be used: iWARP"):
         assert reason in refused.value.why

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import errno
+import os
+import shutil
+import subprocess
 
 import pytest
 
 from kvferry.errors import ConfigError, MemoryUnavailableError, PeerUnavailableError, Reason, StaleGrantError, Where
-from kvferry.transfer.verbs.binding import load
+from kvferry.transfer.verbs import constants
 from kvferry.transfer.verbs.faults import WorkStatus, set_up_error, work_error
 from kvferry.types import Path
 
@@ -29,17 +32,16 @@ def test_statuses_that_callers_tell_apart() -> None:
     assert work_error(WorkStatus.WR_FLUSH_ERR, WHERE).reason is Reason.CANCELLED
 
 
-def test_numbers_are_those_of_libibverbs() -> None:
-    try:
-        load()
-    except ConfigError as error:
-        pytest.skip(str(error))
-    from pyverbs import enums
-
-    theirs = {name.removeprefix("IBV_WC_"): int(getattr(enums, name)) for name in dir(enums) if name.startswith("IBV_WC_")}
-    known = {status.name: status.value for status in WorkStatus if status.name in theirs}
-    assert known == {name: theirs[name] for name in known}
-    assert len(known) >= 22
+@pytest.mark.skipif(
+    not (shutil.which("cc") and os.access("/usr/include/infiniband/verbs.h", os.R_OK)), reason="needs cc and libibverbs-dev"
+)
+def test_constants_match_the_libibverbs_header() -> None:
+    values = {name: value for name, value in vars(constants).items() if name.startswith("IBV_")}
+    values |= {f"IBV_WC_{status.name}": status.value for status in WorkStatus}
+    checks = "".join(f'_Static_assert({name} == {value}, "{name}");\n' for name, value in values.items())
+    source = f"#include <infiniband/verbs.h>\n{checks}"
+    done = subprocess.run(["cc", "-fsyntax-only", "-xc", "-"], input=source, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(
