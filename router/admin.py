@@ -9,6 +9,7 @@ from typing import Any
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffRecord
 from kvferry.node import Holding, NodeState, NodeStatus, WorkerInfo
+from kvferry.redact import redact
 from kvferry.router.members import Membership, PairState, PairStatus
 from kvferry.router.watch import Answer
 from kvferry.types import NodeAddress, PoolCounts, Role, is_probe, request_of
@@ -26,18 +27,18 @@ def readiness(members: Membership, directory_error: KvferryError | None) -> dict
     pairs = [_pair(status) for status in members.statuses()]
     directory_only, why = members.are_stores(), None
     if directory_only:
-        why = "this router only keeps the directory of stores: no requests go through it"
+        why = "this router only hosts the directory for KV stores: no requests go through it"
     elif not members.is_whole():
         untested = sum(pair["state"] == PairState.NEW.value for pair in pairs)
         failed = sum(pair["state"] == PairState.FAILED.value for pair in pairs)
         why = (
-            f"{untested} pairs are being tried and {failed} do not work"
+            f"{untested} pairs are being probed and {failed} have failed"
             if untested or failed
-            else "no pair of a prefill and a decode worker is there"
+            else "no compatible prefill/decode pair is registered"
             if not pairs
-            else f"no worker for routers is at {', '.join(node.address.node for node in members.waits_for())} yet"
+            else f"no worker has attached to {', '.join(node.address.node for node in members.waits_for())} yet"
             if members.waits_for()
-            else "no pair works at present"
+            else "no pair is healthy"
         )
     return {
         "ready": members.is_ready(),
@@ -205,4 +206,4 @@ def _handoff(record: HandoffRecord) -> dict[str, Any]:
 
 
 def _text(error: KvferryError | NodeStatus | None) -> str | None:
-    return str(error) if isinstance(error, KvferryError) else None
+    return redact(str(error)) if isinstance(error, KvferryError) else None

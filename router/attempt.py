@@ -147,7 +147,7 @@ class Attempts:
         """The commands that answer ``event``. Raises InternalError, and changes nothing, where it cannot come now."""
         act = _TRANSITIONS.get((self.state, type(event)))
         if act is None:
-            raise InternalError(f"event {event} cannot come in state {self.state.value}")
+            raise InternalError(f"event {event} is not valid in state {self.state.value}")
         commands = act(self, event, now)
         return [*commands]
 
@@ -182,7 +182,7 @@ class Attempts:
         assert isinstance(event, FirstToken)  # noqa: S101 - the table's key says so
         self._has_token = True
         if self._seen is not None and (event.last or event.token != self._seen):
-            return [*self._stop("its answer is not the one that the client has begun to get"), *self._end(_another_answer())]
+            return [*self._stop("the retry produced a different first token"), *self._end(_another_answer())]
         if event.last or not self._rules.needs_decode:
             return [Emit(), *self._stop("the first token was the last"), *self._end(None)]
         self.state = State.DECODING
@@ -220,7 +220,7 @@ class Attempts:
         """CLOSING: all tokens are there; whatever happens now ends the request well."""
         if isinstance(event, Decoded) or (isinstance(event, (Closed, Failed)) and event.part is not Part.PREFILL):
             return []
-        return [*self._stop("the answer is whole"), *self._end(None)]
+        return [*self._stop("the response is complete"), *self._end(None)]
 
     def _failed(self, event: Event, now: float) -> Sequence[Command]:
         assert isinstance(event, Failed)  # noqa: S101 - the table's key says so
@@ -272,20 +272,20 @@ class Attempts:
     def _expire(self, _: Event, __: float) -> Sequence[Command]:
         if self._full_since is not None and self.state in (State.WAITING, State.CHOOSING, State.GRANTING):
             return self._end(self._last_error)  # it never had room: come back later
-        before = f"; the attempt before failed: {self._last_error}" if self._last_error else ""
+        before = f"; the previous attempt failed: {self._last_error}" if self._last_error else ""
         stage, awaited = _STAGE_OF_STATE[self.state], _AWAITED[self.state]
         if self.state is State.DECODING and not self._decode_has_spoken:
-            stage, awaited = Stage.HANDOFF, "the prompt's pages"
+            stage, awaited = Stage.HANDOFF, "the KV transfer"
         error = DeadlineExceededError(
-            "the request was not done in time",
+            "the request timed out",
             where=Where(stage=stage),
             why=f"it was waiting for {awaited}{before}",
-            hint="Raise --request-timeout, ask for fewer tokens, or add workers.",
+            hint="Raise --request-timeout, request fewer tokens, or add workers.",
         )
-        return [*self._stop("the request's time is over"), *self._end(error)]
+        return [*self._stop("the request timed out"), *self._end(error)]
 
     def _leave(self, _: Event, __: float) -> Sequence[Command]:
-        return [*self._stop("the client left"), *self._end(CancelledByCallerError("the client left"))]
+        return [*self._stop("the client disconnected"), *self._end(CancelledByCallerError("the client disconnected"))]
 
     def _stop(self, why: str) -> list[Command]:
         commands: list[Command] = [Cancel(part) for part in (Part.PREFILL, Part.DECODE) if part in self._running]
@@ -312,10 +312,10 @@ def _ended_early(part: Part) -> KvferryError:
 
 def _another_answer() -> KvferryError:
     return ChecksumMismatchError(
-        "the answer cannot go on",
+        "the response stream cannot continue",
         where=Where(stage=Stage.PREFILL),
-        why="the prompt's pages arrived changed, and when it was computed again, its answer began with another token",
-        hint="Ask again.",
+        why="the KV transfer was corrupt, and the repeated prefill produced a different first token",
+        hint="Retry the request.",
     )
 
 
@@ -332,8 +332,8 @@ _STAGE_OF_STATE = {
 
 # What a request whose time is over was waiting for.
 _AWAITED = {
-    State.CHOOSING: "a pair of workers that is ready",
-    State.GRANTING: "blocks for its prompt",
+    State.CHOOSING: "a ready prefill/decode pair",
+    State.GRANTING: "KV blocks on the decode instance",
     State.PREFILLING: "the first token",
     State.DECODING: "the next token",
     State.WAITING: "its next attempt",

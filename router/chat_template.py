@@ -82,7 +82,7 @@ def _source(model_dir: Path, config: Mapping[str, Any]) -> str | None:
     if isinstance(source, list):  # several by name; the one for plain conversations is "default"
         source = next((entry.get("template") for entry in source if entry.get("name") == "default"), None)
     if source is not None and not isinstance(source, str):
-        raise ValueError("chat_template is not a text")
+        raise ValueError("chat_template is not a string")
     return source
 
 

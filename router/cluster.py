@@ -17,6 +17,7 @@ from kvferry.logs import shown
 from kvferry.metrics import Metrics
 from kvferry.node import NodeState, WorkerInfo
 from kvferry.proto.codec.channels import Channels
+from kvferry.redact import redact
 from kvferry.router.index import Index
 from kvferry.router.members import Membership, Pair, PairState
 from kvferry.router.policy import Chance, Shares, choose
@@ -101,17 +102,17 @@ class Cluster:
                 return pair
             if ready and tokens > self.members.most_tokens(model):
                 raise ContextLengthError(
-                    f"prompt: its KV needs {tokens} tokens of blocks, more than the pools of any two workers have",
+                    f"prompt: needs KV blocks for {tokens} tokens, which exceeds the pool capacity of every pair",
                     hint="Shorten the prompt, or start daemons with a larger --pool-bytes.",
                     field="prompt",
                 )
             left = give_up - self._clock.now()
             if left <= 0 or not self.members.has_served(model):
                 raise NoWorkersError(
-                    f"no pair of workers is ready for model {model} with room for {tokens} tokens",
+                    f"no pair of workers is ready for model {model} with capacity for {tokens} tokens",
                     where=Where(stage=Stage.ADMISSION),
                     why=self._lacking(model, tokens),
-                    hint="See /ready for what each pair lacks, and retry.",
+                    hint="See /ready for the state of each pair, and retry.",
                 )
             try:
                 async with asyncio.timeout(left):
@@ -124,10 +125,10 @@ class Cluster:
         of_model = [status for status in self.members.statuses() if status.pair.model == model]
         lacking = [status for status in of_model if status.state is not PairState.READY]
         for status in sorted(lacking, key=lambda status: tokens > status.pair.most_tokens):
-            return f"{status.pair}: {status.error or 'its first probe has not ended'}"
+            return f"{status.pair}: {status.error or 'its first probe has not finished'}"
         if of_model:
-            return "those that have it are away"
-        return "no two of the nodes that are there serve it together"
+            return "the workers with enough capacity are unavailable"
+        return "no compatible prefill/decode pair is registered"
 
     def leave(self, address: NodeAddress) -> None:
         """A request is done with this node."""
@@ -154,11 +155,11 @@ class Cluster:
         except KvferryError as error:
             # The directory is soft state: without it, those that were there go on serving.
             if self.directory_error is None:
-                log.warning("the directory does not answer: %s", error)
+                log.warning("the directory is unreachable: %s", redact(str(error)))
             self.directory_error = error
             return
         if self.directory_error is not None:
-            log.info("the directory answers again")
+            log.info("the directory is reachable again")
             self.directory_error = None
         self.members.observe(listing, self._clock.now())
         self._tell_changes()
@@ -174,7 +175,7 @@ class Cluster:
         except KvferryError as error:
             result = error
         except Exception as defect:  # the task's edge: a pair whose probe never ends is never tried again
-            log.exception("a probe failed by a defect: %s", shown(pair=pair))
+            log.exception("internal error in a probe: %s", shown(pair=pair))
             result = InternalError("the probe failed", why=repr(defect), hint="Please report this.")
         news = self.members.probed(pair, result, self._clock.now())
         if isinstance(result, HandoffReport):
@@ -195,7 +196,7 @@ class Cluster:
                 role = worker.role.value if worker else "no worker"
                 log.info("%s", shown(node=address, state=state.value, role=role, model=worker and worker.model))
         for address in self._known.keys() - nodes.keys():
-            log.info("node is gone: %s", shown(node=address))
+            log.info("node left: %s", shown(node=address))
         if nodes != self._known:
             for entry in self.members.incompatible():
                 log.warning("%s", entry.error)

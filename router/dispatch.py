@@ -91,7 +91,7 @@ class Dispatcher:
         self._background.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, KvferryError):
-            log.error("what a request left behind failed by a defect", exc_info=error)
+            log.error("internal error while cleaning up after a request", exc_info=error)
 
     def count_handoff(self, report: HandoffReport) -> None:
         path = report.path.value
@@ -269,7 +269,7 @@ class Run:
         except KvferryError as error:
             await self._events.put((number, steps.Failed(failed, self._placed(error, failed)), None))
         except Exception as defect:
-            log.exception("%s failed by a defect", failed.value)
+            log.exception("internal error during %s", failed.value)
             internal = InternalError(f"{failed.value} failed", where=Where(stage=failed.stage), why=repr(defect))
             await self._events.put((number, steps.Failed(failed, internal), None))
 
@@ -330,7 +330,7 @@ class Run:
                 ) from error
             raise
         if self._end is not None or number != self._machine.attempt:
-            await self._dispatcher.revoke(pair, ticket, "it came too late")
+            await self._dispatcher.revoke(pair, ticket, "the attempt ended before the grant arrived")
             return None
         try:  # the directory may be away, and others serve at that address by now
             require_same_fingerprint(pair.decode.worker.fingerprint, ticket.fingerprint, str(address), Stage.GRANT)

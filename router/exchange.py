@@ -68,7 +68,7 @@ class Endpoint:
         if len(self._running) >= self._service.max_requests:
             await exchange.refuse(
                 OverloadedError(
-                    f"{self._service.max_requests} requests are being served already",
+                    f"the limit of {self._service.max_requests} concurrent requests is reached",
                     where=Where(stage=Stage.ADMISSION),
                     hint="Retry later, or raise --max-requests.",
                 )
@@ -137,7 +137,7 @@ class Exchange(ABC):
             await _end(tasks)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FAREWELL_SECONDS):
-                    await self._fail(NoWorkersError("the router is stopping", hint="Retry with another one."))
+                    await self._fail(NoWorkersError("the router is stopping", hint="Retry on another router."))
         finally:
             await _end(tasks)
             self._account()
@@ -151,10 +151,10 @@ class Exchange(ABC):
         except _TooLargeError:
             self._outcome = "too_large"
             await _discard_rest(self._receive, Headers(scope=self._scope))
-            message = f"the body is larger than {limit} bytes, the most this router takes"
+            message = f"the request body exceeds the limit of {limit} bytes (--max-body-bytes)"
             await self._respond(plain_error_response(413, message, "request_too_large", {"connection": "close"}))
         except TimeoutError:
-            await self._fail(DeadlineExceededError("the body did not arrive in time", where=Where(stage=Stage.ADMISSION)))
+            await self._fail(DeadlineExceededError("timed out reading the request body", where=Where(stage=Stage.ADMISSION)))
         except CancelledByCallerError as error:
             self._outcome = error.reason.value
         return None
@@ -165,7 +165,7 @@ class Exchange(ABC):
             async with asyncio.timeout(left):
                 await self._answer(body)
         except TimeoutError:
-            error = DeadlineExceededError("the request was not done in time", where=Where(stage=Stage.ADMISSION))
+            error = DeadlineExceededError("the request timed out", where=Where(stage=Stage.ADMISSION))
             self._outcome = error.reason.value
             if not self._started:
                 await self._fail(error)
@@ -176,7 +176,7 @@ class Exchange(ABC):
         except KvferryError as error:
             await self._fail(error)
         except Exception as defect:
-            log.exception("a request failed by a defect: %s", shown(request=self.id))
+            log.exception("internal error in a request: %s", shown(request=self.id))
             await self._fail(InternalError("the request failed", why=type(defect).__name__, hint="Please report this."))
 
     async def _start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
@@ -228,7 +228,7 @@ async def _read_body(receive: Receive, headers: Headers, limit: int) -> bytes:
     while True:
         message = await receive()
         if message["type"] == "http.disconnect":
-            raise CancelledByCallerError("the client left before its request was whole")
+            raise CancelledByCallerError("the client disconnected while sending the request body")
         part = message.get("body", b"")
         size += len(part)
         if size > limit:

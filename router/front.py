@@ -19,7 +19,7 @@ from kvferry.generation import FinishReason, Token
 from kvferry.node import WorkerInfo
 from kvferry.router.dispatch import Dispatcher, Job, Run
 from kvferry.router.exchange import Exchange, Service
-from kvferry.router.jobs import namespace_of, prompt_ids, sampling
+from kvferry.router.jobs import names_directory, namespace_of, prompt_ids, sampling
 from kvferry.router.replies import ChatReply, CompletionReply, Reply, extension, usage
 from kvferry.router.schema import ChatBody, CompletionBody, parse_body
 from kvferry.router.text import TextStream
@@ -45,10 +45,13 @@ class Front(Service):
         worker = members.worker(model)
         if worker is not None:
             return worker
+        matches = [each for each in map(members.worker, members.models()) if each and names_directory(model, each.model_dir)]
+        if len(matches) == 1:
+            return matches[0]
         if not members.models():
             raise NoWorkersError("no worker has been announced yet", where=Where(stage=Stage.ADMISSION), hint="See /ready.")
         raise UnknownModelError(
-            f"model: there is no model {model!r}", hint="This router serves " + ", ".join(members.models()) + ".", field="model"
+            f"model: {model!r} does not exist", hint="This router serves " + ", ".join(members.models()) + ".", field="model"
         )
 
 
@@ -71,14 +74,14 @@ class Generation(Exchange):
             body = await asyncio.to_thread(parse_body, self._body, raw)
         else:
             body = parse_body(self._body, raw)
-        namespace = namespace_of(body.kv_namespace, Headers(scope=self._scope))
+        namespace = namespace_of(body.kv_namespace, Headers(scope=self._scope), body.cache_salt)
         worker = self._front.worker(body.model)
-        self._model = body.model  # not before: it goes into the log, which takes no line breaks of clients
+        self._model = worker.model
         text = await self._front.tokenizers.of(worker)
         prompt = await asyncio.to_thread(prompt_ids, body, text, worker.context)
         job = Job(
             id=self.id,
-            model=body.model,
+            model=worker.model,
             namespace=namespace,
             prompt=prompt,
             sampling=sampling(body, len(prompt), worker.context),
@@ -92,7 +95,7 @@ class Generation(Exchange):
         run = self._run = Run(job, self._front.dispatcher, lambda: TextStream(text.decode, body.stop, before))
         kind = ChatReply if isinstance(body, ChatBody) else CompletionReply
         logprobs = job.sampling.top_logprobs is not None
-        reply = kind(self.id, body.model, int(time.time()), text.shown, logprobs, body.return_token_ids)
+        reply = kind(self.id, worker.model, int(time.time()), text.shown, logprobs, body.return_token_ids)
         prompt_ids_shown = {"prompt_token_ids": prompt} if body.return_token_ids else {}
         if body.stream:
             include_usage = bool(body.stream_options and body.stream_options.include_usage)

@@ -66,7 +66,7 @@ def error_body(error: KvferryError) -> dict[str, Any]:
 def error_event(error: KvferryError) -> dict[str, Any]:
     """The same for a stream that has begun, whose headers no longer can say that it is worth asking again."""
     if HTTP[error.reason].again and not error.hint:
-        error = type(error)(error.what, where=error.where, why=error.why, hint="Ask again.", field=error.field)
+        error = type(error)(error.what, where=error.where, why=error.why, hint="Retry the request.", field=error.field)
     return error_body(error)
 
 

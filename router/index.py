@@ -11,6 +11,7 @@ from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory
 from kvferry.logs import shown
+from kvferry.redact import redact
 from kvferry.types import NodeAddress
 
 __all__ = ["Index"]
@@ -41,9 +42,9 @@ class Index:
             async with asyncio.timeout(seconds):
                 replicas = await self._directory.locate(keys)
         except TimeoutError:
-            self._leave_alone(f"it has not said within {seconds:.2g} s who has {len(keys)} blocks")
+            self._leave_alone(f"the lookup of {len(keys)} blocks timed out after {seconds:.2g} s")
         except KvferryError as error:
-            self._leave_alone(str(error))
+            self._leave_alone(redact(str(error)))
         else:
             return {replica.address: replica.blocks / len(keys) for replica in replicas}
         return {}
@@ -52,4 +53,4 @@ class Index:
         now = self._clock.now()
         if now >= self._again_at:  # others may have asked at the same time
             self._again_at = now + _PAUSE_SECONDS
-            log.warning("requests are placed by load alone for a while: %s", shown(seconds=_PAUSE_SECONDS, directory=why))
+            log.warning("prefix lookups are paused; routing by load only: %s", shown(seconds=_PAUSE_SECONDS, directory=why))

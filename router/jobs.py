@@ -1,37 +1,44 @@
-"""From a checked body to what the engine is asked: namespace, prompt ids and sampling, within the model's context."""
+"""Turns a validated request body into the reference engine's input: model, token IDs and sampling parameters."""
 
 from __future__ import annotations
 
+import posixpath
 import secrets
+from pathlib import PurePosixPath
 
 from starlette.datastructures import Headers
 
 from kvferry.errors import ContextLengthError, InvalidRequestError
 from kvferry.generation import SamplingParams
 from kvferry.keys import Namespace
-from kvferry.router.schema import MAX_NAMESPACE, ChatBody, CompletionBody
+from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
+from kvferry.router.schema import ChatBody, CompletionBody
 from kvferry.router.tokenizer import ModelText
 
-__all__ = ["NAMESPACE_HEADER", "namespace_of", "prompt_ids", "sampling"]
-
-NAMESPACE_HEADER = "x-kvferry-namespace"
+__all__ = ["NAMESPACE_HEADER", "names_directory", "namespace_of", "prompt_ids", "sampling"]
 
 _DEFAULT_COMPLETION_TOKENS = 16
 
 
-def namespace_of(field: str | None, headers: Headers) -> Namespace:
-    header = headers.get(NAMESPACE_HEADER)
-    if header is not None and len(header) > MAX_NAMESPACE:
-        raise InvalidRequestError(
-            f"{NAMESPACE_HEADER}: may have at most {MAX_NAMESPACE} characters, has {len(header)}", field=NAMESPACE_HEADER
-        )
-    if field is not None and header is not None and field != header:
-        raise InvalidRequestError(f"kv_namespace: contradicts the header {NAMESPACE_HEADER}", field="kv_namespace")
-    return Namespace(field if field is not None else header or "")
+def namespace_of(field: str | None, headers: Headers, cache_salt: str | None = None) -> Namespace:
+    """Return the cache namespace of a request whose ``kv_namespace`` is ``field``. Raises InvalidRequestError."""
+    return Tenant.parse(headers.getlist(NAMESPACE_HEADER), field, cache_salt).namespace
+
+
+def names_directory(name: str, model_dir: str) -> bool:
+    """Return whether ``--model name`` can have resolved to ``model_dir``, as a hub name or as a path.
+
+    The worker's home and working directories are unknown here, so a relative path matches by its trailing components.
+    """
+    actual = PurePosixPath(posixpath.normpath(model_dir)).parts
+    if actual[-3:-1] == ("models--" + name.replace("/", "--"), "snapshots"):
+        return True
+    typed = tuple(part for part in PurePosixPath(posixpath.normpath(name)).parts if part not in ("..", "~"))
+    return not typed or actual[-len(typed) :] == typed
 
 
 def prompt_ids(body: ChatBody | CompletionBody, text: ModelText, context: int) -> tuple[int, ...]:
-    """Token ids of the prompt, at least one place short of the context. Raises InvalidRequestError or ContextLengthError."""
+    """Tokenize the prompt. Raises InvalidRequestError, or ContextLengthError if no output token fits into ``context``."""
     if isinstance(body, ChatBody):
         field, ids = "messages", text.chat_prompt(body.messages, context)
     elif isinstance(body.prompt, str):
@@ -40,24 +47,25 @@ def prompt_ids(body: ChatBody | CompletionBody, text: ModelText, context: int) -
         field, ids = "prompt", body.prompt
         if max(ids) >= text.tokens:
             raise InvalidRequestError(
-                f"prompt: holds token id {max(ids)}, but the model's ids end at {text.tokens - 1}", field="prompt"
+                f"prompt: contains token ID {max(ids)}, but the model's largest ID is {text.tokens - 1}", field="prompt"
             )
     if len(ids) >= context:
         raise ContextLengthError(
-            f"{field}: has {len(ids)} tokens, and the model's maximum context length is {context} tokens, answer included",
+            f"{field}: has {len(ids)} tokens, and the model's maximum context length is {context} tokens, including the output",
             field=field,
         )
     return ids
 
 
 def sampling(body: ChatBody | CompletionBody, prompt_tokens: int, context: int) -> SamplingParams:
+    """Build sampling parameters with OpenAI's defaults. Raises ContextLengthError if the requested output does not fit."""
     room = context - prompt_tokens
     chat = isinstance(body, ChatBody)
     asked = (body.max_completion_tokens or body.max_tokens) if isinstance(body, ChatBody) else body.max_tokens
     if asked is not None and asked > room:
         field = "max_completion_tokens" if isinstance(body, ChatBody) and body.max_completion_tokens else "max_tokens"
         raise ContextLengthError(
-            f"{field}: is {asked}, and {room} are left: the prompt has {prompt_tokens} tokens, "
+            f"{field}: is {asked}, but only {room} tokens remain: the prompt has {prompt_tokens} tokens, "
             f"and the model's maximum context length is {context} tokens",
             field=field,
         )
@@ -68,6 +76,7 @@ def sampling(body: ChatBody | CompletionBody, prompt_tokens: int, context: int) 
         top_k=body.top_k or 0,
         seed=secrets.randbits(63) if body.seed is None else body.seed % 2**64,
         max_tokens=asked if asked is not None else room if chat else min(_DEFAULT_COMPLETION_TOKENS, room),
+        stop_token_ids=tuple(body.stop_token_ids or ()),
         ignore_eos=bool(body.ignore_eos),
         top_logprobs=top_logprobs,
     )

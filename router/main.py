@@ -29,6 +29,7 @@ from kvferry.metrics import Metrics
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.redact import redact
 from kvferry.router import app
 from kvferry.router.cluster import Cluster
 from kvferry.router.dispatch import Dispatcher
@@ -121,7 +122,7 @@ class Router:
             raise ModelFilesError(
                 f"the tokenizer in {directory} cannot be loaded",
                 why=f"reading it takes more than {_TOKENIZER_SECONDS:g} s",
-                hint="Does its disk answer?",
+                hint="Check that the file system is responsive.",
             ) from None
         return await probe(self._dispatcher, pair)
 
@@ -138,7 +139,7 @@ def run(config: RouterConfig) -> int:
         die_with_parent()
     if bool(config.prefill) != bool(config.decode):
         given, missing = ("--prefill", "--decode") if config.prefill else ("--decode", "--prefill")
-        raise ConfigError(f"{given} needs {missing}", hint="Name a server of each kind, or neither for workers of kvferry.")
+        raise ConfigError(f"{given} needs {missing}", hint="Pass both flags for vLLM, or neither for reference workers.")
     asyncio.run(_front_engines(config) if config.prefill else _serve(config))
     return 0
 
@@ -226,7 +227,7 @@ async def _serve(config: RouterConfig) -> None:
 async def _open_directory(config: RouterConfig, stack: AsyncExitStack) -> Directory:
     if config.directory != "embedded":
         if "://" not in config.directory:
-            raise ConfigError(f"--directory {config.directory!r} is unknown", hint="Use embedded or redis://…")
+            raise ConfigError(f"--directory {redact(config.directory)!r} is not valid", hint="Use embedded or redis://…")
         from kvferry.kvstore.redis_directory import RedisDirectory  # its client is an extra
 
         shared = RedisDirectory(config.directory)
@@ -250,7 +251,7 @@ def _listen(host: str, port: int, silent_seconds: float) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         if not 0 <= port < 1 << 16:
-            raise OSError(errno.EINVAL, "ports are 0 to 65535")
+            raise OSError(errno.EINVAL, "the port must be between 0 and 65535")
         listener = socket.create_server((host, port), family=family, backlog=1024)
         milliseconds = max(1, int(min(silent_seconds * 1e3, _MOST_MILLISECONDS)))
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)  # connections inherit both
@@ -258,4 +259,4 @@ def _listen(host: str, port: int, silent_seconds: float) -> socket.socket:
         return listener
     except OSError as error:
         why = error.strerror or str(error)
-        raise ConfigError(f"cannot listen on {host}:{port}", why=why, hint="Is it in use? Choose another --port.") from error
+        raise ConfigError(f"cannot listen on {host}:{port}", why=why, hint="Choose another --port or --host.") from error

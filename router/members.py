@@ -460,7 +460,7 @@ def _matches(members: Sequence[Member]) -> Iterable[tuple[Member, Member]]:
 
 def _incompatibility(prefill: Member, decode: Member) -> KvferryError | None:
     """Why pages of one cannot be used by the other. Block sizes may differ."""
-    what = f"prefill worker {prefill.address} and decode worker {decode.address} cannot serve together"
+    what = f"prefill worker {prefill.address} and decode worker {decode.address} are incompatible"
     wrong_model = fingerprint_differences(prefill.worker.fingerprint, decode.worker.fingerprint)
     if wrong_model:
         return FingerprintMismatchError(what, why=render_differences(wrong_model), hint="Serve the same model files with both.")

@@ -43,7 +43,7 @@ async def probe(dispatcher: Dispatcher, pair: Pair) -> HandoffReport:
             tokens += 1
     if run.report is None or tokens != _TOKENS:
         raise InternalError(
-            "the probe was answered without a hand-off",
+            "the probe completed without a hand-off",
             where=Where(Stage.HANDOFF, str(pair.prefill.address)),
             why=f"{tokens} of {_TOKENS} tokens, {'a' if run.report else 'no'} report",
         )

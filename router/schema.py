@@ -1,11 +1,12 @@
-"""What clients may send: the bodies of OpenAI's two endpoints, checked field by field.
+"""Request bodies that the reference backend accepts, validated field by field.
 
-Fields of OpenAI's API that change the answer and are not served are refused by name; unknown ones are ignored, as clients
-send many that change nothing here.
+An OpenAI or vLLM field that would change the response is either implemented or refused by name. Other fields are ignored,
+because clients send many that are only metadata.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import (
@@ -21,6 +22,7 @@ from pydantic import (
 from pydantic_core import PydanticCustomError
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router.api.tenants import MAX_NAMESPACE
 
 __all__ = ["MAX_NAMESPACE", "ChatBody", "CompletionBody", "Message", "StreamOptions", "parse_body"]
 
@@ -28,7 +30,29 @@ _MAX_STOPS = 4
 _MAX_STOP_CHARACTERS = 1024
 _MAX_TOKEN = 2**31 - 1
 _MAX_LOGPROBS = 20
-MAX_NAMESPACE = 256
+
+# Fields that the reference engine does not implement, each with the values besides null at which it has no effect.
+_UNSUPPORTED: dict[str, tuple[object, ...]] = {
+    **dict.fromkeys(("presence_penalty", "frequency_penalty", "min_p", "min_tokens", "routed_experts_prompt_start"), (0,)),
+    **dict.fromkeys(("repetition_penalty", "length_penalty", "best_of"), (1,)),
+    **dict.fromkeys(("echo", "use_beam_search", "include_stop_str_in_output", "continue_final_message"), (False,)),
+    **dict.fromkeys(("return_tokens_as_token_ids", "return_token_offsets", "return_prompt_text", "watermarking"), (False,)),
+    **dict.fromkeys(("skip_special_tokens", "spaces_between_special_tokens"), (True,)),
+    **dict.fromkeys(("add_generation_prompt", "include_reasoning"), (True,)),
+    **dict.fromkeys(("tools", "functions", "documents", "bad_words", "logprob_token_ids", "logits_processors"), ([],)),
+    **dict.fromkeys(("logit_bias", "structured_outputs", "chat_template_kwargs", "vllm_xargs", "repetition_detection"), ({},)),
+    **dict.fromkeys(("kv_transfer_params", "ec_transfer_params"), ({},)),
+    **dict.fromkeys(("guided_json", "guided_regex", "guided_choice", "guided_grammar", "structural_tag"), ()),
+    **dict.fromkeys(("allowed_token_ids", "prompt_logprobs", "prompt_embeds", "truncate_prompt_tokens", "chat_template"), ()),
+    **dict.fromkeys(("reasoning_effort", "audio", "web_search_options"), ()),
+    **dict.fromkeys(("tool_choice", "function_call"), ("none", "auto")),
+    "thinking_token_budget": (-1,),
+    "response_format": ({"type": "text"},),
+    "modalities": (["text"],),
+    "verbosity": ("medium",),
+    "suffix": ("",),
+}
+_UNSUPPORTED_IN_MESSAGE = dict.fromkeys(("tool_calls", "function_call", "audio", "tools"), ([],))
 
 
 def _wrong(message: str) -> PydanticCustomError:
@@ -36,8 +60,14 @@ def _wrong(message: str) -> PydanticCustomError:
 
 
 def _at(field: str, message: str) -> PydanticCustomError:
-    """An error of a whole model that names the field at fault."""
+    """Build an error for a model validator, which must name the offending field itself."""
     return PydanticCustomError("value_error", "{message}", {"message": message, "field": field})
+
+
+def _refuse_unsupported(model: BaseModel, neutral: Mapping[str, tuple[object, ...]]) -> None:
+    for name, value in model:
+        if value is not None and name in neutral and value not in neutral[name]:
+            raise _at(name, "is not supported by the reference engine; omit it, or serve the model with vLLM")
 
 
 def _read_stop(value: Any) -> tuple[str, ...]:
@@ -45,7 +75,7 @@ def _read_stop(value: Any) -> tuple[str, ...]:
     if not isinstance(stops, list) or not all(isinstance(stop, str) for stop in stops):
         raise _wrong(f"must be a string or an array of at most {_MAX_STOPS} strings")
     if len(stops) > _MAX_STOPS:
-        raise _wrong(f"may hold at most {_MAX_STOPS} strings, holds {len(stops)}")
+        raise _wrong(f"must have at most {_MAX_STOPS} strings, got {len(stops)}")
     if not all(0 < len(stop) <= _MAX_STOP_CHARACTERS for stop in stops):
         raise _wrong(f"each stop string must have 1 to {_MAX_STOP_CHARACTERS} characters")
     return tuple(stops)
@@ -58,7 +88,7 @@ def _read_prompt(value: Any) -> str | tuple[int, ...]:
         return value
     if isinstance(value, list) and value and all(type(item) is int for item in value):
         if not all(0 <= item <= _MAX_TOKEN for item in value):
-            raise _wrong("holds a number that is not a token id")
+            raise _wrong("contains a number that is not a valid token ID")
         return tuple(value)
     if value in ("", []):
         raise _wrong("must not be empty")
@@ -68,7 +98,7 @@ def _read_prompt(value: Any) -> str | tuple[int, ...]:
 
 
 def _read_content(value: Any) -> str:
-    """Text, or OpenAI's list of parts, of which text is the only kind here."""
+    """Return the text of a message whose content is a string or a list of text parts."""
     if isinstance(value, str):
         return value
     if not isinstance(value, list):
@@ -92,7 +122,7 @@ def _unlimited_is_zero(value: int) -> int:
 
 
 def _null_is_false(value: Any) -> Any:
-    """Clients send null for what they leave to us."""
+    """Treat null as the default, as OpenAI clients expect."""
     return False if value is None else value
 
 
@@ -101,22 +131,36 @@ _Tokens = Annotated[int, Field(ge=1, le=_MAX_TOKEN)]
 
 
 class StreamOptions(BaseModel):
-    model_config = ConfigDict(strict=True, frozen=True)
+    model_config = ConfigDict(strict=True, frozen=True, extra="allow")
 
     include_usage: _Flag = False
 
+    @model_validator(mode="after")
+    def _check(self) -> StreamOptions:
+        _refuse_unsupported(self, {"continuous_usage_stats": (False,)})
+        return self
+
 
 class Message(BaseModel):
-    model_config = ConfigDict(strict=True, frozen=True)
+    """A chat message. Additional fields such as ``name`` are passed to the chat template."""
 
-    role: Literal["system", "developer", "user", "assistant"]
+    model_config = ConfigDict(strict=True, frozen=True, extra="allow")
+
+    role: Annotated[
+        Literal["system", "developer", "user", "assistant"], AfterValidator(lambda role: role.replace("developer", "system"))
+    ]
     content: Annotated[str, BeforeValidator(_read_content)]
+
+    @model_validator(mode="after")
+    def _check(self) -> Message:
+        _refuse_unsupported(self, _UNSUPPORTED_IN_MESSAGE)
+        return self
 
 
 class _Body(BaseModel):
-    """Fields that both endpoints have."""
+    """Fields common to both endpoints."""
 
-    model_config = ConfigDict(strict=True, frozen=True, allow_inf_nan=False)
+    model_config = ConfigDict(strict=True, frozen=True, allow_inf_nan=False, extra="allow")
 
     model: Annotated[str, Field(min_length=1, max_length=512)]
     stream: _Flag = False
@@ -128,10 +172,12 @@ class _Body(BaseModel):
     top_k: Annotated[int, Field(ge=-1, le=_MAX_TOKEN), AfterValidator(_unlimited_is_zero)] | None = None
     seed: Annotated[int, Field(ge=-(2**63), le=2**63 - 1)] | None = None
     stop: Annotated[tuple[str, ...], PlainValidator(_read_stop)] = ()
+    stop_token_ids: Annotated[list[Annotated[int, Field(ge=0, le=_MAX_TOKEN)]], Field(max_length=1024)] | None = None
     ignore_eos: bool | None = None
     return_token_ids: _Flag = False
     user: str | None = None
     kv_namespace: Annotated[str, Field(max_length=MAX_NAMESPACE)] | None = None
+    cache_salt: str | None = None
     presence_penalty: float | None = None
     frequency_penalty: float | None = None
     logit_bias: dict[str, float] | None = None
@@ -139,12 +185,10 @@ class _Body(BaseModel):
     @model_validator(mode="after")
     def _check(self) -> _Body:
         if self.n not in (None, 1):
-            raise _at("n", "must be 1: one answer a request")
+            raise _at("n", "must be 1: the reference engine generates one choice per request")
         if self.stream_options is not None and not self.stream:
             raise _at("stream_options", "may only be set together with stream: true")
-        for name in ("presence_penalty", "frequency_penalty", "logit_bias"):
-            if getattr(self, name):
-                raise _at(name, "is not supported")
+        _refuse_unsupported(self, _UNSUPPORTED)
         return self
 
 
@@ -165,11 +209,7 @@ class ChatBody(_Body):
             raise _at("top_logprobs", "needs logprobs: true")
         if None not in (self.max_tokens, self.max_completion_tokens) and self.max_tokens != self.max_completion_tokens:
             raise _at("max_tokens", "contradicts max_completion_tokens; set one of them")
-        for name in ("tools", "functions"):
-            if getattr(self, name):
-                raise _at(name, "is not supported")
-        if self.response_format not in (None, {"type": "text"}):
-            raise _at("response_format", 'only {"type": "text"} is supported')
+        _refuse_unsupported(self, {"add_special_tokens": (False,)})
         return self
 
 
@@ -184,11 +224,7 @@ class CompletionBody(_Body):
 
     @model_validator(mode="after")
     def _check_completion(self) -> CompletionBody:
-        if self.best_of not in (None, 1):
-            raise _at("best_of", "must be 1")
-        for name in ("echo", "suffix"):
-            if getattr(self, name):
-                raise _at(name, "is not supported")
+        _refuse_unsupported(self, {"add_special_tokens": (True,)})
         return self
 
 
@@ -196,7 +232,7 @@ B = TypeVar("B", bound=BaseModel)
 
 
 def parse_body(cls: type[B], body: bytes) -> B:
-    """A checked body. Raises InvalidRequestError naming the first field at fault."""
+    """Parse and validate a JSON body. Raises InvalidRequestError that names the first invalid field."""
     try:
         return cls.model_validate_json(body)
     except ValidationError as error:
@@ -208,7 +244,7 @@ def _refusal(error: ValidationError) -> InvalidRequestError:
     context = first.get("ctx", {})
     if first["type"] == "json_invalid":
         return InvalidRequestError("the body is not valid JSON", why=str(context.get("error", "")))
-    field = context.get("field") or _dotted(first["loc"])
+    field = _dotted((*first["loc"], context["field"]) if "field" in context else first["loc"])
     if not field:
         return InvalidRequestError("the body must be a JSON object", why=first["msg"])
     message = "is required" if first["type"] == "missing" else first["msg"]
@@ -216,7 +252,7 @@ def _refusal(error: ValidationError) -> InvalidRequestError:
 
 
 def _dotted(location: tuple[int | str, ...]) -> str:
-    """``messages[0].content`` from ("messages", 0, "content")."""
+    """Format ("messages", 0, "content") as ``messages[0].content``."""
     text = ""
     for part in location:
         text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part

@@ -30,7 +30,7 @@ class Tokenize:
 
     async def answer(self, request: Request) -> Response:
         if self._running >= _MOST_AT_ONCE:
-            busy = f"{_MOST_AT_ONCE} prompts are being tokenised already"
+            busy = f"the limit of {_MOST_AT_ONCE} concurrent /tokenize requests is reached"
             return error_response(OverloadedError(busy, where=Where(stage=Stage.ADMISSION), hint="Retry later."))
         self._running += 1
         try:
@@ -39,7 +39,7 @@ class Tokenize:
         except KvferryError as error:
             return error_response(error)
         except TimeoutError:
-            return error_response(DeadlineExceededError("the prompt did not arrive in time", where=Where(stage=Stage.ADMISSION)))
+            return error_response(DeadlineExceededError("the /tokenize request timed out", where=Where(stage=Stage.ADMISSION)))
         except ClientDisconnect:
             return Response(status_code=499)
         finally:
@@ -50,13 +50,13 @@ class Tokenize:
         async for part in request.stream():
             raw += part
             if len(raw) > limit:
-                message = f"the body is larger than {limit} bytes, the most this router takes"
+                message = f"the request body exceeds the limit of {limit} bytes (--max-body-bytes)"
                 return plain_error_response(413, message, "request_too_large", {"connection": "close"})
         body = await asyncio.to_thread(_parse, bytes(raw))
         worker = self._front.worker(body.model)
         text = await self._front.tokenizers.of(worker)
         ids = await asyncio.to_thread(prompt_ids, body, text, worker.context)
-        return JSONResponse({"model": body.model, "count": len(ids), "max_model_len": worker.context, "tokens": ids})
+        return JSONResponse({"model": worker.model, "count": len(ids), "max_model_len": worker.context, "tokens": ids})
 
 
 def _parse(raw: bytes) -> ChatBody | CompletionBody:

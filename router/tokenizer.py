@@ -49,7 +49,7 @@ class ModelText:
             raise InvalidRequestError(
                 "messages: the model has no chat template", hint="Send a plain prompt to /v1/completions.", field="messages"
             )
-        conversation = [message.model_dump() for message in messages]
+        conversation = [message.model_dump(exclude_none=True) for message in messages]
         try:
             text = self._template.render(conversation)
         except TemplateError as error:

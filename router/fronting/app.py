@@ -19,6 +19,7 @@ from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig, SharePrompts
 from kvferry.errors import NoWorkersError, PeerUnavailableError, Stage, Where
 from kvferry.metrics import Metrics
+from kvferry.redact import redact
 from kvferry.router.exchange import Endpoint, Exchange
 from kvferry.router.fronting.engines import Engines
 from kvferry.router.fronting.relay import Relay, passed_on
@@ -73,7 +74,7 @@ def _build(engines: Engines) -> Starlette:
     async def ready(_: Request) -> Response:
         """Without prefill servers too: the others then do their work."""
         well = await wellness.look()
-        prefill, decode = ({url: well[url] for url in servers.urls} for servers in (engines.prefill, engines.decode))
+        prefill, decode = ({redact(url): well[url] for url in servers.urls} for servers in (engines.prefill, engines.decode))
         is_ready = any(decode.values())
         return JSONResponse({"ready": is_ready, "prefill": prefill, "decode": decode}, 200 if is_ready else 503)
 
@@ -85,7 +86,9 @@ def _build(engines: Engines) -> Starlette:
                     engines.ask(Stage.DECODE, url, "/v1/models", passed_on(request.headers)) as answer,
                 ):
                     return Response(await answer.read(), answer.status, passed_on(answer.headers))
-        return error_response(NoWorkersError("no decode server answers", where=Where(stage=Stage.DECODE), hint="See /ready."))
+        return error_response(
+            NoWorkersError("no decode instance is available", where=Where(stage=Stage.DECODE), hint="See /ready.")
+        )
 
     async def metrics(_: Request) -> Response:
         return Response(generate_latest(engines.metrics.registry), media_type=CONTENT_TYPE_LATEST)

@@ -14,6 +14,7 @@ import aiohttp
 
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.proto.codec import api, rpc
+from kvferry.redact import redact
 from kvferry.router.exchange import Service
 from kvferry.router.fronting.ahead import Ahead
 from kvferry.router.fronting.bodies import keepers
@@ -50,7 +51,7 @@ class Engines(Service):
         Raises PeerUnavailableError where it breaks off, or says that it cannot answer (5xx).
         """
         servers = self.prefill if stage is Stage.PREFILL else self.decode
-        what, where = f"a {stage.value} server failed", Where(stage=stage, peer=url)
+        what, where = f"the {stage.value} instance failed", Where(stage=stage, peer=redact(url))
         method = "GET" if body is None else "POST"
         data = io.BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body
         try:
@@ -58,11 +59,11 @@ class Engines(Service):
                 if response.status >= 500:
                     text = (await response.read())[:_SHOWN_BYTES].decode(errors="replace")
                     servers.failed(url, self.clock.now())
-                    raise PeerUnavailableError(what, where=where, why=f"it answered {response.status}: {text}")
+                    raise PeerUnavailableError(what, where=where, why=f"it returned HTTP {response.status}: {text}")
                 yield response
         except aiohttp.ClientError as error:
             servers.failed(url, self.clock.now())
-            raise PeerUnavailableError(what, where=where, why=str(error) or type(error).__name__) from error
+            raise PeerUnavailableError(what, where=where, why=redact(str(error)) or type(error).__name__) from error
         servers.answered(url)
 
     def may_share(self, now: float, tried: Collection[str]) -> bool:
@@ -83,6 +84,6 @@ async def _decline(name: RequestId, address: str) -> None:
     try:
         await rpc.call(channel, api.DECLINE, name, _DECLINE_SECONDS, f"engine at {address}")
     except KvferryError as error:
-        log.debug("an engine keeps a prompt for nothing: %s", error)
+        log.debug("could not release unused KV blocks: %s", error)
     finally:
         await channel.close()

@@ -18,6 +18,8 @@ from starlette.types import Receive, Scope, Send
 
 from kvferry.errors import DeadlineExceededError, NoWorkersError, PeerUnavailableError, Stage, Where
 from kvferry.logs import shown
+from kvferry.redact import redact
+from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.exchange import Exchange
 from kvferry.router.fronting.bodies import for_decode, for_prefill, has_several_prompts, params_in, read
 from kvferry.router.fronting.engines import Engines
@@ -64,6 +66,9 @@ class Relay(Exchange):
 
     async def _generate(self, raw: bytes) -> str:
         body, self._size = read(raw), len(raw)
+        names = Headers(scope=self._scope).getlist(NAMESPACE_HEADER)
+        if salt := Tenant.parse(names, body.pop("kv_namespace", None), body.get("cache_salt")).vllm_salt:
+            body["cache_salt"] = salt
         model = str(body.get("model"))
         self._log["model"] = model if _PLAIN.fullmatch(model) else None
         try:
@@ -73,7 +78,7 @@ class Relay(Exchange):
             await self._respond(refused.answer)
             return "refused"
         except TimeoutError as error:
-            late = DeadlineExceededError("the request was not done in time", where=self._where)
+            late = DeadlineExceededError("the request timed out", where=self._where)
             raise late.after(self._clock.now() - self._arrived) from error
 
     def _ended(self) -> Mapping[str, object]:
@@ -98,8 +103,10 @@ class Relay(Exchange):
                 self._note(Stage.DECODE, error)
                 failed.append(url)
                 if len(failed) == most:
-                    hint = "Retry later; /ready tells which servers answer."
-                    raise NoWorkersError("no decode server answers", where=error.where, why=error.why, hint=hint) from error
+                    hint = "Retry later; /ready shows the health of each instance."
+                    raise NoWorkersError(
+                        "no decode instance is available", where=error.where, why=error.why, hint=hint
+                    ) from error
                 prompt = await self._computed(body)
 
     async def _decoded(self, url: str, body: dict[str, Any], prompt: Prompt | None) -> str:
@@ -126,7 +133,7 @@ class Relay(Exchange):
     async def _let_go(self, prompt: Prompt) -> None:
         """Nobody will ask for it any more."""
         if not prompt.computing.done():
-            self._where = Where(stage=Stage.PREFILL, peer=prompt.url)
+            self._where = Where(stage=Stage.PREFILL, peer=redact(prompt.url))
             prompt.computing.cancel()
             await asyncio.wait({prompt.computing})
         if not prompt.is_fetched:
@@ -205,8 +212,8 @@ class Relay(Exchange):
 
     @contextlib.asynccontextmanager
     async def _ask(self, stage: Stage, url: str, body: bytes) -> AsyncIterator[aiohttp.ClientResponse]:
-        self._where = Where(stage=stage, peer=url)
-        self._log[stage.value] = url
+        self._where = Where(stage=stage, peer=redact(url))
+        self._log[stage.value] = redact(url)
         async with self._engines.ask(stage, url, self._path, self._headers, body) as answer:
             yield answer
 

@@ -1,4 +1,4 @@
-// Shows /admin/state.json, once a second. All text goes in through textContent.
+// Renders /admin/state.json once per second. Data is only ever inserted as text nodes, never as markup.
 "use strict";
 
 const EVERY_MS = 1000;
@@ -75,9 +75,11 @@ function table(columns, rows, empty) {
 
 const MOODS = { ready: "good", "not ready": "warn", new: "warn", suspect: "bad", failed: "bad", "no worker": "bad", "no answer": "bad",
   complete: "good", "hands over": "good", incompatible: "bad", draining: "warn" };
-const mood = (state) => element("span", { class: `state ${MOODS[state] || ""}` }, state === "new" ? "being tried" : state);
+// Display names for state values of the JSON API.
+const LABELS = { new: "probing", "no answer": "unreachable", "hands over": "transfer only" };
+const mood = (state) => element("span", { class: `state ${MOODS[state] || ""}` }, LABELS[state] || state);
 
-// The start and the side tell owners apart; the whole name is in the tooltip.
+// The prefix and the role suffix identify an owner. The tooltip has the full name.
 function shortened(owner) {
   const side = owner.lastIndexOf("/");
   return side > 16 ? `${owner.slice(0, 13)}…${owner.slice(side)}` : owner;
@@ -92,8 +94,8 @@ function holdings(node) {
     { title: "stage", show: (row) => row.stage },
     { title: "blocks", number: true, show: (row) => row.blocks },
     { title: "KV", number: true, show: (row) => node.worker ? bytes(row.blocks * node.worker.block_bytes) : null },
-    { title: "for", number: true, show: (row) => seconds(row.held_seconds) },
-    { title: "taken back", number: true, show: (row) => row.remaining_seconds === null ? (isQuarantined(row) ? "when quiet" : "with worker") : `in ${seconds(row.remaining_seconds)}` },
+    { title: "age", number: true, show: (row) => seconds(row.held_seconds) },
+    { title: "reclaimed", number: true, show: (row) => row.remaining_seconds === null ? (isQuarantined(row) ? "when writes stop" : "on worker exit") : `in ${seconds(row.remaining_seconds)}` },
   ];
   return element("div", { class: "scroll", "data-of": node.node }, table(columns, node.holdings, ""));
 }
@@ -105,8 +107,8 @@ function card(node) {
     element("h3", {}, node.node, element("code", { class: "quiet", title: "incarnation" }, `@${node.incarnation.slice(0, 8)}`),
       worker ? element("span", { class: "tag" }, worker.role) : null, mood(node.state)),
     worker
-      ? element("p", { class: "quiet" }, `${worker.model} · ${worker.dtype} · context ${worker.context} · ${worker.block_tokens} tokens a block · `
-        + `${bytes(worker.block_bytes)} a block · ${plural(node.requests, "request")} from here`)
+      ? element("p", { class: "quiet" }, `${worker.model} · ${worker.dtype} · context ${worker.context} · ${worker.block_tokens} tokens per block · `
+        + `${bytes(worker.block_bytes)} per block · ${plural(node.requests, "request")} from this router`)
       : element("p", { class: "quiet" }, `control ${node.control}`));
   if (node.error) made.append(element("p", { class: "bad" }, node.error));
   if (node.pool) {
@@ -127,17 +129,17 @@ const PAIRS = [
   { title: "state", show: (row) => mood(row.state) },
   { title: "path", show: (row) => row.path },
   { title: "model", show: (row) => row.model },
-  { title: "why not", error: true, show: (row) => row.error },
+  { title: "error", error: true, show: (row) => row.error },
 ];
 const HANDOFFS = [
-  { title: "ago", number: true, show: (row) => seconds(row.age_seconds) },
+  { title: "age", number: true, show: (row) => seconds(row.age_seconds) },
   { title: "from", show: (row) => row.source },
   { title: "to", show: (row) => row.target },
   { title: "path", show: (row) => row.path },
   { title: "tokens", number: true, show: (row) => row.tokens },
   { title: "KV", number: true, show: (row) => bytes(row.bytes) },
   { title: "GB/s", number: true, show: (row) => row.transfer_seconds > 0 ? row.gigabytes_per_second.toPrecision(2) : "–" },
-  { title: "moving", number: true, show: (row) => seconds(row.transfer_seconds) },
+  { title: "transfer time", number: true, show: (row) => seconds(row.transfer_seconds) },
   { title: "outcome", show: (row) => row.outcome === "complete" ? mood("complete") : element("span", { class: "bad" }, row.outcome) },
   { title: "request", show: (row) => row.probe ? element("span", { class: "quiet" }, "probe") : element("code", {}, row.request) },
   { title: "error", error: true, show: (row) => row.error },
@@ -159,7 +161,7 @@ function show(state) {
   fill("nodes", state.nodes.length ? state.nodes.map(card) : element("p", { class: "none" }, "No daemon has announced itself."));
   const incompatible = state.incompatible.map((row) => ({ ...row, state: "incompatible", path: null, model: null }));
   const pairs = [...incompatible, ...state.pairs].sort((one, other) => (one.state === "ready") - (other.state === "ready"));
-  fill("pairs", table(PAIRS, pairs, "No pair of a prefill and a decode worker is there."));
+  fill("pairs", table(PAIRS, pairs, "No compatible prefill/decode pair is registered."));
   fill("handoffs", table(HANDOFFS, state.handoffs, "None yet."));
 }
 
@@ -169,7 +171,7 @@ function showFreshness() {
   const place = document.getElementById("freshness");
   place.className = stale ? "stale" : "";
   place.textContent = !stale ? (age === null ? "" : "live")
-    : `${age === null ? "no answer yet" : `stale: ${seconds(age / 1000)} old`}${trouble ? ` (${trouble})` : ""}`;
+    : `${age === null ? "no response yet" : `stale: ${seconds(age / 1000)} old`}${trouble ? ` (${trouble})` : ""}`;
   document.body.classList.toggle("stale", stale);
 }
 
@@ -178,13 +180,13 @@ async function refresh() {
     const answer = await fetch("/admin/state.json", { cache: "no-store", signal: AbortSignal.timeout(STALE_MS) });
     if (!answer.ok) throw new Error(`HTTP ${answer.status}`);
     const state = await answer.json();
-    if (getSelection().isCollapsed) { // else somebody is about to copy what is there
+    if (getSelection().isCollapsed) { // Redrawing would clear the user's selection.
       show(state);
       answeredAt = performance.now();
     }
     trouble = "";
   } catch (error) {
-    trouble = error.name === "TimeoutError" ? "the router does not answer" : error.message;
+    trouble = error.name === "TimeoutError" ? "the router is not responding" : error.message;
   }
   showFreshness();
   setTimeout(refresh, EVERY_MS);

@@ -87,7 +87,7 @@ async def test_an_engineer_sees_where_the_kv_is(tmp_path: FilePath) -> None:
     assert "58 free" in decode  # 64 blocks: 3 leased, 3 free ones cached
     assert "/decode" in decode  # who holds them
     dead = next(card for card in cards if " dead " in card)
-    assert "no answer" in dead
+    assert "unreachable" in dead
     stranger = next(card for card in cards if " stranger " in card)
     assert "incompatible" in stranger
     assert re.search(r"prefill-0@\w+ decode-0@\w+ ready shm tiny", shown)
@@ -123,4 +123,4 @@ async def test_a_page_without_its_router_says_so(tmp_path: FilePath) -> None:
         route.app = lost  # type: ignore[attr-defined]
         html = await page(f"{cluster.url}/admin", tmp_path / "profile")
         assert '<body class="stale">' in html
-        assert "no answer yet" in text(html)
+        assert "no response yet" in text(html)

@@ -184,7 +184,7 @@ async def test_a_stream_that_breaks_off_ends_with_an_error() -> None:
         assert events == [{"text": "answer"}]
         assert last["error"]["code"] == "peer_unavailable"
         assert f"stage=decode peer={router.decode[0].url}" in last["error"]["message"]
-        assert last["error"]["message"].endswith(". Ask again.")
+        assert last["error"]["message"].endswith(". Retry the request.")
 
 
 async def test_without_decode_servers_there_is_no_answer() -> None:
@@ -458,3 +458,15 @@ async def test_a_silent_server_does_not_make_who_asks_for_readiness_wait(monkeyp
                 while not ready.get("ready"):  # the first answers may come before those of the servers
                     ready = (await router.http.get(f"{url}/ready")).json()
     assert ready["decode"] == dict(zip(urls, (True, False), strict=True))
+
+
+async def test_url_passwords_are_never_shown(caplog):
+    caplog.set_level("INFO", "kvferry")
+    async with fronted() as router:
+        router.decode[0].status = 500
+        prefill, decode = (servers[0].url.replace("//", "//:hunter2@") for servers in (router.prefill, router.decode))
+        async with serving(RouterConfig(prefill=(prefill,), decode=(decode,))) as app, listening(app) as url:
+            failed, ready = await router.http.post(f"{url}/v1/completions", json=REQUEST), await router.http.get(f"{url}/ready")
+    for text in (failed.text, ready.text, caplog.text):
+        assert "***@127.0.0.1" in text
+        assert "hunter2" not in text

@@ -265,3 +265,9 @@ async def test_models_health_and_metrics(nodes: list[FakeNode]) -> None:
     assert "kvferry_requests_running 0.0" in text
     names = {line.split("{")[0].split(" ")[0] for line in text.splitlines() if not line.startswith("#")}
     assert all(name.startswith("kvferry_") for name in names)
+
+
+async def test_stop_token_ids_reach_both_workers(nodes):
+    async with serving(nodes) as cluster:
+        await cluster.complete(stop_token_ids=[7, 9])
+    assert nodes[0].prefills[0].sampling.stop_token_ids == nodes[1].decodes[0].sampling.stop_token_ids == (7, 9)

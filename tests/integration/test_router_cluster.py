@@ -83,7 +83,7 @@ async def test_a_router_over_stores_says_that_it_serves_no_requests(model_dir: P
 
 async def _is_missing_a_pair(cluster: FakeCluster) -> bool:
     ready = (await cluster.http.get("/ready")).json()
-    return not ready["directory_only"] and ready["why"] == "no pair of a prefill and a decode worker is there"
+    return not ready["directory_only"] and ready["why"] == "no compatible prefill/decode pair is registered"
 
 
 async def test_block_sizes_may_differ_and_models_may_not(model_dir: Path, hub: Hub) -> None:
@@ -309,3 +309,21 @@ async def test_a_prompt_goes_to_who_has_it_stored(placement: Placement, model_di
         computed = [len(node.prefills) for node in nodes]
         assert sum(computed) == 20
         assert (computed[1] == 20) is (placement is Placement.PREFIX)
+
+
+@pytest.mark.parametrize(
+    ("directory", "accepted"),
+    [
+        ("models--acme--tiny/snapshots/abc", ["acme/tiny", "{}"]),
+        ("models/tiny", ["{}", "{}/", "./tiny", "tiny/", "models/tiny", "../models/tiny", "~/models/tiny", "."]),
+    ],
+)
+async def test_the_model_flag_value_names_the_model(directory, accepted, model_dir, hub, tmp_path):
+    path = tmp_path / directory
+    path.parent.mkdir(parents=True)
+    path.symlink_to(model_dir)
+    async with serving([FakeNode("x", Role.BOTH, path, hub)]) as cluster:
+        for name in accepted:
+            assert (await cluster.complete(model=name.format(path))).json().get("model") == "tiny", name
+        for name in ("other/tiny", "/tiny", "iny", "/"):
+            assert (await cluster.complete(model=name)).status_code == 404, name

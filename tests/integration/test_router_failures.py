@@ -114,7 +114,7 @@ async def test_decode_dies_after_the_first_token(nodes: list[FakeNode], tokens: 
         assert events[-1]["error"]["code"] == "peer_unavailable"
         assert "the engine is gone" in events[-1]["error"]["message"]
         assert f"stage=decode peer={nodes[1].address}" in events[-1]["error"]["message"]
-        assert events[-1]["error"]["message"].endswith(". Ask again.")
+        assert events[-1]["error"]["message"].endswith(". Retry the request.")
         assert TEXT.startswith(text_of(events))
         await cluster.idle(nodes)
         # Somebody who has seen nothing is served by another attempt.

@@ -93,6 +93,30 @@ BAD_FIELDS: list[tuple[str, dict[str, Any], str]] = [
     ("chat/completions", {"logprobs": 3}, "logprobs"),
     ("chat/completions", {"tools": [{"type": "function"}]}, "tools"),
     ("chat/completions", {"response_format": {"type": "json_object"}}, "response_format"),
+    ("chat/completions", {"tool_choice": "required"}, "tool_choice"),
+    ("chat/completions", {"add_generation_prompt": False}, "add_generation_prompt"),
+    ("chat/completions", {"continue_final_message": True}, "continue_final_message"),
+    ("chat/completions", {"chat_template_kwargs": {"enable_thinking": False}}, "chat_template_kwargs"),
+    ("chat/completions", {"add_special_tokens": True}, "add_special_tokens"),
+    ("chat/completions", {"echo": True}, "echo"),
+    ("chat/completions", {"messages": [{"role": "assistant", "content": "", "tool_calls": [{}]}]}, "messages[0].tool_calls"),
+    ("completions", {"add_special_tokens": False}, "add_special_tokens"),
+    ("completions", {"response_format": {"type": "json_object"}}, "response_format"),
+    ("completions", {"stop_token_ids": [-1]}, "stop_token_ids[0]"),
+    *(
+        (endpoint, {name: value}, name)
+        for endpoint in ("completions", "chat/completions")
+        for name, value in {
+            "repetition_penalty": 1.2,
+            "structured_outputs": {"regex": "a+"},
+            "guided_choice": ["a"],
+            "min_p": 0.1,
+            "min_tokens": 3,
+            "prompt_logprobs": 0,
+            "skip_special_tokens": False,
+            "truncate_prompt_tokens": 5,
+        }.items()
+    ),
 ]
 
 
@@ -158,6 +182,21 @@ async def test_what_clients_leave_to_us_may_be_null(cluster: FakeCluster) -> Non
     answer = (await cluster.http.post("/v1/completions", json=body)).raise_for_status().json()
     assert answer["usage"]["completion_tokens"] == 2
     assert answer["usage"]["prompt_tokens"] == (await cluster.complete(max_tokens=2)).json()["usage"]["prompt_tokens"]
+
+
+async def test_neutral_values_and_metadata_are_accepted(cluster: FakeCluster) -> None:
+    neutral = {"repetition_penalty": 1.0, "min_p": 0, "structured_outputs": None, "bad_words": [], "skip_special_tokens": True}
+    for send in (cluster.complete, cluster.chat):
+        response = await send(**neutral, tool_choice="auto", tools=[], metadata={"a": "b"})
+        assert response.json()["choices"] == (await send()).json()["choices"]
+
+
+async def test_developer_messages_are_system_messages(cluster: FakeCluster) -> None:
+    system, developer, user = [
+        (await cluster.chat(messages=[{"role": role, "content": "hi"}], return_token_ids=True)).json()["prompt_token_ids"]
+        for role in ("system", "developer", "user")
+    ]
+    assert developer == system != user
 
 
 async def test_the_limits_of_the_context_are_told(cluster: FakeCluster) -> None:

@@ -209,11 +209,11 @@ def test_the_deadline_s_error_says_what_was_waited_for() -> None:
     attempts.handle(steps.Failed(Part.DECODE, CHANGED), 0)
     told.append(late(attempts)[1])
     assert told == [
-        "it was waiting for a pair of workers that is ready",
-        "it was waiting for blocks for its prompt",
+        "it was waiting for a ready prefill/decode pair",
+        "it was waiting for KV blocks on the decode instance",
         "it was waiting for the first token",
-        "it was waiting for the prompt's pages",
-        f"it was waiting for its next attempt; the attempt before failed: {CHANGED}",
+        "it was waiting for the KV transfer",
+        f"it was waiting for its next attempt; the previous attempt failed: {CHANGED}",
     ]
 
 

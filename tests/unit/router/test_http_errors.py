@@ -42,6 +42,6 @@ def test_an_error_tells_what_where_why_and_the_field(reason: Reason) -> None:
 def test_an_error_in_a_stream_says_what_to_do_as_the_headers_of_others_do() -> None:
     for reason in Reason:
         message = error_event(error_class(reason)("it broke"))["error"]["message"]
-        assert message == ("it broke. Ask again." if HTTP[reason].again else "it broke")
+        assert message == ("it broke. Retry the request." if HTTP[reason].again else "it broke")
         told = error_class(reason)("it broke", hint="Mend it.")
         assert error_event(told) == error_body(told)

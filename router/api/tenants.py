@@ -1,0 +1,70 @@
+"""Derives a request's cache namespace from ``x-kvferry-namespace``, ``kv_namespace`` and ``cache_salt``. Pure.
+
+The result is hashed into stored block keys, so the derivation must not change between releases.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kvferry.errors import InvalidRequestError
+from kvferry.keys import Namespace
+
+__all__ = ["MAX_NAMESPACE", "NAMESPACE_HEADER", "Tenant"]
+
+NAMESPACE_HEADER = "x-kvferry-namespace"
+MAX_NAMESPACE = 256
+
+_VALID_VLLM_SALT = re.compile(r"[^@/\\\x00]{1,128}")
+_DERIVED = re.compile(r"[\w.-]{0,64}~[0-9a-f]{40}")
+
+
+@dataclass(frozen=True, slots=True)
+class Tenant:
+    """The namespace name and the cache salt of a request. Each is empty if the request does not set it."""
+
+    name: str = ""
+    salt: str = ""
+
+    @staticmethod
+    def parse(headers: Sequence[str], kv_namespace: object, cache_salt: object) -> Tenant:
+        """Validate all values of the namespace header and the two body fields. Raises InvalidRequestError."""
+        names = {_check_string(NAMESPACE_HEADER, value) for value in headers}
+        if len(names) > 1:  # A gateway may have appended its header to one that the client sent.
+            raise InvalidRequestError(f"{NAMESPACE_HEADER}: is repeated with different values", field=NAMESPACE_HEADER)
+        if kv_namespace is not None:
+            names.add(_check_string("kv_namespace", kv_namespace))
+        if len(names) > 1:
+            raise InvalidRequestError(f"kv_namespace: contradicts the header {NAMESPACE_HEADER}", field="kv_namespace")
+        if cache_salt == "":
+            raise InvalidRequestError("cache_salt: must not be empty", field="cache_salt")
+        return Tenant(next(iter(names), ""), "" if cache_salt is None else _check_string("cache_salt", cache_salt))
+
+    @property
+    def namespace(self) -> Namespace:
+        """The one value that is set, or a hash of both.
+
+        A single value that looks like such a hash is hashed too, so that it cannot name another tenant's namespace.
+        """
+        single = self.name or self.salt
+        return Namespace(self._derive() if (self.name and self.salt) or _DERIVED.fullmatch(single) else single)
+
+    @property
+    def vllm_salt(self) -> str:
+        """The namespace as a ``cache_salt`` for vLLM. A name that vLLM would refuse as a salt is hashed."""
+        return self._derive() if self.name and not _VALID_VLLM_SALT.fullmatch(self.name) else self.namespace
+
+    def _derive(self) -> str:
+        digest = hashlib.sha256(json.dumps([self.name, self.salt]).encode()).hexdigest()[:40]
+        readable = f"{self.name}~{digest}"
+        return readable if self.name.isascii() and _DERIVED.fullmatch(readable) else f"~{digest}"
+
+
+def _check_string(field: str, value: object) -> str:
+    if not isinstance(value, str) or len(value) > MAX_NAMESPACE:
+        raise InvalidRequestError(f"{field}: must be a string of at most {MAX_NAMESPACE} characters", field=field)
+    return value

@@ -1,0 +1,92 @@
+"""Tenant isolation by ``x-kvferry-namespace`` and ``cache_salt`` on both backends."""
+
+import asyncio
+import itertools
+
+import pytest
+
+from tests.fakes.cluster import eventually, serving
+from tests.integration.test_fronting_engines import REQUEST, fronted, known
+
+HEADER = "x-kvferry-namespace"
+# Includes pairs that would collide if the two values were concatenated, with or without a separator.
+TENANTS = [(None, None), ("a", None), (None, "b"), *itertools.product(("a", "b", "ab", "a~b"), ("a", "bc", "c", "b~c"))]
+
+
+async def send(http, namespace, salt, model, **fields):
+    body = {"model": model, "prompt": [5, 6, 7, 8, 9], "cache_salt": salt, **fields}
+    return await http.post("/v1/completions", json=body, headers={HEADER: namespace} if namespace else {})
+
+
+@pytest.fixture(params=["reference", "vllm"])
+async def namespace_at_engines(request, nodes):
+    """Sends a request and returns the namespace that both its prefill and its decode instance received."""
+
+    async def on_reference(namespace, salt, **fields):
+        (await send(router.http, namespace, salt, "tiny", max_tokens=2, **fields)).raise_for_status()
+        [seen] = {nodes[0].prefills[-1].namespace, nodes[1].opened[-1].namespace, nodes[1].decodes[-1].namespace}
+        return seen
+
+    async def on_vllm(namespace, salt, **fields):
+        (await send(router.http, namespace, salt, "m", **fields)).raise_for_status()
+        first, second = (each.asked.pop().body.get("cache_salt") for each in router.prefill + router.decode if each.asked)
+        assert first == second
+        return first or ""
+
+    async with serving(nodes) if request.param == "reference" else fronted() as router:
+        yield on_reference if request.param == "reference" else on_vllm
+
+
+async def test_every_combination_has_its_own_stable_namespace(namespace_at_engines):
+    seen = [await namespace_at_engines(*tenant) for tenant in TENANTS]
+    assert len(set(seen)) == len(TENANTS)
+    assert seen[:3] == ["", "a", "b"], "a single value is used unchanged, so stored keys and quotas still apply"
+    assert await namespace_at_engines(*TENANTS[-1]) == seen[-1]
+    assert await namespace_at_engines(None, "a", kv_namespace="a") == seen[3]
+
+
+async def test_a_single_value_cannot_name_a_combined_namespace(namespace_at_engines):
+    combined = await namespace_at_engines("acme", "alice")
+    assert combined == "acme~fdcd55b516a3e4e7be9fa0d9610a4d0f975b4fde", "block keys on disk depend on this value"
+    assert await namespace_at_engines(None, combined) != combined
+    assert await namespace_at_engines(combined, None) != combined
+
+
+async def test_namespaces_that_vllm_would_refuse_as_salts_are_hashed():
+    names = ["team/a", "team@a", "team\\a", "x" * 200, "x" * 201]
+    async with fronted() as router:
+        for name, salt in itertools.product(names, (None, "s" * 128)):
+            (await send(router.http, name, salt, "m")).raise_for_status()
+        salts = {asked.body["cache_salt"] for server in router.decode for asked in server.asked}
+    assert len(salts) == 2 * len(names)
+    assert all(len(salt) <= 128 and not set(salt) & set("@/\\\0") for salt in salts)
+
+
+@pytest.mark.parametrize("path", ["concurrent", "aggregated", "prefill fails", "decode fails"])
+async def test_the_namespace_reaches_vllm_on_every_path(path):
+    async with known() as router:
+        servers = router.prefill + router.decode
+        for server in servers:
+            server.asked.clear()
+        for server in {"prefill fails": router.prefill, "decode fails": router.decode}.get(path, ()):
+            server.status = 503
+        hold = router.prefill[0].hold = router.prefill[1].hold = asyncio.Event()
+        sent = asyncio.create_task(send(router.http, "acme", None, "m", n=2 if path == "aggregated" else 1))
+        await eventually(lambda: any(server.asked for server in router.decode), "a decode instance has the request")
+        hold.set()
+        await sent
+        salts = [asked.body["cache_salt"] for server in servers for asked in server.asked]
+        assert set(salts) == {"acme"}
+        assert len(salts) >= {"concurrent": 2, "aggregated": 1}.get(path, 3)
+        servers[0].kept.clear()
+
+
+async def test_invalid_tenants_are_refused(nodes):
+    async with serving(nodes) as reference, fronted() as vllm:
+        for http, model in ((reference.http, "tiny"), (vllm.http, "m")):
+            for salt in ("", 5, ["a"]):
+                response = await send(http, "acme", salt, model)
+                assert (response.status_code, response.json()["error"]["param"]) == (400, "cache_salt")
+            body = {"model": model, "prompt": REQUEST["prompt"]}
+            response = await http.post("/v1/completions", json=body, headers=[(HEADER, "a"), (HEADER, "b")])
+            assert (response.status_code, response.json()["error"]["param"]) == (400, HEADER)
