@@ -1,0 +1,34 @@
+"""Reads, writes and compares the JSON snapshots in ``released/``."""
+
+import json
+import tomllib
+from pathlib import Path
+
+RELEASED = Path(__file__).parent / "released"
+
+
+def load(name):
+    return json.loads((RELEASED / f"{name}.json").read_text())
+
+
+def save(name, entries):
+    """Write one entry per line."""
+    lines = [f"{json.dumps(key)}: {json.dumps(value, sort_keys=True)}" for key, value in sorted(entries.items())]
+    RELEASED.mkdir(exist_ok=True)
+    (RELEASED / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def find_changes(old, new, path=""):
+    """Yield a line for each value of ``old`` that ``new`` lacks or has changed. Added keys are not changes."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key, value in old.items():
+            yield from find_changes(value, new[key], f"{path} {key}") if key in new else [f"{path} {key}: missing"]
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        for pair in zip(old, new, strict=True):
+            yield from find_changes(*pair, path)
+    elif old != new:
+        yield f"{path}: was {old!r}, is {new!r}"
+
+
+def load_dissolved():
+    return tomllib.loads((RELEASED.parent / "dissolved.toml").read_text())

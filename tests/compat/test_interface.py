@@ -1,0 +1,110 @@
+"""Checks that the current tree still offers the released interface. Fix a failure in the code, never in ``released/``."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from kvferry import __version__
+from kvferry.cli import main
+from kvferry.options import native_allowed, native_required
+from tests.compat import python_api, routes, snapshots
+
+WIRING = ("cli", "router", "kvstore.daemon", "workers.vllm", "transfer.staged", "transfer.native")
+ENTRY_POINTS = ("kvferry.cli:main", "kvferry.workers.vllm.connector:KvferryConnector")
+
+
+@pytest.fixture(scope="session")
+def observed():
+    return json.loads(subprocess.check_output([sys.executable, "-m", "tests.compat.probe"], cwd=routes.ROOT))
+
+
+def assert_none(problems):
+    if lines := list(problems):
+        pytest.fail("\n".join(lines), pytrace=False)
+
+
+def find_broken_names(current):
+    for name, members in snapshots.load("python").items():
+        if isinstance(current[name], str):
+            yield name, current[name]
+            continue
+        for member, old in members.items():
+            new = current[name].get(member, "missing")
+            if not python_api.is_compatible(old, new):
+                yield f"{name}.{member}", f"was {old or 'an attribute'}, is {new or 'an attribute'}"
+
+
+def covers(entry, name):
+    return name == entry or name.startswith(entry + ("." if ":" in entry else ":"))
+
+
+def test_python_names(observed):
+    dissolved = snapshots.load_dissolved()
+    broken = find_broken_names(observed["python"])
+    assert_none(f"{name}: {why}" for name, why in broken if not any(covers(entry, name) for entry in dissolved))
+
+
+def test_only_released_wiring_is_dissolved():
+    released = [f"{name}.{member}" for name, members in snapshots.load("python").items() for member in members or [""]]
+    for entry in snapshots.load_dissolved():
+        assert f"{entry.partition(':')[0]}.".startswith(tuple(f"kvferry.{package}." for package in WIRING)), entry
+        assert not any(covers(entry, name) or covers(name, entry) for name in ENTRY_POINTS), entry
+        assert any(covers(entry, name) for name in released), f"{entry} was never released"
+
+
+def test_replacements_and_alias_targets_exist(observed):
+    assert_none(f"{name}: {found}" for name, found in observed["targets"].items() if isinstance(found, str))
+
+
+def test_commands_flags_and_variables(observed):
+    assert_none(
+        change
+        for name, option in snapshots.load("options").items()
+        for text, old in option["values"].items()
+        for source, new in zip((option["flag"], option["env"], "bare flag"), observed["options"][name][text], strict=False)
+        for change in snapshots.find_changes(old, new, f"{name} from {source} {text}")
+    )
+
+
+def test_variables_without_a_flag():
+    assert native_allowed({"KVFERRY_NATIVE": "on"})
+    assert not native_allowed({"KVFERRY_NATIVE": "off"})
+    assert native_required({"KVFERRY_REQUIRE_CORE": "1"})
+
+
+@pytest.mark.parametrize("flag", ["-V", "--version", "-h", "--help", "help"])
+def test_top_level_flags(flag, capsys):
+    assert main([flag]) == 0
+    assert ("daemon" if "h" in flag else f"kvferry {__version__}") in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("section", ["rpcs", "metrics", "connector"])
+def test_snapshot(observed, section):
+    assert_none(snapshots.find_changes(snapshots.load(section), observed[section]))
+
+
+@pytest.mark.parametrize("mode", routes.ROUTES)
+def test_http_routes(mode):
+    released = {name: route for name, route in snapshots.load("routes").items() if name.startswith(mode)}
+    assert_none(snapshots.find_changes(released, routes.describe_routes(mode)))
+
+
+@pytest.mark.parametrize(
+    ("new", "compatible"),
+    [
+        ("(a=, b=, d=, *, c, e=)", True),
+        ("(a, b=, c=)", True),
+        ("(x, b=, *, c)", False),
+        ("(a, d=, b=, *, c)", False),
+        ("(a, b, *, c)", False),
+        ("(a, *, b=, c)", False),
+        ("(a, b=)", False),
+        ("(a, b=, *, c, d)", False),
+        ("async (a, b=, *, c)", False),
+        ("", False),
+    ],
+)
+def test_signature_comparison(new, compatible):
+    assert python_api.is_compatible("(a, b=, *, c)", new) == compatible
