@@ -1,22 +1,29 @@
-"""The options of every process: a frozen dataclass each, which ``options.py`` reads from flags and variables."""
+"""The configuration of each command, as frozen dataclasses that ``options.parse`` fills from flags and variables.
+
+Class docstrings and help texts appear in ``--help`` and in docs/configuration.md; run docs/generate.py after changing them.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import ipaddress
-import math
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import MISSING, dataclass
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
-from urllib.parse import urlsplit
 
+from kvferry import values
 from kvferry.errors import ConfigError
 from kvferry.keys import Namespace
 from kvferry.layout import Layout
-from kvferry.options import file_path, format_size, name_list, option, parse_size, some_of
+from kvferry.logs import LEVELS, parse_level
+from kvferry.options import option, some_of
+from kvferry.redact import redact
 from kvferry.types import DiskWrite, Eviction, Role, Verify
 from kvferry.types import Path as DataPath
+from kvferry.values import format_size, name_list, parse_duration, parse_size
 
 __all__ = [
     "Bandwidth",
@@ -30,18 +37,22 @@ __all__ = [
     "Placement",
     "Quota",
     "RouterConfig",
+    "SharePrompts",
     "UpCommandConfig",
     "UpConfig",
     "WorkerConfig",
     "require_reachable",
 ]
 
+# Stands in for "no timeout". Deadlines must be finite: they are sent to peers and bound how long blocks stay reserved.
+_NO_TIMEOUT_SECONDS = 7 * 86400.0
+
 
 @dataclass(frozen=True, slots=True)
 class PathPolicy:
-    """Which paths a daemon may use to a peer: the first of ``paths`` that reaches it, and no other. What it was is reported.
+    """The data paths that a daemon may use, in order of preference. It uses the first one that reaches the peer.
 
-    ``AUTO`` takes shm on the same machine, else rdma where a device of each side reaches the other, else tcp.
+    ``AUTO`` selects shm on the same host, then rdma if both sides have devices that reach each other, then tcp.
     """
 
     paths: tuple[DataPath, ...]
@@ -52,24 +63,21 @@ class PathPolicy:
 
     @staticmethod
     def parse(text: str) -> PathPolicy:
-        """From "auto", a path's name, "require=PATH", "prefer=PATH" (then any other) or "allow=PATH,PATH" (in this order).
-
-        Raises ValueError on anything else.
-        """
-        if text == "auto":
+        """Parse ``auto``, ``PATH``, ``require=PATH``, ``prefer=PATH`` or ``allow=PATH,PATH``. Raises ValueError otherwise."""
+        verb, equals, names = (part.strip() for part in text.lower().rpartition("="))
+        if names == "auto" and not equals:
             return PathPolicy.AUTO
-        verb, equals, names = text.rpartition("=")
         known = {path.value: path for path in PathPolicy.AUTO.paths}
-        paths = [known.get(name.strip()) for name in names.split(",")]
+        paths = [known.get(name) for name in name_list(names)]
         found = tuple(dict.fromkeys(path for path in paths if path is not None))
-        most = len(known) if verb == "allow" else 1
-        if None in paths or len(found) > most or verb not in ("allow", "prefer", "require" if equals else ""):
-            raise ValueError("one of: auto, PATH, require=PATH, prefer=PATH, allow=PATH,PATH; a path is shm, rdma or tcp")
+        max_paths = len(known) if verb == "allow" else 1
+        if None in paths or not 1 <= len(found) <= max_paths or verb not in ("allow", "prefer", "require" if equals else ""):
+            raise ValueError("expected auto, PATH, require=PATH, prefer=PATH or allow=PATH,PATH, where PATH is shm, rdma or tcp")
         others = tuple(path for path in PathPolicy.AUTO.paths if path not in found) if verb == "prefer" else ()
         return PathPolicy(found + others)
 
     def __str__(self) -> str:
-        """What :meth:`parse` reads."""
+        """Format the policy so that :meth:`parse` reads it back."""
         if self == PathPolicy.AUTO:
             return "auto"
         names = ",".join(path.value for path in self.paths)
@@ -83,7 +91,7 @@ PathPolicy.TCP = PathPolicy((DataPath.TCP,))
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """The most that a namespace may have of each pool: ``bytes``, or, where that is 0, the part ``share`` of it."""
+    """A limit on one namespace's use of each pool: ``bytes`` or, if that is 0, the fraction ``share`` of the pool."""
 
     namespace: Namespace
     bytes: int = 0
@@ -91,289 +99,527 @@ class Quota:
 
     @staticmethod
     def parse(text: str) -> Quota:
-        """From "NAME=SIZE" or "NAME=10%". Raises ValueError on anything else."""
-        name, equals, most = text.rpartition("=")
-        if not equals:
-            raise ValueError(f"not a quota: {text!r}; write for example acme=2GiB or acme=10%")
-        if not most.endswith("%"):
-            return Quota(Namespace(name), bytes=parse_size(most))
-        share = float(most[:-1]) / 100
+        """Parse ``NAME=SIZE`` or ``NAME=PERCENT%``. Raises ValueError otherwise."""
+        name, limit = values.parse_pair(text, "acme=2GiB or acme=10%")
+        if not limit.endswith("%"):
+            return Quota(Namespace(name), bytes=parse_size(limit))
+        share = values.parse_number(limit[:-1]) / 100
         if not 0 < share <= 1:
-            raise ValueError(f"not a share: {most!r}; it is over 0% and at most 100%")
+            raise ValueError("a percentage must be greater than 0% and at most 100%")
         return Quota(Namespace(name), share=share)
 
     def blocks(self, layout: Layout) -> int:
-        """Of a pool of this layout."""
+        """Return the limit as a number of blocks in a pool with this layout."""
         return self.bytes // layout.block_bytes if self.bytes else int(self.share * layout.blocks)
 
     def __str__(self) -> str:
-        """What :meth:`parse` reads."""
-        return f"{self.namespace}={format_size(self.bytes) if self.bytes else f'{100 * self.share:g}%'}"
-
-
-def _quotas(text: str) -> tuple[Quota, ...]:
-    return tuple(map(Quota.parse, name_list(text)))
+        """Format the quota so that :meth:`parse` reads it back."""
+        limit = f"{100 * self.share:.12g}%" if self.share and not self.bytes else format_size(self.bytes)
+        return f"{self.namespace}={limit}"
 
 
 @dataclass(frozen=True, slots=True)
 class Bandwidth:
-    """How much a namespace weighs where several have something to send over one link. Those not named weigh 1."""
+    """A namespace's weight in the fair queue of a link. Namespaces without an entry have weight 1."""
 
     namespace: Namespace
     weight: float
 
     @staticmethod
     def parse(text: str) -> Bandwidth:
-        """From "NAME=3". Raises ValueError on anything else."""
-        name, equals, weight = text.rpartition("=")
-        if not equals or not 0 < float(weight) < math.inf:
-            raise ValueError(f"not a weight: {text!r}; write for example acme=3 or batch=0.5")
-        return Bandwidth(Namespace(name), float(weight))
+        """Parse ``NAME=WEIGHT``. Raises ValueError otherwise."""
+        name, number = values.parse_pair(text, "acme=3 or batch=0.5")
+        weight = values.parse_number(number)
+        if not weight:
+            raise ValueError("a weight must be greater than 0")
+        return Bandwidth(Namespace(name), weight)
 
     def __str__(self) -> str:
-        """What :meth:`parse` reads."""
-        return f"{self.namespace}={self.weight:g}"
-
-
-def _bandwidths(text: str) -> tuple[Bandwidth, ...]:
-    return tuple(map(Bandwidth.parse, name_list(text)))
-
-
-def _server_urls(text: str) -> tuple[str, ...]:
-    """As OpenAI's clients write them, with or without /v1."""
-    urls = tuple(url.rstrip("/").removesuffix("/v1") for url in name_list(text))
-    for url in urls:
-        parts = urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0 or parts.username or parts.query:
-            raise ValueError(f"not the URL of a server: {url!r}; write for example http://10.0.0.7:8100")
-    return urls
-
-
-_BANDWIDTH = "weight of a namespace, NAME=3, where several have pages to send to one peer; those not named weigh 1"
-_QUOTA = "most that a namespace may have of each pool, NAME=SIZE or NAME=10%, and that share of its disk: then it evicts its own"
-
-
-# A real one, which two cores answer with: 135 million parameters, Apache-2.0.
-_SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-_MODEL = "a Hugging Face model directory, or a model's name on the hub"
-_DISK_DIR = "folder on a local disk where stored blocks are kept too, for when memory is needed or the daemon starts again"
-_DISK_BYTES = "size of what --disk-dir keeps, reserved when it is first used"
-_OBJECT_URL = "where stored blocks are copied for all nodes to read: s3://BUCKET/PREFIX, gs://…, az://… or file:///FOLDER"
-_DISK_WRITE = (
-    "when a stored block goes to --disk-dir: through (soon), or back (when three quarters of the pool are not written yet; "
-    "what is not is lost when the daemon ends)"
-)
-_VERIFY = "whose checksums must be the sender's before anything is decoded: off (of no blocks), sampled (some) or full (all)"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Common:
-    """Options every process has."""
-
-    log_level: str = option("info", "debug, info, warning or error")
-    die_with_parent: bool = option(False, "end when the process that started this one ends (set by kvferry up)")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DaemonConfig(Common):
-    """``kvferry daemon``"""
-
-    node: str = option(dataclasses.MISSING, "name of this daemon and its worker in the cluster")
-    socket_dir: Path = option(dataclasses.MISSING, "folder for the unix sockets that the worker and local peers use", file_path)
-    directory: str = option(dataclasses.MISSING, "where nodes are announced: unix:PATH or HOST:PORT of a router, or redis://…")
-    listen: str = option("127.0.0.1:0", "HOST:PORT of the control API for routers; port 0 takes a free one")
-    advertise: str = option("", "HOST:PORT under which routers reach the control API, where it differs from --listen")
-    data_listen: str = option("127.0.0.1:0", "HOST:PORT on which peers deliver pages by TCP; port 0 takes a free one")
-    data_advertise: str = option("", "HOST:PORT under which peers reach the data port, where it differs from --data-listen")
-    pool_bytes: int = option(parse_size("1GiB"), "size of the shared-memory arena, for example 512MiB", parse_size)
-    arena_dir: Path | None = option(
-        None, "take the arena from a file on this mount (hugetlbfs, /dev/shm) instead of anonymous shared memory", file_path
-    )
-    disk_dir: Path | None = option(None, _DISK_DIR, file_path)
-    disk_bytes: int = option(parse_size("16GiB"), _DISK_BYTES, parse_size)
-    object_url: str = option("", _OBJECT_URL)
-    disk_write: DiskWrite = option(DiskWrite.THROUGH, _DISK_WRITE)
-    path: PathPolicy = option(
-        PathPolicy.AUTO,
-        "how pages leave: auto (shm on one machine, else rdma, else tcp), require=PATH (nothing else), prefer=PATH, "
-        "allow=PATH,PATH (the first that works); a path is shm, rdma or tcp, and alone short for require=",
-        PathPolicy.parse,
-    )
-    eviction: Eviction = option(
-        Eviction.S3FIFO,
-        "which cached blocks go first: s3fifo (what was used once), lru (least recently used), ttl (lru, and what is too old), "
-        "gdsf (what costs least to compute again, for what it is used)",
-    )
-    ttl: float = option(600.0, "--eviction ttl: seconds after which a block that nobody has used is forgotten")
-    quota: tuple[Quota, ...] = option((), _QUOTA, _quotas)
-    bandwidth: tuple[Bandwidth, ...] = option((), _BANDWIDTH, _bandwidths)
-    streams: int = option(2, "connections to each peer that pages leave by: TCP, or queue pairs of RDMA devices")
-    verify: Verify = option(Verify.SAMPLED, _VERIFY)
-    data_from: str = option("", "local addresses, separated by commas, that these connections take in turn: one for each NIC")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerConfig(Common):
-    """``kvferry worker``"""
-
-    role: Role = option(dataclasses.MISSING, "prefill, decode or both")
-    model: str = option(_SMALL_MODEL, _MODEL)
-    socket_dir: Path = option(dataclasses.MISSING, "the --socket-dir of the daemon beside this worker", file_path)
-    listen: str = option("127.0.0.1:0", "HOST:PORT of the worker's own service for routers; port 0 takes a free one")
-    advertise: str = option("", "HOST:PORT under which routers reach it, where it differs from --listen")
-    threads: int = option(1, "torch threads; more than one is slower on a machine of two cores")
-    dtype: str = option("float32", "float64, float32, float16 or bfloat16")
-    block_tokens: int = option(16, "tokens a KV block")
-    # A step of SmolLM2 on one core takes about 1.1 s at 256 tokens and 2.3 s at 512, and others wait for it.
-    chunk_tokens: int = option(256, "most prompt tokens computed in one step")
-    max_sequences: int = option(64, "most sequences in one step")
-    context: int = option(0, "most tokens a sequence may have; 0 takes the model's own limit")
+        """Format the weight so that :meth:`parse` reads it back."""
+        return f"{self.namespace}={self.weight:.12g}"
 
 
 class Placement(Enum):
-    """By what a router chooses workers."""
+    """How the router selects instances for a request."""
 
     PREFIX = "prefix"
-    """who has most of the prompt stored, unless others have less to do"""
+    """Prefer the instance with the longest cached prefix, unless others are less loaded."""
     LOAD = "load"
-
-
-_PLACEMENT = (
-    "load: who has the fewest requests; prefix: what is stored of the prompt counts too, as a part of a request; vLLMs go by load"
-)
+    """Select the instance with the fewest requests in flight."""
 
 
 class SharePrompts(Enum):
-    """Whether two vLLMs compute a long prompt together."""
+    """When a long prefill is split between the prefill and decode instances."""
 
     IDLE = "idle"
     NEVER = "never"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RouterConfig(Common):
-    """``kvferry router``"""
-
-    host: str = option("127.0.0.1", "address of the HTTP front")
-    port: int = option(8000, "port of the HTTP front")
-    directory: str = option("embedded", "embedded, or redis://… shared by several routers")
-    directory_listen: str = option("127.0.0.1:0", "where the embedded directory takes announcements: unix:PATH or HOST:PORT")
-    request_timeout: float = option(120.0, "seconds a request may take in all, its deadline")
-    max_body_bytes: int = option(parse_size("8MiB"), "largest request body", parse_size)
-    max_requests: int = option(256, "requests served at once; one more gets 429")
-    stop_seconds: int = option(25, "seconds that running answers have to end after SIGTERM; a second signal ends them at once")
-    placement: Placement = option(Placement.PREFIX, _PLACEMENT)
-    prefill: tuple[str, ...] = option(
-        (),
-        "URL of a running vLLM that computes prompts; needs --decode, and no directory",
-        _server_urls,
-        variable="PREFILL_URLS",
-    )
-    decode: tuple[str, ...] = option((), "URL of a running vLLM that answers them", _server_urls, variable="DECODE_URLS")
-    share_prompts: SharePrompts = option(
-        SharePrompts.IDLE,
-        "--prefill: when a vLLM that answers computes the ends of long prompts: idle (it has nothing else) or never",
-    )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UpConfig(Common):
-    """A cluster on this machine."""
-
-    model: str = option(_SMALL_MODEL, _MODEL)
-    prefill: int = option(1, "prefill workers, each with its daemon")
-    decode: int = option(1, "decode workers, each with its daemon")
-    host: str = option("127.0.0.1", "address of the HTTP front")
-    port: int = option(8000, "port of the HTTP front; 0 takes a free one")
-    path: PathPolicy = option(
-        PathPolicy.AUTO, "how pages travel: auto, shm, rdma, tcp, require=PATH, prefer=PATH or allow=PATH,PATH", PathPolicy.parse
-    )
-    verify: Verify = option(Verify.SAMPLED, _VERIFY)
-    pool_bytes: int = option(parse_size("1GiB"), "shared-memory arena of each daemon", parse_size)
-    arena_dir: Path | None = option(None, "mount to take the arenas from instead of anonymous shared memory", file_path)
-    quota: tuple[Quota, ...] = option((), _QUOTA, _quotas)
-    bandwidth: tuple[Bandwidth, ...] = option((), _BANDWIDTH, _bandwidths)
-    disk_dir: Path | None = option(None, _DISK_DIR + "; each prefill daemon has a folder of its own there", file_path)
-    disk_bytes: int = option(parse_size("16GiB"), _DISK_BYTES + " by each of them", parse_size)
-    object_url: str = option("", _OBJECT_URL)
-    disk_write: DiskWrite = option(DiskWrite.THROUGH, _DISK_WRITE)
-    prefill_block_tokens: int = option(16, "tokens a KV block on prefill workers")
-    decode_block_tokens: int = option(16, "tokens a KV block on decode workers")
-    chunk_tokens: int = option(256, "most prompt tokens a prefill worker computes in one step")
-    dtype: str = option("float32", "float64, float32, float16 or bfloat16")
-    context: int = option(0, "most tokens a sequence may have; 0 takes the model's own limit")
-    request_timeout: float = option(120.0, "seconds a request may take in all, its deadline")
-    placement: Placement = option(Placement.PREFIX, _PLACEMENT)
-    run_dir: Path | None = option(None, "directory for sockets and logs; by default a fresh one, removed at the end", file_path)
-
-
 class Engine(Enum):
-    """What computes on the workers of ``kvferry up``."""
+    """The inference engine of a local cluster. ``REFERENCE`` and ``TORCH`` are the same member."""
 
     TORCH = "torch"
     VLLM = "vllm"
+    REFERENCE = TORCH
+
+
+def _parse_engine(text: str) -> Engine:
+    return Engine[values.parse_choice(text, map(str.lower, Engine.__members__)).upper()]
+
+
+def _parse_timeout(text: str) -> float:
+    seconds = parse_duration(text, allow_infinite=True)
+    return _NO_TIMEOUT_SECONDS if seconds == float("inf") else seconds
+
+
+def _parse_context(text: str) -> int:
+    """Parse a context length. ``auto`` and ``-1``, which vLLM's ``--max-model-len`` accepts, mean the model's limit."""
+    return 0 if text.strip().lower() in ("auto", "-1") else values.parse_count(text)
+
+
+def _parse_router_directory(text: str) -> str:
+    if text.strip().lower() in ("", "embedded"):
+        return "embedded"
+    if not text.strip().lower().startswith(("redis", "unix")) or "://" not in text:
+        raise ValueError("expected embedded or a Redis URL such as redis://HOST:PORT")
+    return values.parse_directory(text)
+
+
+def _parse_object_url(text: str) -> str:
+    """Normalize an object store URL, which its client validates. A local path becomes a ``file://`` URL."""
+    text = text.strip()
+    if text.startswith(("/", "~", "./", "../", "file://~")):
+        return values.file_path(text.removeprefix("file://")).resolve().as_uri()
+    scheme, colon, rest = text.partition(":/")
+    if not colon:
+        raise ValueError("expected a URL such as s3://BUCKET/PREFIX, or an absolute path")
+    return scheme.lower() + colon + rest
+
+
+def _parse_node(text: str) -> str:
+    """Parse a node name, or the HOST:PORT of a daemon's control API."""
+    return values.parse_target(text) if text.rstrip("/").rpartition(":")[2].isdecimal() and ":" in text else text
+
+
+_cluster = partial(option, group="cluster")
+_http = partial(option, group="HTTP server")
+_memory = partial(option, group="memory")
+_model = partial(option, group="model")
+_network = partial(option, group="network")
+_routing = partial(option, group="routing")
+_storage = partial(option, group="storage tiers")
+_tenants = partial(option, group="tenants")
+_transfer = partial(option, group="KV transfer")
+
+# Options that several commands share. Each call creates a new dataclass field.
+_host = partial(_http, "127.0.0.1", "Address on which the HTTP API listens.", values.parse_host)
+_port = partial(_http, help_text="Port of the HTTP API. 0 selects a free port.", parser=values.parse_port)
+_request_timeout = partial(
+    _http,
+    120.0,
+    "Deadline for a whole request, including generation. 0 or none lifts the limit (to 7 days).",
+    lambda text: _parse_timeout(text) or _NO_TIMEOUT_SECONDS,
+    metavar="DURATION",
+)
+_placement = partial(
+    _routing,
+    Placement.PREFIX,
+    "How instances are selected. prefix: weigh cached prefixes against load. load: fewest requests in flight. "
+    "vLLM instances are always selected by load.",
+)
+_model_name = partial(
+    _model,
+    "HuggingFaceTB/SmolLM2-135M-Instruct",  # Apache-2.0, and small enough for two CPU cores.
+    "Hugging Face model ID or local model directory.",
+    values.parse_name,
+    metavar="MODEL",
+)
+_dtype = partial(
+    _model, "float32", "Data type of the weights and KV cache. Short forms such as bf16 are accepted.", values.parse_dtype
+)
+_context = partial(
+    _model,
+    0,
+    "Maximum sequence length in tokens (8k is 8000, 8K is 8192). 0 or auto uses the model's limit.",
+    _parse_context,
+    metavar="N",
+    default_text="auto",
+)
+# Other requests wait for a prefill step, which takes about 1 s for 256 tokens of the default model on one core.
+_chunk_tokens = partial(_model, 256, "Maximum number of prompt tokens per step (chunked prefill).", positive=True)
+_pool_bytes = partial(_memory, 1 << 30, "Size of a daemon's shared-memory arena for KV blocks.", parse_size, positive=True)
+_arena_dir = partial(
+    _memory,
+    None,
+    "Back the arena with a file on this mount (hugetlbfs or /dev/shm) instead of anonymous shared memory.",
+    metavar="DIR",
+)
+_disk_bytes = partial(_storage, 16 << 30, "Size of a daemon's disk tier. The space is reserved on first use.", parse_size)
+_disk_write = partial(
+    _storage,
+    DiskWrite.THROUGH,
+    "When cached blocks are written to disk. through: soon after they are stored. back: once three quarters of the pool is "
+    "unwritten; unwritten blocks are lost when the daemon exits.",
+)
+_object_url = partial(
+    _storage,
+    "",
+    "Object store to which cached blocks are copied for all nodes to read: s3://BUCKET/PREFIX, gs://..., az://... or file:///DIR.",
+    _parse_object_url,
+)
+_path = partial(
+    _transfer,
+    PathPolicy.AUTO,
+    "Data path for sending KV, where PATH is shm, rdma or tcp. auto: shm on the same host, otherwise rdma, otherwise tcp. "
+    "PATH or require=PATH: that path only. prefer=PATH: try it first. allow=PATH,PATH: the first of these that works.",
+    PathPolicy.parse,
+    metavar="POLICY",
+)
+_verify = partial(
+    _transfer, Verify.SAMPLED, "Which received blocks are checked against the sender's checksums: none, a sample, or all."
+)
+_quota = partial(
+    _tenants,
+    (),
+    "Limit a namespace to a size (acme=2GiB) or percentage (acme=10%) of each pool, and to the same fraction of the disk tier. "
+    "At its limit, a namespace evicts its own blocks.",
+    lambda text: tuple(map(Quota.parse, name_list(text))),
+    metavar="NAME=LIMIT",
+)
+_bandwidth = partial(
+    _tenants,
+    (),
+    "Relative weight of a namespace (acme=3) when several compete for the link to a peer. Other namespaces have weight 1.",
+    lambda text: tuple(map(Bandwidth.parse, name_list(text))),
+    metavar="NAME=WEIGHT",
+)
+_advertise = partial(
+    _network, "", "Address announced in place of --listen. The port defaults to the bound port.", values.parse_advertised
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class UpCommandConfig(UpConfig):
-    """``kvferry up``"""
+class Common:
+    """Options that every command has."""
 
-    engine: Engine = option(Engine.TORCH, "torch, the reference engine, or vllm, which chooses its sizes of blocks and chunks")
-    store_bytes: int = option(
+    log_level: str = option("info", "Minimum severity of log messages.", parse_level, choices=LEVELS)
+    die_with_parent: bool = option(False, "Exit when the parent process exits. kvferry up sets this for its children.")
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a message for each setting that is accepted but has no effect. ``options.parse`` prints them."""
+        yield from ()
+
+    def _ignored(self, condition: str, *names: str) -> Iterator[str]:
+        """Yield "--flag has no effect <condition>" for each of the named fields that differs from its default."""
+        for field in dataclasses.fields(self):
+            if field.name in names and getattr(self, field.name) != field.default:
+                flags = (*field.metadata["aliases"], "--" + field.name.replace("_", "-"))
+                yield f"{'/'.join(flags)} has no effect {condition}"
+
+    def __repr__(self) -> str:
+        """Show the fields with URL credentials redacted. Subclasses inherit this by setting ``repr=False``."""
+        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        shown = (f"{name}={redact(value) if isinstance(value, str) else value!r}" for name, value in fields.items())
+        return f"{type(self).__name__}({', '.join(shown)})"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class DaemonConfig(Common):
+    """Run the sidecar daemon for one engine. It owns the KV memory, caches blocks and transfers them to other daemons."""
+
+    node: str = _cluster(MISSING, "Unique name of this daemon and its engine in the cluster.", values.parse_name)
+    socket_dir: Path = _cluster(MISSING, "Directory for the Unix sockets used by the engine and by local peers.", metavar="DIR")
+    directory: str = _cluster(
+        MISSING,
+        "Cluster directory to register with: a router's --directory-listen address (HOST:PORT or unix:PATH), or a Redis URL.",
+        values.parse_directory,
+    )
+    listen: str = _network("127.0.0.1:0", "Address of the gRPC control API. Port 0 selects a free port.", values.parse_target)
+    advertise: str = _advertise()
+    data_listen: str = _network(
+        "127.0.0.1:0", "Address on which peers open data connections. Port 0 selects a free port.", values.parse_address
+    )
+    data_advertise: str = _network(
+        "", "Address announced in place of --data-listen. The port defaults to the bound port.", values.parse_advertised
+    )
+    pool_bytes: int = _pool_bytes()
+    arena_dir: Path | None = _arena_dir()
+    disk_dir: Path | None = _storage(
+        None, "Directory on a local disk for the disk tier, which keeps blocks across evictions and restarts.", metavar="DIR"
+    )
+    disk_bytes: int = _disk_bytes()
+    object_url: str = _object_url()
+    disk_write: DiskWrite = _disk_write()
+    path: PathPolicy = _path()
+    eviction: Eviction = _memory(
+        Eviction.S3FIFO,
+        "Which cached blocks are evicted first. s3fifo: blocks used only once. lru: least recently used. ttl: as lru, and blocks "
+        "also expire after --ttl. gdsf: lowest recomputation cost, weighted by hit count.",
+    )
+    ttl: float = _memory(
+        600.0,
+        "Idle time after which a cached block expires. Requires --eviction ttl.",
+        partial(parse_duration, allow_infinite=True),
+        metavar="DURATION",
+    )
+    quota: tuple[Quota, ...] = _quota()
+    bandwidth: tuple[Bandwidth, ...] = _bandwidth()
+    streams: int = _transfer(2, "Number of TCP connections or RDMA queue pairs to each peer.", positive=True)
+    verify: Verify = _verify()
+    data_from: str = _transfer(
+        "",
+        "Local source addresses for TCP data connections, used round-robin. Give one per NIC.",
+        lambda text: ",".join(map(values.parse_host, name_list(text))),
+        metavar="IP",
+        repeatable=True,
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from _tenant_warnings(self.quota, self.bandwidth)
+        if self.disk_dir is None:
+            yield from self._ignored("without --disk-dir", "disk_bytes", "disk_write")
+        if self.eviction is not Eviction.TTL:
+            yield from self._ignored("without --eviction ttl", "ttl")
+        elif not self.ttl:
+            yield "--ttl 0 expires cached blocks immediately; use --ttl never to disable expiry"
+        if self.path == PathPolicy.SHM:
+            yield from self._ignored("with --path shm", "streams", "data_from")
+        if self.listen.startswith("unix:"):
+            yield from self._ignored("when --listen is a Unix socket", "advertise")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class WorkerConfig(Common):
+    """Run the reference PyTorch engine, attached to a daemon on the same host."""
+
+    role: Role = _cluster(MISSING, "Which phases of a request this worker runs.")
+    model: str = _model_name()
+    socket_dir: Path = _cluster(MISSING, "The --socket-dir of this worker's daemon.", metavar="DIR")
+    listen: str = _network("127.0.0.1:0", "Address of the worker's gRPC API. Port 0 selects a free port.", values.parse_target)
+    advertise: str = _advertise()
+    threads: int = _model(1, "Number of PyTorch threads. More than one helps only if the host has idle cores.", positive=True)
+    dtype: str = _dtype()
+    block_tokens: int = _model(16, "Tokens per KV block.", positive=True)
+    chunk_tokens: int = _chunk_tokens()
+    max_sequences: int = _model(64, "Maximum number of sequences per step.", positive=True)
+    context: int = _context()
+
+    def warnings(self) -> Iterator[str]:
+        if self.listen.startswith("unix:"):
+            yield from self._ignored("when --listen is a Unix socket", "advertise")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class RouterConfig(Common):
+    """Serve the OpenAI-compatible API and route each request to a prefill and a decode instance."""
+
+    host: str = _host()
+    port: int = _port(8000)
+    directory: str = _cluster(
+        "embedded",
+        "Where cluster state is kept: embedded in this router, or at a Redis URL that several routers share.",
+        _parse_router_directory,
+        metavar="{embedded,URL}",
+    )
+    directory_listen: str = _cluster(
+        "127.0.0.1:0", "Address on which daemons register with the embedded directory. May be unix:PATH.", values.parse_target
+    )
+    request_timeout: float = _request_timeout()
+    max_body_bytes: int = _http(8 << 20, "Maximum size of a request body.", parse_size, positive=True)
+    max_requests: int = _http(256, "Maximum number of concurrent requests. Further requests get HTTP 429.", positive=True)
+    stop_seconds: float = _http(
+        25, "Grace period for requests in flight after SIGTERM. A second signal aborts them.", parse_duration
+    )
+    placement: Placement = _placement()
+    prefill: tuple[str, ...] = _routing(
+        (),
+        "URLs of running vLLM prefill instances. Requires --decode.",
+        values.list_of(values.parse_url),
+        variable="PREFILL_URLS",
+        metavar="URL",
+    )
+    decode: tuple[str, ...] = _routing(
+        (),
+        "URLs of running vLLM decode instances. Requires --prefill.",
+        values.list_of(values.parse_url),
+        variable="DECODE_URLS",
+        metavar="URL",
+    )
+    share_prompts: SharePrompts = _routing(
+        SharePrompts.IDLE,
+        "Split long prefills between the prefill and decode instances. idle: split when the decode instance has no requests in "
+        "flight. never: disable splitting. Requires --prefill.",
+        aliases=("--split-prefill",),
+    )
+
+    def warnings(self) -> Iterator[str]:
+        if self.prefill:
+            yield from self._ignored("with --prefill", "directory", "directory_listen")
+            return
+        yield from self._ignored("without --prefill", "share_prompts")
+        if self.directory != "embedded":
+            yield from self._ignored("with a Redis directory", "directory_listen")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class UpConfig(Common):
+    """Options of a local cluster, shared by ``up``, ``demo`` and the serving benchmarks."""
+
+    model: str = _model_name()
+    prefill: int = _cluster(1, "Number of prefill instances, each with its own daemon.", positive=True)
+    decode: int = _cluster(1, "Number of decode instances, each with its own daemon.", positive=True)
+    host: str = _host()
+    port: int = _port(8000)
+    path: PathPolicy = _path()
+    verify: Verify = _verify()
+    pool_bytes: int = _pool_bytes()
+    arena_dir: Path | None = _arena_dir()
+    quota: tuple[Quota, ...] = _quota()
+    bandwidth: tuple[Bandwidth, ...] = _bandwidth()
+    disk_dir: Path | None = _storage(
+        None,
+        "Directory for the disk tier, which keeps blocks across evictions and restarts. Each prefill daemon gets a subdirectory.",
+        metavar="DIR",
+    )
+    disk_bytes: int = _disk_bytes()
+    object_url: str = _object_url()
+    disk_write: DiskWrite = _disk_write()
+    prefill_block_tokens: int = _model(16, "Tokens per KV block on prefill instances of the reference engine.", positive=True)
+    decode_block_tokens: int = _model(16, "Tokens per KV block on decode instances of the reference engine.", positive=True)
+    chunk_tokens: int = _chunk_tokens()
+    dtype: str = _dtype()
+    context: int = _context()
+    request_timeout: float = _request_timeout()
+    placement: Placement = _placement()
+    run_dir: Path | None = _cluster(
+        None, "Directory for sockets and logs. By default, a temporary directory that is removed on exit.", metavar="DIR"
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from _tenant_warnings(self.quota, self.bandwidth)
+        if self.disk_dir is None:
+            yield from self._ignored("without --disk-dir", "disk_bytes", "disk_write")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class _EngineClusterConfig(UpConfig):
+    """Options of a local cluster whose engine the user selects."""
+
+    engine: Engine = _cluster(
+        Engine.REFERENCE,
+        "Inference engine. reference (or torch): the built-in PyTorch engine. vllm: vLLM, installed in the same environment.",
+        _parse_engine,
+        metavar="{reference,vllm}",
+        default_text="reference",
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from UpConfig.warnings(self)  # super() without arguments fails in a dataclass with slots.
+        if self.engine is Engine.VLLM:
+            yield from self._ignored("with --engine vllm", "prefill_block_tokens", "decode_block_tokens", "chunk_tokens")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class UpCommandConfig(_EngineClusterConfig):
+    """Run a router, daemons and engines on this host until interrupted. Processes that exit are restarted."""
+
+    store_bytes: int = _memory(
         0,
-        "--engine vllm: memory beside each one that computes prompts, to keep them (but for models with windows); 0: none",
+        "Size of the KV store (shared prefix cache) next to each prefill instance. 0 disables it. Requires --engine vllm. "
+        "Sliding-window models do not use the store.",
         parse_size,
     )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DemoConfig(UpConfig):
-    """``kvferry demo``"""
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class DemoConfig(_EngineClusterConfig):
+    """Start a local cluster, send it two requests, and check that the tokens equal those of a single engine."""
 
-    port: int = option(0, "port of the HTTP front; 0 takes a free one")
-    json: bool = option(False, "print the table as JSON")
+    port: int = _port(0)
+    json: bool = option(False, "Print the results as JSON.")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class DoctorConfig(Common):
-    """``kvferry doctor``"""
+    """Check this host's memory, network, RDMA devices and packages, and suggest a fix for each problem."""
 
-    host: str = option("127.0.0.1", "address on which the HTTP front would listen")
-    port: int = option(8000, "port on which the HTTP front would listen; 0 takes a free one")
-    pool_bytes: int = option(parse_size("1GiB"), "size of one daemon's arena", parse_size)
-    directory: str = option("", "a directory that has to answer: unix:PATH or HOST:PORT of a router, or redis://…")
-    require: tuple[DataPath, ...] = option(
-        (), "paths that have to work: shm, rdma, tcp", some_of(DataPath.SHM, DataPath.RDMA, DataPath.TCP)
+    host: str = option("127.0.0.1", "Address on which the HTTP API will listen.", values.parse_host, group="checks")
+    port: int = option(8000, "Port that must be free for the HTTP API. 0 accepts any.", values.parse_port, group="checks")
+    pool_bytes: int = option(1 << 30, "Arena size that must fit in memory.", parse_size, group="checks")
+    directory: str = option(
+        "",
+        "Cluster directory that must respond: a router's --directory-listen address (HOST:PORT or unix:PATH), or a Redis URL.",
+        values.parse_directory,
+        group="checks",
     )
+    require: tuple[DataPath, ...] = option((), "Data paths that must work.", some_of(*PathPolicy.AUTO.paths), group="checks")
     listen: str = option(
-        "", "HOST:PORT at which to wait for another host's doctor, to try what lies between", variable="DOCTOR_LISTEN"
+        "",
+        "Wait on this address for kvferry doctor --peer on another host, then test the link between the hosts.",
+        values.parse_address,
+        variable="DOCTOR_LISTEN",
+        group="two-host check",
     )
-    peer: str = option("", "HOST:PORT of the doctor that listens on another host", variable="DOCTOR_PEER")
-    wait: float = option(60.0, "seconds to wait for the other doctor, with --listen or --peer", variable="DOCTOR_WAIT")
-    json: bool = option(False, "print rows as JSON")
+    peer: str = option(
+        "",
+        "Address of kvferry doctor --listen on the other host.",
+        values.parse_address,
+        variable="DOCTOR_PEER",
+        group="two-host check",
+    )
+    wait: float = option(
+        60.0,
+        "How long to wait for the other host.",
+        _parse_timeout,
+        variable="DOCTOR_WAIT",
+        metavar="DURATION",
+        group="two-host check",
+    )
+    json: bool = option(False, "Print the results as JSON.")
+
+    def warnings(self) -> Iterator[str]:
+        if not self.listen and not self.peer:
+            yield from self._ignored("without --listen or --peer", "wait")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class DrainConfig(Common):
-    """``kvferry drain``"""
+    """Take nodes out of service. Each finishes its requests, migrates its cached blocks to a peer, and exits."""
 
     nodes: tuple[str, ...] = option(
-        dataclasses.MISSING, "name of a node, or HOST:PORT of its control API; several leave together", name_list, operand="NODE"
+        MISSING,
+        "Node name, or the HOST:PORT of a daemon's control API. Several nodes drain concurrently.",
+        values.list_of(_parse_node),
+        operand="NODE",
     )
-    router: str = option("http://127.0.0.1:8000", "a router, which knows where the nodes are")
-    timeout: float = option(60.0, "seconds after which a node leaves, whatever still runs there")
-    json: bool = option(False, "print how it ended as JSON, and nothing before")
+    router: str = option("http://127.0.0.1:8000", "Router that resolves node names.", values.parse_url)
+    timeout: float = option(
+        60.0,
+        "Time after which a node exits even if requests are still in flight. 0 exits immediately.",
+        _parse_timeout,
+        metavar="DURATION",
+    )
+    json: bool = option(False, "Print only the final results, as JSON.")
+
+
+def _tenant_warnings(quotas: Sequence[Quota], weights: Sequence[Bandwidth]) -> Iterator[str]:
+    """Warn about probable mistakes in per-namespace settings. Namespaces are secret salts, so the messages omit them."""
+    for flag, entries in (("--quota", quotas), ("--bandwidth", weights)):
+        if len({entry.namespace for entry in entries}) < len(set(entries)):
+            yield f"{flag} has several values for one namespace; the last one applies"
+    for quota in quotas:
+        if 0 < quota.bytes <= 100:
+            yield f"--quota reads {quota.bytes} as bytes; did you mean {quota.bytes}% or {quota.bytes}GiB?"
 
 
 def require_reachable(flag: str, listen: str, advertise: str) -> None:
-    """Raise ConfigError where ``flag`` says to ``listen`` at an address that stands for all of ours, under which nobody else
-    reaches us, and nothing is to ``advertise`` instead."""
+    """Raise ConfigError if ``listen``, the value of ``flag``, is a wildcard address and there is no address to ``advertise``."""
     try:
-        everywhere = ipaddress.ip_address(listen.rpartition(":")[0].strip("[]")).is_unspecified
-    except ValueError:  # a name
+        is_wildcard = ipaddress.ip_address(listen.rpartition(":")[0].strip("[]")).is_unspecified
+    except ValueError:  # A host name.
         return
-    if everywhere and not advertise:
+    if is_wildcard and not advertise:
         raise ConfigError(
-            f"{flag} {listen} tells nobody where to find this process",
-            hint=f"Say under which HOST:PORT others reach it: {flag.replace('listen', 'advertise')}.",
+            f"{flag} {listen} is a wildcard address, which peers cannot connect to",
+            hint=f"Set {flag.replace('listen', 'advertise')} to the HOST:PORT at which peers reach this process.",
         )

@@ -1,4 +1,4 @@
-"""The table of metrics: every name, its labels and its meaning, in one place."""
+"""The router's Prometheus metrics. docs/generate.py builds docs/metrics.md from :data:`TABLE`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One row: ``name`` without the ``kvferry_`` prefix (counters get ``_total``), labels, what it counts, and buckets."""
+    """The definition of a metric. ``name`` omits the ``kvferry_`` prefix and a counter's ``_total`` suffix."""
 
     name: str
     kind: Kind
@@ -30,66 +30,59 @@ class Metric:
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120)
 
 TABLE: tuple[Metric, ...] = (
-    Metric(
-        "requests",
-        Kind.COUNTER,
-        ("endpoint", "outcome"),
-        "client requests ended, by outcome (ok, refused, or an error reason)",
-    ),
-    Metric("request_seconds", Kind.HISTOGRAM, ("endpoint", "outcome"), "from a request's arrival to its end", _SECONDS),
-    Metric("requests_running", Kind.GAUGE, (), "client requests being served"),
-    Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "attempts given up and tried again"),
+    Metric("requests", Kind.COUNTER, ("endpoint", "outcome"), "Finished requests, by outcome: ok, refused, or an error reason."),
+    Metric("request_seconds", Kind.HISTOGRAM, ("endpoint", "outcome"), "End-to-end request latency.", _SECONDS),
+    Metric("requests_running", Kind.GAUGE, (), "Requests in flight."),
+    Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
     Metric(
         "undivided_requests",
         Kind.COUNTER,
         ("why",),
-        "router over vLLMs: requests whose prompt the decode server computed too (no_prefill_server, not_kept, several_prompts)",
+        "vLLM requests that were prefilled on the decode instance, by cause: no_prefill_server, not_kept or several_prompts.",
     ),
-    Metric("ttft_seconds", Kind.HISTOGRAM, (), "from the request's arrival to its first token", _SECONDS),
-    Metric("tpot_seconds", Kind.HISTOGRAM, (), "mean time between a request's later tokens", _SECONDS),
-    Metric("tokens", Kind.COUNTER, ("kind",), "prompt and completion tokens of ended requests"),
-    Metric("handoffs", Kind.COUNTER, ("path", "outcome"), "hand-offs ended, by the path that carried them"),
-    Metric("handoff_bytes", Kind.COUNTER, ("path",), "KV bytes that hand-offs moved"),
-    Metric("handoff_seconds", Kind.HISTOGRAM, ("path",), "time in which a hand-off's bytes were moving", _SECONDS),
-    Metric("checksum_mismatches", Kind.COUNTER, ("path",), "hand-offs whose pages did not arrive as they were sent"),
-    Metric("nodes", Kind.GAUGE, ("role", "state"), "nodes the router knows, by role and whether they are ready"),
-    Metric("pool_blocks", Kind.GAUGE, ("node", "state"), "blocks of a node's pool: free, cached, owned, leased, quarantined"),
+    Metric("ttft_seconds", Kind.HISTOGRAM, (), "Time to first token (TTFT), from the arrival of the request.", _SECONDS),
+    Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),
+    Metric("tokens", Kind.COUNTER, ("kind",), "Prompt and completion tokens of finished requests."),
+    Metric("handoffs", Kind.COUNTER, ("path", "outcome"), "Finished KV hand-offs from prefill to decode, by data path."),
+    Metric("handoff_bytes", Kind.COUNTER, ("path",), "KV bytes transferred by hand-offs."),
+    Metric("handoff_seconds", Kind.HISTOGRAM, ("path",), "Time during which a hand-off had data in flight.", _SECONDS),
+    Metric("checksum_mismatches", Kind.COUNTER, ("path",), "Hand-offs that failed checksum verification."),
+    Metric("nodes", Kind.GAUGE, ("role", "state"), "Nodes known to the router, by role and readiness."),
+    Metric("pool_blocks", Kind.GAUGE, ("node", "state"), "Pool blocks by state: free, cached, owned, leased or quarantined."),
     Metric(
         "prompt_blocks",
         Kind.COUNTER,
         ("node", "namespace", "outcome"),
-        "blocks that requests asked a node's pool for: found, or why they were missing; by the namespace's label",
+        "Blocks looked up in a node's prefix cache. The outcome is found, or the cause of the miss.",
     ),
-    Metric("disk_blocks", Kind.GAUGE, ("node",), "blocks that a node keeps on disk"),
+    Metric("disk_blocks", Kind.GAUGE, ("node",), "Blocks in a node's disk tier."),
     Metric(
         "tier_blocks",
         Kind.COUNTER,
         ("node", "tier", "event"),
-        "blocks that a node has written to its disk or the object store, restored from there, and found damaged",
+        "Blocks written to, restored from, or found corrupt (event damaged) in the disk or object tier.",
     ),
-    Metric("namespace_blocks", Kind.GAUGE, ("node", "namespace"), "blocks of a node's pool that a namespace has"),
+    Metric("namespace_blocks", Kind.GAUGE, ("node", "namespace"), "Pool blocks used by a namespace."),
     Metric(
         "namespace_sent_bytes",
         Kind.COUNTER,
         ("node", "namespace"),
-        "KV bytes of a namespace that a node sent to others: handed off, read from it, or moved as it left",
+        "KV bytes that a node sent for a namespace, in hand-offs, reads by peers and drains.",
     ),
-    Metric("refusals", Kind.COUNTER, ("node", "port", "reason"), "what nodes refused that came by their data or control port"),
+    Metric("refusals", Kind.COUNTER, ("node", "port", "reason"), "Messages that a node rejected on its data or control port."),
     Metric(
-        "block_reads", Kind.COUNTER, ("node", "outcome"), "reads of neighbours' stored blocks, by outcome (complete or a reason)"
+        "block_reads", Kind.COUNTER, ("node", "outcome"), "Reads from peers' caches, by outcome: complete or an error reason."
     ),
-    Metric(
-        "blocks_read", Kind.COUNTER, ("node", "path"), "stored blocks that came from neighbours, by the path that carried them"
-    ),
-    Metric("rails", Kind.GAUGE, ("node", "port"), "connections by RDMA to peers that are up, by the port of the node's they use"),
-    Metric("rails_broken", Kind.COUNTER, ("node", "port"), "connections by RDMA to peers that broke, by the node's port"),
-    Metric("rail_sent_bytes", Kind.COUNTER, ("node", "port"), "KV bytes that a node sent by RDMA, by its port"),
-    Metric("replicas", Kind.COUNTER, ("node",), "copies of prefixes often read from a node that others have stored for it"),
+    Metric("blocks_read", Kind.COUNTER, ("node", "path"), "Cached blocks read from peers, by data path."),
+    Metric("rails", Kind.GAUGE, ("node", "port"), "Established RDMA connections to peers, by local RDMA port."),
+    Metric("rails_broken", Kind.COUNTER, ("node", "port"), "RDMA connections to peers that failed, by local RDMA port."),
+    Metric("rail_sent_bytes", Kind.COUNTER, ("node", "port"), "KV bytes sent over RDMA, by local RDMA port."),
+    Metric("replicas", Kind.COUNTER, ("node",), "Replicas of a node's hot prefixes that peers have stored."),
 )
 
 
 class Metrics:
-    """The prometheus objects for :data:`TABLE` in one registry. for example ``metrics.counter("requests").labels(…).inc()``."""
+    """A Prometheus registry with one collector per entry of :data:`TABLE`, looked up by name: ``metrics.counter("requests")``."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()

@@ -1,4 +1,4 @@
-"""What a node says of itself to the directory. Pure."""
+"""The records that a daemon announces to the directory and returns as its status."""
 
 from __future__ import annotations
 
@@ -35,8 +35,11 @@ __all__ = [
 class WorkerInfo:
     """The worker attached to a daemon.
 
-    target: gRPC address of the worker's service, empty where it :attr:`gives_blocks`; model: the name clients ask for; model_dir:
-    where its files lie on that machine; context: the most tokens (prompt and answer) a sequence may have.
+    Attributes:
+        target: gRPC address of the worker's service. Empty if the engine allocates its own blocks (:attr:`gives_blocks`).
+        model: Model name that clients use in requests.
+        model_dir: Model directory on the worker's host.
+        context: Maximum sequence length in tokens, prompt and completion together.
     """
 
     role: Role
@@ -49,24 +52,24 @@ class WorkerInfo:
 
     @property
     def gives_blocks(self) -> bool:
-        """Whether the engine gives the pool's blocks out itself: it has a scheduler and an API of its own, as vLLM does."""
+        """Whether the engine allocates the pool's blocks itself. Such an engine, like vLLM, has its own scheduler and API."""
         return not self.target
 
 
 class NodeState(Enum):
-    """Where a node is in its life; what leads from where to where stands in ``kvferry.kvstore.daemon.lifecycle``."""
+    """The lifecycle state of a node. docs/state-machines.md lists the transitions."""
 
     STARTING = "starting"
-    """no worker is attached: not yet, or not any more"""
+    """No worker is attached yet, or the worker has detached."""
     READY = "ready"
     DRAINING = "draining"
-    """takes nothing new, finishes what runs, and leaves"""
+    """The node rejects new work, finishes the work in flight, and then exits."""
     STOPPED = "stopped"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """One daemon, and its worker once that is ready (None before, and after the worker died)."""
+    """A daemon's directory entry. ``control`` is its gRPC address; ``worker`` is None while no worker is attached."""
 
     address: NodeAddress
     control: str
@@ -91,7 +94,7 @@ class BlockRange:
 
 
 def ranges_of(states: Iterable[tuple[BlockId, BlockState]]) -> tuple[BlockRange, ...]:
-    """Blocks, ascending, with neighbours of one state taken together."""
+    """Merge consecutive blocks with the same state into ranges. ``states`` must be sorted by block ID."""
     ranges: list[BlockRange] = []
     first, count, common = BlockId(0), 0, BlockState.FREE
     for block, state in states:
@@ -108,11 +111,15 @@ def ranges_of(states: Iterable[tuple[BlockId, BlockState]]) -> tuple[BlockRange,
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """One owner's blocks.
+    """The blocks that one owner holds. Optional fields are None when unknown.
 
-    remaining_seconds: None while they have no deadline: the worker beside the daemon holds them by being alive, or they are in
-    quarantine; stage: of the request they are held for; grant: under which they are, or were to be, written, here or at
-    ``peer``, the life of a node that they are handed to. What is not known is None.
+    Attributes:
+        blocks: Number of blocks.
+        remaining_seconds: Time until the hold expires. None if it has no deadline, because the blocks are quarantined or the
+            attached worker holds them for as long as it lives.
+        stage: Stage of the request for which the blocks are held.
+        grant: Grant under which the blocks are, or were to be, written, on this node or on ``peer``.
+        peer: Node incarnation to which the blocks are being handed off.
     """
 
     owner: OwnerId
@@ -126,28 +133,28 @@ class Holding:
 
 
 class Port(Enum):
-    """By which of a daemon's ports others reach it: for pages (TCP or the unix socket), or for the control API."""
+    """A daemon's listener: the data port (TCP or Unix socket) or the control API."""
 
     DATA = "data"
     CONTROL = "control"
 
 
 class Refusal(Enum):
-    """Why a daemon refuses what others send, where no typed error says it; with an error, its reason does."""
+    """Why a daemon rejected a peer's message, for rejections that have no typed error to supply a reason."""
 
     INCOMPLETE = "incomplete"
-    """a greeting, a link or a call that broke off before its end; gRPC ends so a call whose message is too long"""
+    """A handshake, link or call ended prematurely. gRPC also ends a call this way if its message is too large."""
     UNKNOWN_METHOD = "unknown_method"
     OUTSIDE_GRANT = "outside_grant"
-    """a write to bytes that its live grant does not cover"""
+    """A write targeted bytes outside its live grant."""
     OUTSIDE_MEMORY = "outside_memory"
-    """a write or read of memory that is not registered, or beyond its end"""
+    """A read or write targeted unregistered memory, or ran past the end of a region."""
     NOT_READABLE = "not_readable"
 
 
 @dataclass(frozen=True, slots=True)
 class RefusalCount:
-    """``reason``: the value of a :class:`Refusal` or of an error's reason; ``count``: since the daemon started."""
+    """The number of rejections since the daemon started. ``reason`` is a :class:`Refusal` value or an error reason."""
 
     port: Port
     reason: str
@@ -156,8 +163,7 @@ class RefusalCount:
 
 @dataclass(frozen=True, slots=True)
 class TierUse:
-    """Blocks that a node has ``written`` to a tier below memory, ``restored`` from there and found ``damaged``, since it serves
-    its model."""
+    """Counts of blocks written to, restored from, and found corrupt in a storage tier since the node began serving its model."""
 
     written: int
     restored: int
@@ -166,7 +172,7 @@ class TierUse:
 
 @dataclass(frozen=True, slots=True)
 class DiskUse(TierUse):
-    """It keeps ``blocks`` there, of the ``room`` there is."""
+    """Disk tier counters, plus the number of ``blocks`` stored and the capacity in blocks (``room``)."""
 
     blocks: int
     room: int
@@ -174,9 +180,9 @@ class DiskUse(TierUse):
 
 @dataclass(frozen=True, slots=True)
 class ReadCount:
-    """How often stored blocks were read from neighbours with this ``outcome``, and how many blocks that brought.
+    """The number of reads from peers' caches that had one outcome, and the number of blocks they delivered.
 
-    ``outcome``: "complete", or the reason of the error that ended a read; ``path``: None where nothing came.
+    ``outcome`` is "complete" or the reason of the error that ended the read. ``path`` is None if no data arrived.
     """
 
     outcome: str
@@ -187,8 +193,13 @@ class ReadCount:
 
 @dataclass(frozen=True, slots=True)
 class RailUse:
-    """What a node sends by one RDMA port, ``device`` and number: ``rails`` that are up, those that have ``broken``, and bytes;
-    the latter two since it serves its model."""
+    """Outbound statistics of one RDMA port. The counters start when the node begins serving its model.
+
+    Attributes:
+        port: Device name and port number.
+        rails: Number of connections that are up.
+        broken: Number of connections that have failed.
+    """
 
     port: str
     rails: int
@@ -198,10 +209,13 @@ class RailUse:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """What a daemon answers when asked how it is.
+    """A daemon's response to a status request.
 
-    handoffs: newest first, bounded; disk, objects: None where it has no disk or no object store for blocks; replicas: copies of
-    prefixes often read from it that others have stored for it since it started.
+    Attributes:
+        handoffs: A bounded list of recent hand-offs, newest first.
+        disk: Disk tier usage, or None without a disk tier.
+        replicas: Number of replicas of this node's hot prefixes that peers have stored since it started.
+        objects: Object tier usage, or None without an object store.
     """
 
     info: NodeInfo

@@ -1,31 +1,41 @@
-"""How the options of every process are read: one parse, one environment prefix.
+"""Builds a command's configuration from flags, environment variables and defaults.
 
-Each process has a frozen dataclass whose fields are its options (``config.py``). ``--pool-bytes 1GiB`` beats
-``KVFERRY_POOL_BYTES``, which beats the default. This is the only module that reads the environment.
-
-One variable is left alone: a ``KVFERRY_PORT`` that begins with ``tcp://`` is Kubernetes', of a Service named kvferry.
+Each command has a frozen dataclass whose fields are declared with :func:`option`. ``--pool-bytes`` overrides
+``KVFERRY_POOL_BYTES``, which overrides the default. This is the only module that reads the environment.
 """
 
 from __future__ import annotations
 
 import argparse
 import dataclasses
+import difflib
+import inspect
 import os
-import re
+import sys
+import textwrap
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 
+from kvferry import values
 from kvferry.errors import ConfigError
+from kvferry.redact import redact
+from kvferry.values import file_path, format_size, name_list, parse_size, size_list
 
 __all__ = [
     "ENV_PREFIX",
+    "PROCESS_VARIABLES",
+    "Option",
+    "description_of",
     "environment_of_children",
     "file_path",
     "format_size",
+    "grouped_options",
     "name_list",
     "native_allowed",
     "native_required",
@@ -40,221 +50,385 @@ __all__ = [
 
 ENV_PREFIX = "KVFERRY_"
 
-# Read by whatever imports the native core, and no flags.
-_OF_EVERY_PROCESS = (ENV_PREFIX + "NATIVE", ENV_PREFIX + "REQUIRE_CORE")
-
-_ON, _OFF = ("true", "1", "yes"), ("false", "0", "no")
+PROCESS_VARIABLES = {
+    "KVFERRY_NATIVE": "Use the native core if it was built (on or auto, the default), or force the pure-Python fallback (off).",
+    "KVFERRY_REQUIRE_CORE": "If true, fail instead of falling back to Python when the native core cannot be built or loaded.",
+}
+"""Variables that have no flag, with their descriptions. They are read at import time and passed on to child processes."""
 
 C = TypeVar("C")
-
 E = TypeVar("E", bound=Enum)
+
+_GENERAL = "general"
+_SWITCH_VALUES = ("true", "false", "yes", "no", "on", "off", "1", "0")
+_PARSERS_BY_TYPE: dict[object, Callable[[str], Any]] = {
+    bool: values.parse_bool,
+    int: values.parse_count,
+    float: values.parse_number,
+    Path: file_path,
+}
+_METAVARS: dict[object, str] = {
+    file_path: "PATH",
+    parse_size: "SIZE",
+    size_list: "SIZE",
+    values.parse_address: "HOST:PORT",
+    values.parse_advertised: "HOST[:PORT]",
+    values.parse_bool: "BOOL",
+    values.parse_count: "N",
+    values.parse_directory: "ADDRESS",
+    values.parse_dtype: "{float64,float32,float16,bfloat16}",
+    values.parse_duration: "DURATION",
+    values.parse_host: "HOST",
+    values.parse_name: "NAME",
+    values.parse_number: "NUMBER",
+    values.parse_port: "PORT",
+    values.parse_target: "HOST:PORT",
+    values.parse_url: "URL",
+}
 
 
 def option(
-    default: Any, help_text: str, parser: Callable[[str], Any] | None = None, operand: str = "", variable: str = ""
+    default: Any,
+    help_text: str,
+    parser: Callable[[str], Any] | None = None,
+    operand: str = "",
+    variable: str = "",
+    *,
+    group: str = _GENERAL,
+    metavar: str = "",
+    choices: Sequence[str] = (),
+    aliases: Sequence[str] = (),
+    positive: bool = False,
+    repeatable: bool = False,
+    default_text: str = "",
 ) -> Any:
-    """A dataclass field that is also a flag and a variable. ``dataclasses.MISSING`` as default makes it required.
+    """Declare a dataclass field that is set by a flag or an environment variable.
 
-    ``variable`` names the latter where another command's flag of the same name means something else: one shell may start both.
-
-    With ``operand``, which is what help calls it, it is the word of the command line that belongs to no flag, or a tuple of them.
+    Args:
+        default: Default value. ``dataclasses.MISSING`` makes the option required.
+        help_text: Description for ``--help`` and the configuration reference, in full sentences.
+        parser: Converts text to the value or raises ValueError. Inferred for bool, int, float, Path and Enum fields.
+        operand: Makes the option a positional argument with this name in the help.
+        variable: Variable name without the prefix. Set it if another command's flag of the same name means something else,
+            because one shell may start both commands.
+        group: Heading under which the help lists the option.
+        metavar: Placeholder for the value (for a list, one item). Inferred from the parser by default.
+        choices: Allowed values of a str field.
+        aliases: Other flags for the option, such as ``--split-prefill``. The help lists them first.
+        positive: Refuse zero, as the value or as a list item.
+        repeatable: Join the values of repeated flags with commas. Tuple fields always do.
+        default_text: How the help shows the default, if not by its value.
     """
-    metadata = {"help": help_text, "parser": parser, "operand": operand, "variable": variable}
+    metadata = {
+        "help": help_text,
+        "parser": parser,
+        "operand": operand,
+        "variable": variable,
+        "group": group,
+        "metavar": metavar,
+        "choices": tuple(choices),
+        "aliases": tuple(aliases),
+        "positive": positive,
+        "repeatable": repeatable,
+        "default_text": default_text,
+    }
     return dataclasses.field(default=default, metadata=metadata)
 
 
-def parse(cls: type[C], argv: Sequence[str], environ: Mapping[str, str] | None = None, *, prog: str, examples: str = "") -> C:
-    """Build ``cls`` from flags, variables and defaults.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Option:
+    """A field declared with :func:`option`, with everything inferred filled in. ``flags`` is empty for a positional argument."""
 
-    Raises ConfigError naming the flag or variable; ``--help`` prints and exits as argparse does.
+    name: str
+    flags: tuple[str, ...]
+    variables: tuple[str, ...]
+    metavar: str
+    help: str
+    default: Any
+    default_text: str
+    parser: Callable[[str], Any]
+    positive: bool
+    is_list: bool
+    is_switch: bool
+
+    @property
+    def required(self) -> bool:
+        return self.default is dataclasses.MISSING
+
+    @property
+    def label(self) -> str:
+        """The name of the option in error messages."""
+        return "/".join(self.flags) or self.metavar
+
+    def convert(self, text: str, source: str) -> Any:
+        """Parse ``text``. Raises ConfigError naming ``source``, the flag or variable that supplied it."""
+        if self.default in (None, "") and not text.strip() and self.parser is not str:
+            return self.default  # Templates render an unset value as `--disk-dir=`.
+        try:
+            value = self.parser(text)
+            if self.positive and any(item <= 0 for item in (value if isinstance(value, tuple) else (value,))):
+                raise ValueError("the value must be greater than 0")
+            if self.required and value == ():
+                raise ValueError("the list must not be empty")
+        except ValueError as error:
+            raise _invalid(source, text, error) from None
+        return value
+
+
+def grouped_options(cls: type) -> dict[str, list[Option]]:
+    """Return the options of a config class by group, in declaration order, with the general group last."""
+    hints = typing.get_type_hints(cls)
+    groups: dict[str, list[Option]] = {}
+    for field in dataclasses.fields(cls):
+        if field.init:
+            group = "arguments" if field.metadata["operand"] else field.metadata["group"]
+            groups.setdefault(group, []).append(_resolve(field, hints[field.name]))
+    return dict(sorted(groups.items(), key=lambda item: (item[0] != "arguments", item[0] == _GENERAL)))
+
+
+def description_of(cls: type) -> str:
+    """Return the description of a command, which is the docstring of its config class."""
+    return inspect.cleandoc(cls.__doc__ or "")
+
+
+def parse(cls: type[C], argv: Sequence[str], environ: Mapping[str, str] | None = None, *, prog: str, examples: str = "") -> C:
+    """Build the config class ``cls`` from flags, environment variables and defaults.
+
+    Prints a warning to standard error for each misspelled variable and each message from the config's ``warnings()`` method.
+
+    Raises:
+        ConfigError: A value is invalid or a required option is missing.
+        SystemExit: After ``--help`` (status 0) or a malformed command line (status 2).
     """
     environ = os.environ if environ is None else environ
-    description = (cls.__doc__ or "").strip().replace("``", "")
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description=description,
-        epilog=examples,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    fields = [f for f in dataclasses.fields(cls) if f.init]  # type: ignore[arg-type]
-    hints = typing.get_type_hints(cls)
-    for field in fields:
-        _add_flag(parser, field, hints[field.name])
-    given: dict[str, str | None] = {
-        name: (",".join(text) if text else None) if isinstance(text, list) else text
-        for name, text in vars(parser.parse_args(_with_values(argv, hints))).items()
-    }
-    values: dict[str, Any] = {}
-    for field in fields:
-        variable = ENV_PREFIX + (field.metadata["variable"] or field.name.upper())
-        text = given[field.name]
-        if text is not None:
-            values[field.name] = _convert(field, hints[field.name], text, _flag(field.name))
-        elif environ.get(variable) and not _is_of_kubernetes(variable, environ[variable]):
-            values[field.name] = _convert(field, hints[field.name], environ[variable], variable)
-        elif field.default is dataclasses.MISSING:
-            name = field.metadata["operand"] or _flag(field.name)
-            raise ConfigError(f"{prog} needs {name}", why=_help(field), hint=f"set it or {variable}")
-    return cls(**values)
+    groups = grouped_options(cls)
+    options = [each for group in groups.values() for each in group]
+    given = _read_arguments(_build_parser(groups, prog, description_of(cls), examples), options, argv)
+    settings: dict[str, Any] = {}
+    for each in options:
+        variable = next((name for name in each.variables if _is_set(name, environ)), None)
+        if each.name in given:
+            settings[each.name] = each.convert(given[each.name], each.label)
+        elif variable:
+            settings[each.name] = each.convert(environ[variable], variable)
+        elif each.required:
+            raise ConfigError(f"{prog} needs {each.label} (or {each.variables[0]})", hint=each.help)
+    config = cls(**settings)
+    for warning in (*_misspelled_variables(options, settings, environ), *getattr(config, "warnings", tuple)()):
+        print(f"{prog}: warning: {warning}", file=sys.stderr)  # noqa: T201  # Logging is not set up yet.
+    return config
 
 
 def environment_of_children(environ: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Ours for a process that has its options from :func:`to_arguments`, which a variable must not beat."""
+    """Return the environment without option variables, which would override the defaults that :func:`to_arguments` omits."""
     environ = os.environ if environ is None else environ
-    return {name: text for name, text in environ.items() if not name.startswith(ENV_PREFIX) or name in _OF_EVERY_PROCESS}
+    return {name: text for name, text in environ.items() if not name.startswith(ENV_PREFIX) or name in PROCESS_VARIABLES}
 
 
 def to_arguments(config: object) -> list[str]:
-    """The flags that make :func:`parse` build an equal config in another process, in an :func:`environment_of_children`;
-    defaults are left out."""
-    arguments = []
-    for field in dataclasses.fields(config):  # type: ignore[arg-type]
-        value = getattr(config, field.name)
-        if value == field.default:
-            continue
-        arguments.append(f"{_flag(field.name)}={_text(value)}")
-    return arguments
+    """Return the flags that rebuild ``config`` in a process started with :func:`environment_of_children`, omitting defaults."""
+    return [
+        f"{_flag(field.name)}={_to_text(getattr(config, field.name))}"
+        for field in dataclasses.fields(config)  # type: ignore[arg-type]
+        if getattr(config, field.name) != field.default
+    ]
 
 
 def set_foreign_variables(variables: Mapping[str, str]) -> None:
-    """Set variables that a library not ours reads, in this process. To be called before that library is imported."""
+    """Set environment variables for a third-party library. Call this before importing the library."""
     os.environ.update(variables)
 
 
 def native_allowed(environ: Mapping[str, str] | None = None) -> bool:
-    """Whether the native core may be used where it was built. ``KVFERRY_NATIVE=off`` takes its twin in Python.
-
-    Asked when the core is imported, before any process has parsed its options. Raises ConfigError for other words.
-    """
-    text = (os.environ if environ is None else environ).get(ENV_PREFIX + "NATIVE", "") or "on"
-    if text.lower() not in ("on", "off"):
-        raise ConfigError(f"{ENV_PREFIX}NATIVE cannot be {text!r}", why="one of: on, off")
-    return text.lower() == "on"
+    """Return False if ``KVFERRY_NATIVE`` forces the pure-Python fallback. Raises ConfigError for an invalid value."""
+    text = (os.environ if environ is None else environ).get("KVFERRY_NATIVE", "")
+    return text.strip().lower() in ("", "auto") or _parse_switch("KVFERRY_NATIVE", text)
 
 
 def native_required(environ: Mapping[str, str] | None = None) -> bool:
-    """Whether to fail where the native core may be used and cannot be: ``KVFERRY_REQUIRE_CORE=1``, which its build obeys too."""
-    return bool((os.environ if environ is None else environ).get(ENV_PREFIX + "REQUIRE_CORE", ""))
-
-
-def parse_size(text: str) -> int:
-    """Bytes from "1GiB", "512MiB", "64k", "4096". Raises ValueError on anything else."""
-    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([kmgt]?)(i?b?)\s*", text.lower())
-    if not match:
-        raise ValueError(f"not a size: {text!r}; write for example 512MiB or 2GiB")
-    number, unit, suffix = match.groups()
-    base = 1000 if suffix == "b" and unit else 1024
-    return int(float(number) * base ** " kmgt".index(unit or " "))
-
-
-def format_size(nbytes: int) -> str:
-    """What :func:`parse_size` reads, in the largest unit that fits exactly: "64MiB"."""
-    unit = next(power for power in (4, 3, 2, 1, 0) if nbytes % 1024**power == 0) if nbytes else 0
-    return f"{nbytes // 1024**unit}{('', 'KiB', 'MiB', 'GiB', 'TiB')[unit]}"
-
-
-def file_path(text: str) -> Path:
-    """Of a file or folder, also one below ``~``."""
-    return Path(text).expanduser()
-
-
-def name_list(text: str) -> tuple[str, ...]:
-    """A list with commas between its parts."""
-    return tuple(name.strip() for name in text.split(",") if name.strip())
-
-
-def size_list(text: str) -> tuple[int, ...]:
-    """Bytes, as :func:`parse_size` reads them, with commas between."""
-    return tuple(parse_size(part) for part in text.split(","))
+    """Return whether ``KVFERRY_REQUIRE_CORE`` makes a missing native core an error. Raises ConfigError for an invalid value."""
+    text = (os.environ if environ is None else environ).get("KVFERRY_REQUIRE_CORE", "")
+    return bool(text.strip()) and _parse_switch("KVFERRY_REQUIRE_CORE", text)
 
 
 def some_of(*allowed: E) -> Callable[[str], tuple[E, ...]]:
-    """Reads a list of the members' values, in the order given."""
-    members = {str(member.value): member for member in allowed}
-
-    def read(text: str) -> tuple[E, ...]:
-        names = name_list(text)
-        if not set(names) <= set(members):
-            raise ValueError(f"a list of: {', '.join(members)}")
-        return tuple(dict.fromkeys(members[name] for name in names))
-
-    return read
+    """Return a parser for a comma-separated list of the ``allowed`` enum members. The help shows them as choices."""
+    return _EnumList(allowed)
 
 
-def _with_values(argv: Sequence[str], hints: Mapping[str, Any]) -> list[str]:
-    """A flag that is on or off takes the next word only where that says which; it may be the command's own."""
-    switches = {_flag(name) for name, hint in hints.items() if hint is bool}
+@dataclass(frozen=True)
+class _EnumList(Generic[E]):
+    members: tuple[E, ...]
+
+    def __call__(self, text: str) -> tuple[E, ...]:
+        return values.list_of(lambda item: values.parse_enum(item, self.members))(text)
+
+
+def _resolve(field: dataclasses.Field[Any], hint: Any) -> Option:
+    declared = field.metadata
+    if isinstance(hint, UnionType):
+        hint = next(arg for arg in typing.get_args(hint) if arg is not NoneType)
+    parser, choices = declared["parser"], declared["choices"]
+    if isinstance(parser, _EnumList):
+        choices = parser.members
+    elif choices:
+        parser = parser or partial(values.parse_choice, choices=choices)
+    elif isinstance(hint, type) and issubclass(hint, Enum):
+        choices = tuple(hint)
+        parser = parser or partial(values.parse_enum, members=choices)
+    parser = parser or _PARSERS_BY_TYPE.get(hint, hint)
+    inferred = f"{{{_to_text(choices)}}}" if choices else _METAVARS.get(parser, field.name.rsplit("_", 1)[-1].upper())
+    metavar = declared["operand"] or declared["metavar"] or inferred
+    flags = (*declared["aliases"], _flag(field.name))
+    variables = [declared["variable"]] if declared["variable"] else [flag[2:].replace("-", "_").upper() for flag in flags]
+    return Option(
+        name=field.name,
+        flags=() if declared["operand"] else flags,
+        variables=tuple(ENV_PREFIX + name for name in variables),
+        metavar=metavar,
+        help=declared["help"],
+        default=field.default,
+        default_text=declared["default_text"] or _format_default(field.default, metavar),
+        parser=parser,
+        positive=declared["positive"],
+        is_list=declared["repeatable"] or typing.get_origin(hint) is tuple,
+        is_switch=hint is bool,
+    )
+
+
+def _format_default(value: Any, metavar: str) -> str:
+    if value is dataclasses.MISSING or value is None or value is False:
+        return ""
+    if isinstance(value, tuple):
+        return ",".join(_format_default(item, metavar) for item in value)
+    if metavar == "SIZE":
+        return format_size(value)
+    if metavar == "DURATION":
+        return f"{value:g}s"
+    return f"{value:g}" if isinstance(value, float) else _to_text(value)
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        """Exit with a one-line error. argparse quotes the arguments, so credentials are redacted."""
+        self.exit(2, f"kvferry: {redact(message)}. See `{self.prog} --help`.\n")
+
+
+class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
+    def _split_lines(self, text: str, width: int) -> list[str]:
+        """Wrap help text without splitting flag names at their hyphens."""
+        return textwrap.wrap(text, width, break_on_hyphens=False, break_long_words=False)
+
+
+def _build_parser(groups: Mapping[str, Sequence[Option]], prog: str, description: str, examples: str) -> _Parser:
+    mandatory = [each for group in groups.values() for each in group if each.required or not each.flags]
+    paragraphs = description.replace("``", "").split("\n\n")
+    parser = _Parser(
+        prog=prog,
+        usage=" ".join([prog, *map(_usage_of, mandatory), "[options]"]),
+        description="\n\n".join(textwrap.fill(text, 78, break_on_hyphens=False) for text in paragraphs),
+        epilog=examples,
+        formatter_class=_HelpFormatter,
+        allow_abbrev=False,
+        add_help=False,
+    )
+    sections = {title: parser.add_argument_group(title) for title in dict.fromkeys([*groups, _GENERAL])}
+    for title, options in groups.items():
+        for each in options:
+            add = partial(sections[title].add_argument, metavar=each.metavar, help=_help_of(each))
+            if not each.flags:
+                add(each.name, nargs="*" if each.is_list else "?")
+            elif each.is_switch:
+                add(*each.flags, dest=each.name, nargs="?", const="true")
+            else:
+                add(*each.flags, dest=each.name, action="append" if each.is_list else "store")
+    sections[_GENERAL].add_argument("-h", "--help", action="help", help="Show this help and exit.")
+    return parser
+
+
+def _usage_of(each: Option) -> str:
+    usage = " ".join([*each.flags[:1], each.metavar]) + ("..." if each.is_list else "")
+    return usage if each.required else f"[{usage}]"
+
+
+def _help_of(each: Option) -> str:
+    notes = []
+    if each.is_list and each.flags:
+        notes.append("comma-separated or repeated")
+    if each.required or each.default_text:
+        notes.append("required" if each.required else f"default: {each.default_text}")
+    if each.variables[-1] != ENV_PREFIX + each.name.upper():
+        notes.append(f"env: {each.variables[-1]}")
+    text = f"{each.help} ({'; '.join(notes)})" if notes else each.help
+    return text.replace("%", "%%")  # argparse applies %-formatting.
+
+
+def _read_arguments(parser: _Parser, options: Sequence[Option], argv: Sequence[str]) -> dict[str, str]:
+    """Return the text given on the command line for each option, by field name."""
+    namespace, unknown = parser.parse_known_args(_normalize(argv, options))
+    if unknown:
+        # The value of an unknown flag is not quoted, because it may be a secret.
+        flag = next((word.partition("=")[0] for word in unknown if word.startswith("-")), "")
+        close = difflib.get_close_matches(flag, [name for each in options for name in each.flags], n=1, cutoff=0.7)
+        parser.error(f"unrecognized arguments: {flag or ' '.join(unknown)}" + (f" (did you mean {close[0]}?)" if close else ""))
+    given = {name: text for name, text in vars(namespace).items() if text not in (None, [])}
+    return {name: ",".join(text) if isinstance(text, list) else text for name, text in given.items()}
+
+
+def _normalize(argv: Sequence[str], options: Sequence[Option]) -> list[str]:
+    """Rewrite ``--pool_bytes`` as ``--pool-bytes``, and give each boolean flag an explicit value.
+
+    A boolean flag consumes the next word only if that word is a boolean; otherwise the word is a positional argument.
+    """
+    flags = {flag for each in options for flag in each.flags}
+    switches = {flag for each in options if each.is_switch for flag in each.flags}
     end = argv.index("--") if "--" in argv else len(argv)
     words: list[str] = []
     for word in argv[:end]:
-        if words and words[-1] in switches and word.lower() in _ON + _OFF:
+        name, equals, value = word.partition("=")
+        if words and words[-1] in switches and word.lower() in _SWITCH_VALUES:
             words[-1] += f"={word}"
+        elif name.startswith("--") and _flag(name[2:]) in flags:
+            words.append(_flag(name[2:]) + equals + value)
         else:
             words.append(word)
     return [*(f"{word}=true" if word in switches else word for word in words), *argv[end:]]
 
 
-def _is_of_kubernetes(variable: str, text: str) -> bool:
-    return variable == ENV_PREFIX + "PORT" and text.startswith("tcp://")
+def _is_set(variable: str, environ: Mapping[str, str]) -> bool:
+    """Return whether the user set ``variable``. Kubernetes injects ``KVFERRY_PORT=tcp://…`` for a Service named kvferry."""
+    text = environ.get(variable, "").strip()
+    return bool(text) and not (variable.endswith("_PORT") and text.startswith("tcp://"))
 
 
-def _text(value: object) -> str:
-    """What the field's parser reads."""
+def _misspelled_variables(options: Sequence[Option], settings: Mapping[str, Any], environ: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each variable that closely resembles that of an unset option. Others may belong to another command."""
+    known = {*PROCESS_VARIABLES, *(name for each in options for name in each.variables)}
+    unset = known - {name for each in options if each.name in settings for name in each.variables}
+    candidates = [name.removeprefix(ENV_PREFIX) for name in unset]
+    for name in environ:
+        if name.upper().startswith(ENV_PREFIX) and name not in known and _is_set(name, environ):
+            for close in difflib.get_close_matches(name.upper().removeprefix(ENV_PREFIX), candidates, n=1, cutoff=0.85):
+                yield f"this command does not read {name}; did you mean {ENV_PREFIX}{close}?"
+
+
+def _parse_switch(variable: str, text: str) -> bool:
+    try:
+        return values.parse_bool(text)
+    except ValueError as error:
+        raise _invalid(variable, text, error) from None
+
+
+def _invalid(source: str, text: str, error: ValueError) -> ConfigError:
+    return ConfigError(f"{source} cannot be {redact(text)!r}", why=redact(str(error)))
+
+
+def _to_text(value: object) -> str:
+    """Format a value so that its option's parser reads it back."""
     if isinstance(value, tuple):
-        return ",".join(map(_text, value))
+        return ",".join(map(_to_text, value))
     return str(value.value) if isinstance(value, Enum) else str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _flag(name: str) -> str:
     return "--" + name.replace("_", "-")
-
-
-def _help(field: dataclasses.Field[Any]) -> str:
-    return str(field.metadata["help"])
-
-
-def _add_flag(parser: argparse.ArgumentParser, field: dataclasses.Field[Any], hint: Any) -> None:
-    required = field.default is dataclasses.MISSING
-    default = field.default.value if isinstance(field.default, Enum) else field.default
-    if field.metadata["parser"] is parse_size:
-        default = format_size(default)
-    if isinstance(default, tuple):
-        shown = format_size if field.metadata["parser"] is size_list else str
-        default = ",".join(str(item.value) if isinstance(item, Enum) else shown(item) for item in default)
-    text = _help(field) + (" (required)" if required else "" if default in (None, "", False) else f" (default: {default})")
-    text = text.replace("%", "%%")  # argparse formats it
-    if field.metadata["operand"]:
-        count = "*" if typing.get_origin(hint) is tuple else "?"
-        parser.add_argument(field.name, nargs=count, metavar=field.metadata["operand"], help=text)
-    elif typing.get_origin(hint) is tuple:
-        parser.add_argument(_flag(field.name), action="append", metavar="LIST", help=text + "; may be given several times")
-    elif hint is bool:
-        parser.add_argument(_flag(field.name), nargs="?", const="true", metavar="BOOL", help=text)
-    else:
-        parser.add_argument(_flag(field.name), metavar=field.name.rsplit("_", 1)[-1].upper(), help=text)
-
-
-def _convert(field: dataclasses.Field[Any], hint: Any, text: str, source: str) -> Any:
-    convert = field.metadata["parser"] or _bare(hint)
-    try:
-        return _boolean(text) if convert is bool else convert(text)
-    except ValueError as error:
-        allowed = ", ".join(str(m.value) for m in convert) if isinstance(convert, type) and issubclass(convert, Enum) else ""
-        raise ConfigError(
-            f"{source} cannot be {text!r}", why=f"one of: {allowed}" if allowed else str(error), hint=_help(field)
-        ) from error
-
-
-def _bare(hint: Any) -> Any:
-    if isinstance(hint, UnionType):
-        return next(arg for arg in typing.get_args(hint) if arg is not NoneType)
-    return hint
-
-
-def _boolean(text: str) -> bool:
-    if text.lower() in _ON:
-        return True
-    if text.lower() in _OFF:
-        return False
-    raise ValueError("true or false")

@@ -190,7 +190,7 @@ def test_too_much_memory_is_one_line_with_both_sizes(tmp_path: Path) -> None:
     [
         (["--listen=0.0.0.0:0"], "--advertise"),
         (["--data-listen=[::]:0"], "--data-advertise"),
-        (["--data-listen=nonsense"], "cannot listen on nonsense"),
+        (["--data-listen=nonsense"], "--data-listen cannot be 'nonsense'"),
         (["--directory=nonsense"], "redis://"),
         (["--directory=http://x"], "cannot be used"),
     ],

@@ -58,7 +58,7 @@ def test_an_address_that_stands_for_all_of_ours_is_not_announced(listen: str) ->
     require_reachable("--data-listen", "here:0", "")
 
 
-@pytest.mark.parametrize("url", ["p:8100", "ftp://p", "http://", "http://p:70000", "http://user:word@p"])
+@pytest.mark.parametrize("url", ["2", "ftp://p", "http://", "http://p:70000", "http://user:word@p"])
 def test_what_is_no_url_of_a_server_is_refused(url: str) -> None:
     with pytest.raises(ConfigError, match="--prefill cannot be"):
         parse(RouterConfig, [f"--prefill={url}"], {}, prog="kvferry router")
@@ -74,7 +74,7 @@ POLICIES = st.lists(st.sampled_from([DataPath.SHM, DataPath.RDMA, DataPath.TCP])
     st.integers(1, 2**50),
     st.one_of(st.none(), st.just(Path("/mnt/huge"))),
     st.booleans(),
-    st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), min_size=1),
+    st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), min_size=1).map(str.strip).filter(bool),
 )
 def test_arguments_rebuild_the_config(path: PathPolicy, size: int, arena: Path | None, lifeline: bool, node: str) -> None:
     config = replace(DAEMON, path=path, pool_bytes=size, arena_dir=arena, die_with_parent=lifeline, node=node)
@@ -102,7 +102,7 @@ def test_path_policies(text: str, paths: list[DataPath]) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "Auto", "RDMA", "staged", "shm,tcp", "=shm", "require", "require=", "require=shm,tcp", "deny=tcp", "allow=tcp,roce"],
+    ["", "staged", "shm,tcp", "=shm", "require", "require=", "require=shm,tcp", "deny=tcp", "allow=tcp,roce"],
 )
 def test_what_is_no_path_policy(text: str) -> None:
     with pytest.raises(ValueError, match="require=PATH"):
