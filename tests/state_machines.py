@@ -1,9 +1,8 @@
-"""``docs/state-machines.md``, made of the tables that the machines follow."""
+"""Generate ``docs/state-machines.md`` from the transition tables in the code."""
 
 from __future__ import annotations
 
 import copy
-import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from pathlib import Path
@@ -24,64 +23,88 @@ PAGE = Path(__file__).parents[1] / "docs" / "state-machines.md"
 
 _Edge = tuple[Enum, str, Enum]
 
-_HEAD = """# State machines
+_HEADER = """# State machines
 
-Made of the tables in the code by `pytest tests/unit/test_state_machines.py --rewrite`; a test fails where the two differ.
-A step that is not drawn is a defect, and refused with an error. Late news of what is over is ignored; old entries are forgotten.
+`pytest tests/unit/test_state_machines.py --rewrite` generates this page from the transition tables in the code.
+Arrows are labelled with event names. A transition that is not drawn raises an internal error and leaves the state unchanged.
+Late events for finished work are ignored, and old entries are removed.
 """
+
+_DESCRIPTIONS = {
+    "Request": "The router runs one attempt at a time until the request completes or can no longer be retried.",
+    "Prefill/decode pair": "The router tracks which pairs of registered nodes have proved that a hand-off between them works.",
+    "Node": "A daemon's state determines whether it accepts new work and when it may exit.",
+    "Block ownership": (
+        "A hold on blocks is TIMED while it has a deadline: it is a grant that no worker has adopted yet, or a lease that is\n"
+        "renewed during a remote read. A BOUND hold lasts as long as the attached worker does. Blocks stay in QUARANTINE while\n"
+        "a peer may still access them."
+    ),
+    "Grant": (
+        "The receiving daemon tracks each grant until its blocks are adopted or freed. `quiet` means that the write window is\n"
+        "closed and no write is in progress; blocks are never freed earlier. `broke` is a protocol violation by the writer,\n"
+        "`taken back` is revocation or expiry, and `agreed` and `differed` are the results of checksum verification."
+    ),
+    "Hand-off": (
+        "The sending daemon tracks each hand-off until its source blocks can be reused. `broke` is a failure with frames still\n"
+        "in flight, and `broke quiet` is a failure with none."
+    ),
+    "Peer link": "The sending daemon connects to a peer on first use and backs off exponentially while the peer is unreachable.",
+    "Reference engine sequence": "The reference engine tracks each request as a sequence that holds its tokens and blocks.",
+}
 
 
 def page() -> str:
-    """The whole page."""
-    return _HEAD + "".join(_section(*machine) for machine in _machines())
+    """Return the page as Markdown."""
+    return _HEADER + "".join(_render_section(*machine) for machine in _machines())
 
 
-def _section(title: str, module: ModuleType, first: Enum, edges: Iterable[_Edge]) -> str:
-    drawing = "".join(_drawn(first, edges))
-    return f"\n## {title}\n\n{_said(module)}\n\n`{_path(module)}`\n\n```mermaid\nstateDiagram-v2\n{drawing}```\n"
+def _render_section(title: str, module: ModuleType, initial: Enum, edges: Iterable[_Edge]) -> str:
+    diagram = "".join(_render_diagram(initial, edges))
+    source = module.__name__.removeprefix("kvferry.").replace(".", "/") + ".py"
+    return f"\n## {title}\n\n{_DESCRIPTIONS[title]}\n\n`{source}`\n\n```mermaid\nstateDiagram-v2\n{diagram}```\n"
 
 
 def _machines() -> Iterator[tuple[str, ModuleType, Enum, Iterable[_Edge]]]:
-    yield "Request", attempt, attempt.State.CHOOSING, _explored()
-    yield "Pair of nodes", members, members.PairState.NEW, _edges(members._TRANSITIONS)
+    yield "Request", attempt, attempt.State.CHOOSING, _explore_request_edges()
+    yield "Prefill/decode pair", members, members.PairState.NEW, _edges(members._TRANSITIONS)
     yield "Node", lifecycle, NodeState.STARTING, _edges(lifecycle.TRANSITIONS)
-    yield "Owner of blocks", hold_steps, hold_steps.HoldState.ABSENT, _edges(hold_steps.TRANSITIONS)
+    yield "Block ownership", hold_steps, hold_steps.HoldState.ABSENT, _edges(hold_steps.TRANSITIONS)
     yield "Grant", grants, grants.GrantState.GRANTED, _edges(grants.TRANSITIONS)
     yield "Hand-off", session, session.SessionState.OPEN, _edges(session.TRANSITIONS)
-    yield "Link to a peer", peer_links, peer_links.LinkState.ABSENT, _edges(peer_links.TRANSITIONS)
-    yield "Sequence in the engine", sequence, sequence.State.WAITING, _edges(sequence._NEXT)
+    yield "Peer link", peer_links, peer_links.LinkState.ABSENT, _edges(peer_links.TRANSITIONS)
+    yield "Reference engine sequence", sequence, sequence.State.WAITING, _edges(sequence._NEXT)
 
 
 def _edges(table: Mapping[Any, Enum]) -> Iterator[_Edge]:
     for (state, event), target in table.items():
-        yield state, _words(event.name), target
+        yield state, _format_event(event.name), target
 
 
-def _drawn(first: Enum, edges: Iterable[_Edge]) -> Iterator[str]:
-    """One arrow for all events that lead from one state to another."""
+def _render_diagram(initial: Enum, edges: Iterable[_Edge]) -> Iterator[str]:
+    """Yield Mermaid lines, merging all events between the same two states into one arrow."""
     events: dict[tuple[Enum, Enum], dict[str, None]] = {}
     for state, event, target in edges:
         events.setdefault((state, target), {})[event] = None
-    yield f"    [*] --> {first.name}\n"
+    yield f"    [*] --> {initial.name}\n"
     for (state, target), names in events.items():
         yield f"    {state.name} --> {target.name}: {', '.join(names)}\n"
 
 
-def _explored() -> list[_Edge]:
-    """The request's table names what is done, not where it leads: every event is tried wherever it leads to."""
-    gone, defect, changed = PeerUnavailableError("gone"), InternalError("defect"), ChecksumMismatchError("changed")
+def _explore_request_edges() -> list[_Edge]:
+    """Find the request machine's edges by breadth-first search, because its table holds handlers instead of target states."""
+    errors = PeerUnavailableError("lost"), InternalError("bug"), ChecksumMismatchError("corrupt"), CancelledByCallerError("left")
     events: list[steps.Event] = [
         steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7), steps.FirstToken(last=False, token=8),
         steps.FirstToken(last=True, token=7), steps.Decoded(last=False), steps.Decoded(last=True), steps.Reported(),
         steps.Closed(steps.Part.PREFILL), steps.Closed(steps.Part.DECODE),
-        *(steps.Failed(part, error) for part in steps.Part for error in (gone, defect, changed, CancelledByCallerError("left"))),
+        *(steps.Failed(part, error) for part in steps.Part for error in errors),
         steps.TimerFired(), steps.DeadlinePassed(), steps.CallerLeft(),
     ]  # fmt: skip
     found: dict[_Edge, None] = {}
     for needs_decode in (True, False):
         machine = attempt.Attempts(attempt.Rules(needs_decode=needs_decode, streams=True, deadline=1e9, max_attempts=3))
         machine.start()
-        todo, seen = [machine], {_shape(machine)}
+        todo, seen = [machine], {_snapshot(machine)}
         while todo:
             machine = todo.pop(0)
             for event in events:
@@ -90,28 +113,19 @@ def _explored() -> list[_Edge]:
                     after.handle(event, 0.0)
                 except InternalError:
                     continue
-                found[machine.state, _words(type(event).__name__), after.state] = None
-                if _shape(after) not in seen:
-                    seen.add(_shape(after))
+                found[machine.state, _format_event(type(event).__name__), after.state] = None
+                if _snapshot(after) not in seen:
+                    seen.add(_snapshot(after))
                     todo.append(after)
     order: list[Enum] = list(attempt.State)
     return sorted(found, key=lambda edge: (order.index(edge[0]), order.index(edge[2]), edge[1]))
 
 
-def _shape(machine: attempt.Attempts) -> str:
+def _snapshot(machine: attempt.Attempts) -> str:
     return repr({name: value for name, value in vars(machine).items() if name not in ("_rules", "_last_error")})
 
 
-def _said(module: ModuleType) -> str:
-    """The first sentences of what the module says of itself, as markdown."""
-    return (inspect.getdoc(module) or "").split("\n\n")[0].partition(" Pure")[0].replace("``", "`").replace("\n", " ")
-
-
-def _path(module: ModuleType) -> str:
-    return module.__name__.removeprefix("kvferry.").replace(".", "/") + ".py"
-
-
-def _words(name: str) -> str:
-    """ALL_ARRIVED and FirstToken, as people say it."""
+def _format_event(name: str) -> str:
+    """Convert a name such as ALL_ARRIVED or FirstToken to lower-case words."""
     spaced = "".join(f" {letter}" if letter.isupper() and not name.isupper() and "_" not in name else letter for letter in name)
     return spaced.replace("_", " ").strip().lower()

@@ -1,4 +1,4 @@
-"""The page on state machines says what their tables say. ``--rewrite`` makes it anew."""
+"""Check docs/state-machines.md against the transition tables. ``--rewrite`` regenerates the page."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.state_machines import PAGE, page
 
 
-def test_the_page_is_what_the_tables_say(request: pytest.FixtureRequest) -> None:
+def test_page_matches_transition_tables(request: pytest.FixtureRequest) -> None:
     if request.config.getoption("--rewrite"):
         PAGE.write_text(page())
     assert PAGE.read_text() == page()
