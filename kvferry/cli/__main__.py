@@ -1,4 +1,4 @@
-"""``python -m kvferry.cli``: how ``kvferry up`` starts its processes, whatever PATH says."""
+"""Entry point for ``python -m kvferry.cli``, which ``kvferry up`` uses to start its processes without relying on PATH."""
 
 import sys
 

@@ -1,6 +1,6 @@
-"""A cluster on one machine: which processes it has, and their supervision.
+"""Defines and supervises the processes of a single-host cluster.
 
-``processes`` decides what runs; :class:`Cluster` starts it, restarts what dies, and leaves nothing behind.
+:func:`processes` lists what to run. :class:`Cluster` starts the processes, restarts those that exit, and stops them all.
 """
 
 from __future__ import annotations
@@ -38,21 +38,21 @@ __all__ = [
 ]
 
 _GRACE_SECONDS = 5.0
-# A unix socket's path has at most 107 bytes on Linux; the longest name below a run directory is decode-999/control.sock.
-_LONGEST_RUN_DIR = 107 - len("/decode-999/control.sock")
-_FRESH = "kvferry-"  # how the names of run directories begin that nobody has chosen
+# Linux limits a Unix socket path to 107 bytes.
+_MAX_RUN_DIR_BYTES = 107 - len("/decode-999/control.sock")
+_TEMP_PREFIX = "kvferry-"
 _LOCK = "run.lock"
-# The workers stop at the same time, so that no answer would go on.
+# The workers stop together with the router, so a longer grace period would not let any request finish.
 ROUTER_STOP_SECONDS = 1
-# Of a process's log, in which its last words are looked for.
-_LAST_BYTES = 64 << 10
+# How much of the end of a log is searched for an error message.
+_LOG_TAIL_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """One process of the cluster: its name in events and logs, and the arguments of ``module``, by default of ``kvferry``.
+    """A process to run as ``python -m module arguments``. ``name`` identifies it in events and log file names.
 
-    ``environment`` is added to ours, which goes without what would be flags.
+    It inherits this process's environment, without the option variables and with ``environment`` added.
     """
 
     name: str
@@ -62,7 +62,7 @@ class ProcessSpec:
 
 
 def processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
-    """What ``kvferry up`` runs: a router, then a daemon and a worker for each place, in the order of starting."""
+    """Return the processes of a reference-engine cluster in start order: the router, then a daemon and worker per instance."""
     directory = directory_of(run_dir)
     router = RouterConfig(
         host=config.host,
@@ -86,12 +86,12 @@ def processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> li
 
 
 def directory_of(run_dir: Path) -> str:
-    """Where the processes of a cluster announce themselves."""
+    """Return the address of the embedded directory of the cluster that runs in ``run_dir``."""
     return f"unix:{run_dir / 'directory.sock'}"
 
 
 def daemon_of(config: UpConfig, node: str, role: Role, run_dir: Path) -> ProcessSpec:
-    """The daemon of one place."""
+    """Return the daemon process for one instance."""
     daemon = DaemonConfig(
         node=node,
         socket_dir=run_dir / node,
@@ -100,16 +100,15 @@ def daemon_of(config: UpConfig, node: str, role: Role, run_dir: Path) -> Process
         arena_dir=config.arena_dir,
         quota=config.quota,
         bandwidth=config.bandwidth,
-        # Who decodes gets its blocks by hand-offs, and asks for stored ones only when it has to compute a prompt again.
-        disk_dir=config.disk_dir / node if config.disk_dir and role.prefills else None,
-        disk_bytes=config.disk_bytes,
-        object_url=config.object_url if role.prefills else "",
-        disk_write=config.disk_write,
         path=config.path,
         verify=config.verify,
         log_level=config.log_level,
         die_with_parent=True,
     )
+    if role.prefills:  # A decode instance receives its blocks by hand-off and would use storage tiers only to recompute.
+        daemon = replace(daemon, object_url=config.object_url)
+        if config.disk_dir:
+            daemon = replace(daemon, disk_dir=config.disk_dir / node, disk_bytes=config.disk_bytes, disk_write=config.disk_write)
     return ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(daemon)))
 
 
@@ -124,18 +123,18 @@ def _worker_of(config: UpConfig, node: str, role: Role, block_tokens: int, run_d
         log_level=config.log_level,
         die_with_parent=True,
     )
-    if role.prefills:  # to others it would say how many answers are generated at once
+    if role.prefills:  # On a decode worker, the chunk size would limit the batch size.
         worker = replace(worker, chunk_tokens=config.chunk_tokens)
     return ProcessSpec(f"{node}-worker", ("worker", *to_arguments(worker)))
 
 
 def free_port(host: str, port: int) -> int:
-    """``port`` if it can be listened on, a free one if it is 0. Raises ConfigError naming the flag otherwise.
+    """Reserve ``port``, or any free port if it is 0, and return its number. Raises ConfigError if it is unavailable.
 
-    While this process lives, the kernel gives it to nobody who asks for any port; a server that names it can listen on it.
+    While this process lives, the kernel does not assign the port automatically, but a server can still bind it explicitly.
     """
     if not 0 <= port <= 65535:
-        raise ConfigError(f"--port must be 0 to 65535, is {port}")
+        raise ConfigError(f"--port must be 0 to 65535, not {port}")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -146,60 +145,60 @@ def free_port(host: str, port: int) -> int:
             raise ConfigError(
                 f"cannot listen on port {port} of {host}",
                 why=error.strerror or str(error),
-                hint="Stop what uses it, or choose another with --port (0 takes a free one)."
+                hint="Stop the process that uses it, or choose another with --port (0 selects a free port)."
                 if in_use
-                else "Is --host an address of ours?",
+                else "Check that --host is an address of this machine and that you may bind the port.",
             ) from error
         found = int(probe.getsockname()[1])
-        probe.detach()  # stays bound, and does not listen: with SO_REUSEADDR on both, that is in no server's way
+        probe.detach()  # The socket stays bound but never listens, so it does not block a server that sets SO_REUSEADDR.
         return found
 
 
 @contextlib.contextmanager
 def run_directory(chosen: Path | None) -> Iterator[Path]:
-    """The directory for sockets and logs: ``chosen`` (its logs stay), or a fresh one that is removed at the end."""
+    """Yield the directory for sockets and logs: ``chosen``, which is kept, or a temporary directory that is removed on exit."""
     with contextlib.ExitStack() as stack:
         try:
             if chosen is None:
-                run_dir = stack.enter_context(_fresh_directory())
+                run_dir = stack.enter_context(_temporary_directory())
             else:
                 chosen.mkdir(parents=True, exist_ok=True)
                 run_dir = chosen.resolve()
             (run_dir / "logs").mkdir(exist_ok=True)
         except OSError as error:
             raise ConfigError(
-                f"cannot make the run directory {chosen or tempfile.gettempdir()}",
+                f"cannot create the run directory {chosen or tempfile.gettempdir()}",
                 why=error.strerror or str(error),
                 hint="Set --run-dir.",
             ) from error
-        if len(os.fsencode(run_dir)) > _LONGEST_RUN_DIR:
+        if len(os.fsencode(run_dir)) > _MAX_RUN_DIR_BYTES:
             raise ConfigError(
-                f"the run directory {run_dir} has too long a path",
-                why=f"unix sockets below it allow {_LONGEST_RUN_DIR} bytes",
+                f"the path of the run directory {run_dir} is too long",
+                why=f"the Unix sockets inside it limit it to {_MAX_RUN_DIR_BYTES} bytes",
                 hint="Choose a shorter --run-dir.",
             )
         yield run_dir
 
 
 @contextlib.contextmanager
-def _fresh_directory() -> Iterator[Path]:
-    """One that is locked while this process lives, and removed at the end; those of killed processes are removed first."""
+def _temporary_directory() -> Iterator[Path]:
+    """Yield a locked temporary directory and remove it on exit. Directories left by killed processes are removed first."""
     _remove_abandoned()
-    directory = Path(tempfile.mkdtemp(prefix=_FRESH))
+    directory = Path(tempfile.mkdtemp(prefix=_TEMP_PREFIX))
     try:
         with (directory / "unlocked").open("x") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            (directory / "unlocked").rename(directory / _LOCK)  # so that nobody ever finds it free while we live
+            (directory / "unlocked").rename(directory / _LOCK)  # Other processes must never see the lock file unlocked.
             yield directory
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 
 
 def _remove_abandoned() -> None:
-    """Fresh directories of this user whose locks are free: they ended with their processes."""
-    for lock_path in Path(tempfile.gettempdir()).glob(f"{_FRESH}*/{_LOCK}"):
+    """Remove this user's temporary run directories that are no longer locked by a process."""
+    for lock_path in Path(tempfile.gettempdir()).glob(f"{_TEMP_PREFIX}*/{_LOCK}"):
         directory = lock_path.parent
-        with contextlib.suppress(OSError):  # it is in use, or another process removes it
+        with contextlib.suppress(OSError):  # The directory is in use, or another process is removing it.
             if directory.lstat().st_uid == os.geteuid():
                 with lock_path.open() as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -207,10 +206,10 @@ def _remove_abandoned() -> None:
 
 
 class Cluster:
-    """Supervises the processes: each one that dies is started again after a back-off, and the event is told.
+    """Supervises a set of processes, restarting each one with backoff when it exits.
 
-    ``events`` gets one line for each thing that happened. A process that has never worked and says that it cannot
-    run as configured ends the whole cluster: :meth:`failed` raises its error.
+    ``events`` receives one line per exit and restart. A configuration error in a process that has never run successfully fails
+    the whole cluster, and :meth:`failed` raises it.
     """
 
     def __init__(self, specs: Sequence[ProcessSpec], run_dir: Path, events: Callable[[str], None]) -> None:
@@ -223,7 +222,7 @@ class Cluster:
 
     @property
     def pids(self) -> dict[str, int]:
-        """Process ids by name, of those that run now."""
+        """The IDs of the running processes, by name."""
         return {name: process.pid for name, process in self._running.items() if process.returncode is None}
 
     def log_path(self, name: str) -> Path:
@@ -233,21 +232,21 @@ class Cluster:
         self._supervisors = [asyncio.create_task(self._supervise(spec)) for spec in self._specs]
 
     async def failed(self) -> None:
-        """Waits until the cluster cannot go on, and raises why."""
+        """Wait until the cluster fails permanently, and raise the cause."""
         await asyncio.shield(self._failure)
 
     async def stop(self, impatient: asyncio.Event) -> None:
-        """End all processes: politely, then by force after a grace or once ``impatient`` is set. Always leaves none."""
+        """Stop all processes with SIGTERM, followed by SIGKILL after a grace period or as soon as ``impatient`` is set."""
         for task in self._supervisors:
             task.cancel()
         await asyncio.gather(*self._supervisors, return_exceptions=True)
         alive = [process for process in self._running.values() if process.returncode is None]
         for process in alive:
             _signal(process, signal.SIGTERM)
-        ended = asyncio.create_task(_all_ended(alive))
-        hurry = asyncio.create_task(impatient.wait())
-        await asyncio.wait({ended, hurry}, timeout=_GRACE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-        hurry.cancel()
+        ended = asyncio.create_task(_wait_for_all(alive))
+        forced = asyncio.create_task(impatient.wait())
+        await asyncio.wait({ended, forced}, timeout=_GRACE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        forced.cancel()
         for process in alive:
             if process.returncode is None:
                 _signal(process, signal.SIGKILL)
@@ -262,24 +261,23 @@ class Cluster:
             with self.log_path(spec.name).open("ab") as log:
                 log_start = log.tell()
                 process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-P", "-m", spec.module, *spec.arguments),  # -P: none of the user's files is a module
+                    *(sys.executable, "-P", "-m", spec.module, *spec.arguments),  # -P: do not import from the working directory.
                     env=environment_of_children() | dict(spec.environment),
                     stdin=asyncio.subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    process_group=0,  # Ctrl-C reaches the supervisor alone, which ends the others in its own way
+                    process_group=0,  # Ctrl-C reaches only the supervisor, which then stops its children.
                 )
             self._running[spec.name] = process
             status = await process.wait()
             _kill_group(process)
             outcome = policy.ended(status, time.monotonic() - started)
-            said = _last_complaint(self.log_path(spec.name), log_start)
+            error = _read_last_error(self.log_path(spec.name), log_start)
             if isinstance(outcome, GiveUp):
-                self._fail(ConfigError(f"{spec.name} cannot run", why=said or "see its log"))
+                self._fail(ConfigError(f"{spec.name} cannot run", why=error or "see its log"))
                 return
-            self._events(
-                f"{spec.name} ended ({_ending(status)}{': ' + said if said else ''}); starting it again in {outcome.seconds:g} s"
-            )
+            cause = _describe_exit(status) + (f": {error}" if error else "")
+            self._events(f"{spec.name} ended ({cause}); restarting in {outcome.seconds:g} s")
             await asyncio.sleep(outcome.seconds)
             self._events(f"{spec.name} starts again")
 
@@ -288,13 +286,13 @@ class Cluster:
             self._failure.set_exception(error)
 
 
-async def _all_ended(alive: Sequence[asyncio.subprocess.Process]) -> None:
+async def _wait_for_all(alive: Sequence[asyncio.subprocess.Process]) -> None:
     for process in alive:
         await process.wait()
 
 
 def _kill_group(process: asyncio.subprocess.Process) -> None:
-    """What a process that has ended had started: the engine of a vLLM whose server was killed would go on."""
+    """Kill the descendants of an exited process. vLLM's engine process would otherwise outlive a killed API server."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
 
@@ -304,19 +302,18 @@ def _signal(process: asyncio.subprocess.Process, number: signal.Signals) -> None
         process.send_signal(number)
 
 
-def _ending(status: int) -> str:
+def _describe_exit(status: int) -> str:
     if status < 0:
         return f"killed by {signal.Signals(-status).name}"
-    return f"status {status}"  # vLLM ends with 0 too when its engine has died
+    return f"status {status}"  # 0 does not imply success: vLLM exits with 0 after its engine dies.
 
 
-def _last_complaint(log: Path, start: int) -> str:
-    """A process's own one-line error, or the end of its traceback, at the end of its log, which began at byte ``start``; empty
-    if it has neither."""
+def _read_last_error(log: Path, start: int) -> str:
+    """Return the last kvferry error or uncaught exception in ``log`` after byte offset ``start``, or "" if there is none."""
     with log.open("rb") as file:
-        file.seek(max(start, file.seek(0, os.SEEK_END) - _LAST_BYTES))
+        file.seek(max(start, file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES))
         lines = file.read().decode(errors="replace").splitlines()
     own = next((line.removeprefix("kvferry: ") for line in reversed(lines) if line.startswith("kvferry: ")), "")
     crashed = any(line.startswith("Traceback") for line in lines)
-    # The last line of a traceback says what it was of.
+    # The last line of a traceback names the exception.
     return own or (next((line for line in reversed(lines) if line.strip()), "") if crashed else "")

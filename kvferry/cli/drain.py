@@ -1,4 +1,4 @@
-"""``kvferry drain``: takes nodes out of service, and tells how far they are."""
+"""``kvferry drain``: take nodes out of service and report their progress."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from kvferry.config import DrainConfig
 from kvferry.control import Drain, DrainProgress
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
 from kvferry.proto.codec import api, rpc
+from kvferry.redact import redact
 
 __all__ = ["run"]
 
-# A node that leaves in time says so; one that is silent for longer than this beyond it hangs.
-_SPARE_SECONDS = 10.0
+# A node that has not reported completion this long after the drain timeout is considered hung.
+_GRACE_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How one node left, or why it did not. ``cut_off``: requests and hand-offs that still ran when its time was over."""
+    """The result of draining one node. ``cut_off`` counts the requests and hand-offs aborted at the timeout."""
 
     node: str
     cut_off: int
@@ -33,10 +34,8 @@ class Outcome:
 
 
 def run(config: DrainConfig) -> int:
-    """Wait until all nodes have left; 1 where one has not. Raises ConfigError for a node that nobody knows."""
-    if config.timeout < 0:
-        raise ConfigError(f"--timeout cannot be {config.timeout:g}", hint="Say in how many seconds the nodes have to leave.")
-    targets = _addresses(config.nodes, config.router)
+    """Drain the nodes and return 0 if all of them finished, otherwise 1. Raises ConfigError for an unknown node."""
+    targets = _resolve_nodes(config.nodes, config.router)
     show: Callable[[str], None] = (lambda line: None) if config.json else (lambda line: print(line, flush=True))
     outcomes = asyncio.run(_drain_all(targets, config.timeout, show))
     if config.json:
@@ -44,16 +43,16 @@ def run(config: DrainConfig) -> int:
     return EXIT_FAILED if any(outcome.error for outcome in outcomes) else 0
 
 
-def _addresses(nodes: Sequence[str], router: str) -> dict[str, str]:
-    """Where each node's control API is. The router is asked only where a node is named."""
+def _resolve_nodes(nodes: Sequence[str], router: str) -> dict[str, str]:
+    """Map each node to the address of its control API. The router is queried only for nodes given by name."""
     named = [node for node in nodes if not node.rpartition(":")[2].isdecimal()]
     known = dict(ask_nodes(router, lambda node: (str(node["node"]), str(node["control"])))) if named else {}
     unknown = [node for node in named if node not in known]
     if unknown:
         raise ConfigError(
-            f"there is no node {', '.join(unknown)}",
-            why=f"{router} knows {', '.join(sorted(known)) or 'none'}",
-            hint="Name one of these, another --router, or HOST:PORT of the node's control API.",
+            f"there is no node {', '.join(map(redact, unknown))}",
+            why=f"the router at {router} knows {', '.join(sorted(known)) or 'no nodes'}",
+            hint="Check the name and --router, or give the HOST:PORT of the node's control API.",
         )
     return {node: known.get(node, node) for node in nodes}
 
@@ -66,14 +65,14 @@ async def _drain(node: str, control: str, seconds: float, show: Callable[[str], 
     channel = rpc.connect(control)
     last: DrainProgress | None = None
     try:
-        async for progress in rpc.stream(channel, api.DRAIN, Drain(seconds), seconds + _SPARE_SECONDS, node):
+        async for progress in rpc.stream(channel, api.DRAIN, Drain(seconds), seconds + _GRACE_SECONDS, node):
             if progress != last:
-                show(f"{node} {_told(progress)}")
+                show(f"{node} {_format_progress(progress)}")
             last = progress
         if last is None or not last.done:
-            raise PeerUnavailableError("the node ended before it was drained", where=Where(peer=node))
+            raise PeerUnavailableError("the node exited before the drain finished", where=Where(peer=node))
     except KvferryError as error:
-        show(f"{node} is not drained: {error}")
+        show(f"{node} failed to drain: {error}")
         return _outcome(node, last, error)
     finally:
         await channel.close()
@@ -87,12 +86,12 @@ def _outcome(node: str, last: DrainProgress | None, error: KvferryError | None) 
     return Outcome(node, last.holders, last.handed_over, successor, last.why, None if error is None else str(error))
 
 
-def _told(progress: DrainProgress) -> str:
-    """One line for people."""
+def _format_progress(progress: DrainProgress) -> str:
+    """Describe drain progress in one line."""
     running = f"{progress.holders} request{'' if progress.holders == 1 else 's'}"
-    stored = f"{progress.handed_over} stored blocks handed over" + (f" to {progress.successor}" if progress.successor else "")
+    stored = f"{progress.handed_over} cached blocks migrated" + (f" to {progress.successor}" if progress.successor else "")
     if progress.why:
         stored += f" ({progress.why})"
     if not progress.done:
-        return f"drains: {running} under way, {stored}"
-    return f"has left{f', cutting {running} off' if progress.holders else ''}: {stored}"
+        return f"is draining: {running} in flight, {stored}"
+    return f"has drained{f', aborting {running}' if progress.holders else ''}: {stored}"

@@ -1,4 +1,4 @@
-"""Asking a router over HTTP."""
+"""A minimal HTTP client for commands that query a router."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from http.client import HTTPException
 from typing import Any, TypeVar
 
 from kvferry.errors import ConfigError, PeerUnavailableError, ProtocolError
+from kvferry.redact import redact
+from kvferry.values import parse_url
 
 __all__ = ["ask_nodes", "get"]
 
@@ -17,9 +19,9 @@ T = TypeVar("T")
 
 
 def get(url: str, body: bytes | None = None, seconds: float = 5.0) -> tuple[int | None, bytes]:
-    """Status and body; None where nobody answers in time. Addresses are of the cluster, so no proxy of the environment is asked.
+    """Send a GET request, or a POST if there is a JSON ``body``, and return the status and response body.
 
-    With ``body``, which is JSON, it is a POST.
+    The status is None if the connection fails or times out. Proxy variables are ignored, because the URLs are cluster-internal.
     """
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     request = urllib.request.Request(url, body, {"content-type": "application/json"} if body is not None else {})  # noqa: S310
@@ -29,23 +31,30 @@ def get(url: str, body: bytes | None = None, seconds: float = 5.0) -> tuple[int 
     except urllib.error.HTTPError as error:
         with error:
             return error.code, error.read()
-    except (OSError, HTTPException):  # the second: what answers there speaks no HTTP
+    except (OSError, HTTPException):  # HTTPException: the server does not speak HTTP.
         return None, b""
 
 
 def ask_nodes(router: str, read: Callable[[dict[str, Any]], T]) -> list[T]:
-    """What ``read`` makes of each node that the router at this URL knows, as its /admin/state.json has them.
+    """Fetch /admin/state.json from the ``router`` URL and apply ``read`` to each node's entry.
 
-    Raises ConfigError where it is no URL, PeerUnavailableError where no router answers, ProtocolError for one of another version.
+    Raises:
+        ConfigError: ``router`` is not a valid URL.
+        PeerUnavailableError: The router is unreachable or returns an error status.
+        ProtocolError: The response has an unexpected format.
     """
-    if not router.startswith(("http://", "https://")):
-        raise ConfigError(f"--router cannot be {router!r}", hint="Write http://HOST:PORT.")
-    status, body = get(f"{router.rstrip('/')}/admin/state.json")
-    hint = "Name one with --router URL, or each daemon by the HOST:PORT of its control API."
+    try:
+        router = parse_url(router)
+    except ValueError as error:
+        raise ConfigError(f"--router cannot be {redact(router)!r}", why=str(error)) from None
+    status, body = get(f"{router}/admin/state.json")
+    if status == 404 and router.endswith("/admin"):  # The dashboard URL that `kvferry up` prints.
+        status, body = get(f"{router}/state.json")
+    hint = "Set --router URL, or address each daemon by the HOST:PORT of its control API."
     if status != 200:
-        why = "nothing came in 5 s, or nobody listens there" if status is None else f"HTTP status {status}"
+        why = "the connection failed or timed out" if status is None else f"HTTP status {status}"
         raise PeerUnavailableError(f"no router answers at {router}", why=why, hint=hint)
     try:
         return [read(node) for node in json.loads(body)["nodes"]]
     except (ValueError, KeyError, TypeError) as error:
-        raise ProtocolError(f"what answers at {router} is no router of this version", why=repr(error), hint=hint) from error
+        raise ProtocolError(f"the server at {router} is not a compatible kvferry router", why=repr(error), hint=hint) from error

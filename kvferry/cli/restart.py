@@ -1,4 +1,4 @@
-"""When a supervised process that ended is started again. Pure: the times are arguments."""
+"""The restart policy for supervised processes."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from kvferry.cli.status import EXIT_USER
 
 __all__ = ["GiveUp", "RestartAfter", "RestartPolicy"]
 
-_FIRST_SECONDS = 0.5
-_LONGEST_SECONDS = 10.0
-# A process that lived this long had started well: its end is a new trouble, not the old one again.
-_SETTLED_SECONDS = 30.0
+_INITIAL_DELAY_SECONDS = 0.5
+_MAX_DELAY_SECONDS = 10.0
+# A process that ran this long started successfully, so its exit is a new failure rather than a crash loop.
+_STABLE_SECONDS = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,29 +21,29 @@ class RestartAfter:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """Starting it again would end the same way."""
+    """Do not restart the process, because it would fail in the same way."""
 
 
 class RestartPolicy:
-    """One process's restarts: the delay doubles with each early death and starts over after a settled life.
+    """Exponential backoff for restarting one process. The delay resets after a stable run.
 
-    After a settled life nothing ends in giving up. It was configured well, and what it lacks may come back: memory, say, that its
-    worker still holds of the life before. A life that ended with the user's mistake was none, however long that took.
+    After one stable run the policy never gives up: the configuration is valid, and a missing resource may return (for example,
+    memory of the previous daemon that its worker still maps). A run that ends with EXIT_USER is never stable, however long.
     """
 
     def __init__(self) -> None:
-        self._early_deaths = 0
+        self._num_crashes = 0
         self._has_worked = False
 
     def ended(self, status: int, lived_seconds: float) -> RestartAfter | GiveUp:
-        """``status`` as subprocess gives it: negative for a signal."""
-        self._has_worked |= status == 0 or (status != EXIT_USER and lived_seconds >= _SETTLED_SECONDS)
+        """Decide what to do after the process exits. ``status`` is a subprocess return code, negative for a signal."""
+        self._has_worked |= status == 0 or (status != EXIT_USER and lived_seconds >= _STABLE_SECONDS)
         if status == EXIT_USER and not self._has_worked:
             return GiveUp()
-        if status == 0:  # it was drained or stopped by somebody who wants a fresh one
-            return RestartAfter(_FIRST_SECONDS)
-        if lived_seconds >= _SETTLED_SECONDS:
-            self._early_deaths = 0
-        delay = min(_FIRST_SECONDS * 2**self._early_deaths, _LONGEST_SECONDS)
-        self._early_deaths += 1
+        if status == 0:  # An operator drained or stopped the process to get a fresh one.
+            return RestartAfter(_INITIAL_DELAY_SECONDS)
+        if lived_seconds >= _STABLE_SECONDS:
+            self._num_crashes = 0
+        delay = min(_INITIAL_DELAY_SECONDS * 2**self._num_crashes, _MAX_DELAY_SECONDS)
+        self._num_crashes += 1
         return RestartAfter(delay)

@@ -1,4 +1,4 @@
-"""What a kvferry process's exit status means. Pure."""
+"""Exit statuses of kvferry commands."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ __all__ = ["EXIT_CUT_OFF", "EXIT_FAILED", "EXIT_INTERRUPTED", "EXIT_USER", "exit
 
 EXIT_FAILED = 1
 EXIT_USER = 2
-"""The caller can mend it; trying again unchanged cannot help, unless it has worked before. argparse ends with the same status."""
+"""Invalid usage or configuration, as in argparse. Retrying helps only if the same configuration has worked before."""
 EXIT_INTERRUPTED = 130
 EXIT_CUT_OFF = 141
-"""Who read the output has left, as ``head`` does. A shell sees the same of a program that SIGPIPE ended."""
+"""The reader closed standard output, as ``head`` does. Shells report the same status for SIGPIPE."""
 
 
 def exit_status(error: KvferryError) -> int:
-    """The status of a process that ``error`` ended."""
+    """Return the exit status for a process that failed with ``error``."""
     return EXIT_USER if isinstance(error, (UserError, MemoryUnavailableError)) else EXIT_FAILED

@@ -1,4 +1,4 @@
-"""``kvferry up``: the whole cluster on this machine, supervised, until Ctrl-C."""
+"""``kvferry up``: run and supervise a cluster on this host until interrupted."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from kvferry.cli.status import EXIT_INTERRUPTED
 from kvferry.cli.vllm_cluster import Stores, vllm_processes
 from kvferry.config import Engine, UpCommandConfig, UpConfig
 from kvferry.errors import ConfigError
-from kvferry.layout import DType
 from kvferry.lifeline import die_with_parent
 from kvferry.workers.models import resolve_model
 
@@ -34,8 +33,13 @@ _POLL_SECONDS = 0.25
 
 @dataclass(frozen=True, slots=True)
 class RunningCluster:
-    """A cluster that serves: its base URL without ``/v1``, the model's name for requests, the model's directory, and where its
-    nodes announce themselves."""
+    """A local cluster that is ready to serve.
+
+    Attributes:
+        url: The router's base URL, without ``/v1``.
+        model: Model name to use in requests.
+        directory: Address of the cluster directory.
+    """
 
     url: str
     model: str
@@ -45,27 +49,26 @@ class RunningCluster:
 
 
 def run(config: UpCommandConfig) -> int:
-    """Serve until SIGINT or SIGTERM. Raises a UserError where the cluster cannot run as configured."""
+    """Serve until SIGINT, SIGTERM or SIGHUP. Raises a UserError if the cluster cannot run as configured."""
     console = Console()
     is_vllm = config.engine is Engine.VLLM
     if config.store_bytes and not is_vllm:
-        raise ConfigError("--store-bytes is for --engine vllm", hint="Workers of kvferry keep prompts in --pool-bytes.")
+        raise ConfigError("--store-bytes requires --engine vllm", hint="The reference engine caches prefixes in --pool-bytes.")
     stores = Stores(config.store_bytes, free_port(config.host, 0)) if config.store_bytes else None
 
     async def until_interrupted(running: RunningCluster) -> int:
         state = {"cluster state": f"{running.url}/{'ready' if is_vllm else 'admin'}"}
         if stores is not None:
-            state["kept prompts"] = f"{_url_of(config.host, stores.port)}/admin"
-        _greet(console, running, state)
+            state["KV store"] = f"{_url_of(config.host, stores.port)}/admin"
+        _print_banner(console, running, state)
         await asyncio.Event().wait()
         return 0
 
-    what = partial(vllm_processes, stores=stores) if is_vllm else processes
-    return with_cluster(config, console, until_interrupted, what, interrupted=0)
+    build_specs = partial(vllm_processes, stores=stores) if is_vllm else processes
+    return with_cluster(config, console, until_interrupted, build_specs, interrupted=0)
 
 
 def _url_of(host: str, port: int) -> str:
-    """Of an HTTP server."""
     return f"http://{f'[{host}]' if ':' in host else host}:{port}"
 
 
@@ -76,21 +79,19 @@ def with_cluster(
     processes: Callable[[UpConfig, Path, Path, int], list[ProcessSpec]] = processes,
     interrupted: int = EXIT_INTERRUPTED,
 ) -> int:
-    """Start a cluster, run ``use`` once it is ready, end the cluster; the status is that of ``use``, or ``interrupted``.
+    """Start a cluster, run ``use`` once it is ready, and stop the cluster.
 
-    SIGINT, SIGTERM and SIGHUP end everything politely, and another of the first two at once; nothing is left either way. Raises
-    a UserError where the cluster cannot run as configured.
+    SIGINT, SIGTERM and SIGHUP stop it gracefully; a further SIGINT or SIGTERM kills it. No process is left behind.
+
+    Returns:
+        The result of ``use``, or ``interrupted`` if a signal arrived first.
+
+    Raises:
+        UserError: The cluster cannot run as configured.
     """
     logs.set_up("up", config.log_level)
     if config.die_with_parent:
         die_with_parent()
-    for name in ("prefill", "decode"):
-        if getattr(config, name) < 1:
-            raise ConfigError(f"--{name} must be at least 1, is {getattr(config, name)}")
-    if config.dtype not in {dtype.value for dtype in DType}:
-        raise ConfigError(
-            f"--dtype cannot be {config.dtype!r}", hint="It is one of " + ", ".join(dtype.value for dtype in DType) + "."
-        )
     port = free_port(config.host, config.port)
     model_dir = resolve_model(config.model)
     with run_directory(config.run_dir) as run_dir:
@@ -107,9 +108,9 @@ async def _supervise(
     console: Console,
     use: Callable[[RunningCluster], Awaitable[int]],
 ) -> int | None:
-    """The status of ``use``; None where a signal came first."""
+    """Run the cluster and return the result of ``use``, or None if a signal arrived first."""
     cluster = Cluster(specs, run_dir, lambda event: console.print(f"{time.strftime('%H:%M:%S')} {event}", markup=False))
-    impatient = asyncio.Event()
+    force_stop = asyncio.Event()
 
     async def serve() -> int:
         with console.status("starting the processes") as status:
@@ -130,23 +131,23 @@ async def _supervise(
         serving.cancel()
         failing.cancel()
         await asyncio.gather(serving, failing, return_exceptions=True)
-        # The terminal that closes says so twice, by its shell and by the kernel: that is no impatience.
-        with console.status("stopping"), _on_signal(impatient.set, lambda: _silence(console)):
-            await cluster.stop(impatient)
+        # A closing terminal delivers SIGHUP twice, from the shell and the kernel, so a second SIGHUP does not force the stop.
+        with console.status("stopping"), _on_signal(force_stop.set, lambda: _silence(console)):
+            await cluster.stop(force_stop)
 
 
 @contextlib.contextmanager
 def _interrupts(console: Console) -> Iterator[asyncio.Task[Any]]:
-    """A task that is done once SIGINT, SIGTERM or SIGHUP came."""
-    came = asyncio.Event()
-    waiting = asyncio.create_task(came.wait())
+    """Yield a task that completes on SIGINT, SIGTERM or SIGHUP."""
+    received = asyncio.Event()
+    waiting = asyncio.create_task(received.wait())
     try:
 
         def hang_up() -> None:
             _silence(console)
-            came.set()
+            received.set()
 
-        with _on_signal(came.set, hang_up):
+        with _on_signal(received.set, hang_up):
             yield waiting
     finally:
         waiting.cancel()
@@ -154,48 +155,48 @@ def _interrupts(console: Console) -> Iterator[asyncio.Task[Any]]:
 
 @contextlib.contextmanager
 def _on_signal(action: Callable[[], object], hang_up: Callable[[], object]) -> Iterator[None]:
-    """``hang_up``: for SIGHUP, unless that is ignored."""
+    """Call ``action`` on SIGINT and SIGTERM, and ``hang_up`` on SIGHUP unless that signal is ignored."""
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, action)
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as nohup has it
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it.
         loop.add_signal_handler(signal.SIGHUP, hang_up)
     yield
 
 
 def _silence(console: Console) -> None:
-    """Its terminal is gone, and writing there an error."""
+    """Suppress further output, because writing to a closed terminal fails."""
     console.quiet = True
 
 
 async def until_ready(url: str, show: Callable[[str], None]) -> str:
-    """Waits until the router says that every pair has handed KV over; the name of the model served."""
+    """Wait until the router reports every prefill/decode pair as ready, and return the served model name."""
     while True:
-        status, said = await asyncio.to_thread(get, f"{url}/ready")
-        if status == 200 and _is_whole(json.loads(said)):
+        status, body = await asyncio.to_thread(get, f"{url}/ready")
+        if status == 200 and _all_healthy(json.loads(body)):
             _, models = await asyncio.to_thread(get, f"{url}/v1/models")
             return str(json.loads(models)["data"][0]["id"])
-        loading = f"loading the model and handing KV over once between each pair{_trouble(said)}"
+        loading = f"loading the model and testing KV transfer between each pair{_format_probe_error(body)}"
         show("starting the router" if status is None else loading)
         await asyncio.sleep(_POLL_SECONDS)
 
 
-def _trouble(said: bytes) -> str:
-    """Why a pair that was tried does not serve, as ``/ready`` says it."""
+def _format_probe_error(body: bytes) -> str:
+    """Format the first probe error in a ``/ready`` response for the status line, or return "" if there is none."""
     try:
-        errors = [pair["error"] for pair in json.loads(said).get("pairs", ()) if pair.get("error")]
-    except ValueError:  # it is only beginning
+        errors = [pair["error"] for pair in json.loads(body).get("pairs", ()) if pair.get("error")]
+    except ValueError:  # The router has not started yet.
         return ""
     return f" ({escape(errors[0])})" if errors else ""
 
 
-def _is_whole(ready: dict[str, Any]) -> bool:
-    """A router is ready before all its nodes are. One over vLLMs says of each whether it answers."""
-    return bool(ready.get("whole", True)) and all(well for kind in ("prefill", "decode") for well in ready.get(kind, {}).values())
+def _all_healthy(ready: dict[str, Any]) -> bool:
+    """Return whether a ``/ready`` response shows every instance as healthy. The router reports ready before they all are."""
+    return bool(ready.get("whole", True)) and all(ok for kind in ("prefill", "decode") for ok in ready.get(kind, {}).values())
 
 
-def _greet(console: Console, running: RunningCluster, state: Mapping[str, str]) -> None:
-    """``state``: where to look, by what is seen there."""
+def _print_banner(console: Console, running: RunningCluster, state: Mapping[str, str]) -> None:
+    """Print the API URL, the status pages in ``state`` (label to URL) and a sample request."""
     question = [{"role": "user", "content": "What is a KV cache?"}]
     body = json.dumps({"model": running.model, "messages": question, "max_tokens": 60, "temperature": 0})
     lines = [

@@ -110,9 +110,9 @@ async def test_what_cannot_be_asked_is_one_line(tmp_path: Path, capsys: pytest.C
     async with server, serving([], wait_ready=False) as cluster:
         for arguments, status, expected in (
             (["--router=http://127.0.0.1:1"], 1, "no router answers at http://127.0.0.1:1"),
-            ([f"--router={cluster.url}/v1"], 1, "no router answers"),
+            ([f"--router={cluster.url}/other"], 1, "no router answers"),
             ([f"--router=http://127.0.0.1:{no_http}"], 1, "no router answers"),
-            (["--router=nonsense"], 2, "--router cannot be 'nonsense'"),
+            (["--router=ftp://x"], 2, "--router cannot be 'ftp://x'"),
             ([f"--daemon={nobody}"], 1, f"no daemon answers at {nobody}"),
             ([f"--router={cluster.url}", "--node=n7"], 2, "there is no node 'n7'"),
         ):

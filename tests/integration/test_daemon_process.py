@@ -192,7 +192,7 @@ def test_too_much_memory_is_one_line_with_both_sizes(tmp_path: Path) -> None:
         (["--data-listen=[::]:0"], "--data-advertise"),
         (["--data-listen=nonsense"], "--data-listen cannot be 'nonsense'"),
         (["--directory=nonsense"], "redis://"),
-        (["--directory=http://x"], "cannot be used"),
+        (["--directory=http://x"], "--directory-listen"),
     ],
 )
 def test_settings_that_cannot_work_are_one_line(tmp_path: Path, flags: list[str], message: str) -> None:

@@ -36,11 +36,11 @@ async def test_processes_inherit_no_variable_that_would_be_a_flag(tmp_path: Path
 def test_of_a_long_log_only_the_end_is_read(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text("of the life before\nkvferry: of long ago\n" + "a line\n" * 20_000)
-    assert cluster_module._last_complaint(log, 19) == ""
+    assert cluster_module._read_last_error(log, 19) == ""
     with log.open("a") as file:
         file.write("kvferry: its last words\n")
-    assert cluster_module._last_complaint(log, 19) == "its last words"
-    assert cluster_module._last_complaint(log, log.stat().st_size) == ""
+    assert cluster_module._read_last_error(log, 19) == "its last words"
+    assert cluster_module._read_last_error(log, log.stat().st_size) == ""
 
 
 def test_what_a_killed_process_has_left_is_removed_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

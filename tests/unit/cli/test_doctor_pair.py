@@ -227,7 +227,7 @@ def test_who_is_no_doctor_is_not_believed(says: bytes, why: str, impostor: Calla
     [
         ["--listen=127.0.0.1:0", "--peer=127.0.0.1:1"],
         ["--peer=there"],
-        ["--listen=:7900"],
+        ["--listen=7900"],
         ["--listen=192.0.2.1:7900"],
         ["--wait=0", "--peer=127.0.0.1:1"],
     ],

@@ -16,7 +16,7 @@ class State(BaseHTTPRequestHandler):
     """A router that knows one node, where nobody listens."""
 
     def do_GET(self) -> None:
-        self.send_response(200)
+        self.send_response(200 if self.path == "/admin/state.json" else 404)
         self.end_headers()
         self.wfile.write(json.dumps({"nodes": [{"node": "gone", "control": "127.0.0.1:1"}]}).encode())
 
@@ -59,7 +59,7 @@ def test_no_router_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert "--router" in line
 
 
-def test_a_router_without_its_scheme_is_a_mistake_that_says_what_to_write(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["drain", "decode-0", "--router=10.0.0.1:8000"]) == 2
-    (line,) = capsys.readouterr().err.splitlines()
-    assert "http://HOST:PORT" in line
+@pytest.mark.parametrize("spelling", ["{}", "http://{}/v1", " HTTP://{}/v1/ ", "{}/", "http://{}/admin"])
+def test_router_url_spellings_reach_the_router(router, spelling, capsys):
+    assert main(["drain", "decode-0", "--router", spelling.format(router.removeprefix("http://"))]) == 2
+    assert "knows gone" in capsys.readouterr().err
