@@ -1,12 +1,12 @@
-# Three images of one source: router, daemon and worker are the targets. Build them with docker/build.sh, from the
-# repository's root. The base is any Debian or Ubuntu image whose python3 is 3.11 or newer.
+# The build targets are router, daemon and worker. docker/build.sh builds all three with the repository root as the context.
+# BASE can be any Debian or Ubuntu image that provides Python 3.11 or newer as python3.
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS python
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends ca-certificates python3 python3-pyverbs \
  && rm -rf /var/lib/apt/lists/*
-# Sockets and models lie in these folders. As volumes they take over the owner from here.
+# Create the socket and model directories here so that volumes mounted on them inherit their owner.
 RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/kvferry --create-home --shell /usr/sbin/nologin kvferry \
  && install --directory --owner kvferry --group kvferry --mode 0750 /run/kvferry /var/lib/kvferry/models
 COPY docker/healthcheck.py /usr/local/lib/kvferry/healthcheck.py
@@ -15,7 +15,7 @@ ENV PATH=/opt/kvferry/bin:/usr/local/bin:/usr/bin:/bin \
     PYTHONDONTWRITEBYTECODE=1 \
     HF_HOME=/var/lib/kvferry/models
 
-# The compiler stays in this stage. Without the native core there is no image.
+# Only the build stages contain a compiler. The build fails if the native core does not compile.
 FROM python AS build
 ENV KVFERRY_REQUIRE_CORE=1
 RUN apt-get update \
@@ -39,7 +39,7 @@ FROM build AS build-daemon
 RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[redis,object]"
 
 FROM build AS build-worker
-# CPU builds by default. A CUDA index, or nothing for pip's own configuration, gives another.
+# The default is a CPU build of torch. Pass a CUDA index, or an empty value to use pip's configured index.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN /opt/kvferry/bin/pip install --no-cache-dir --no-deps ${TORCH_INDEX:+--index-url "${TORCH_INDEX}"} "$(grep '^torch==' constraints.txt)"
 RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[worker]"

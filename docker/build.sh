@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
-# Builds the images kvferry-router, kvferry-daemon and kvferry-worker with docker or buildah, whichever works here.
+# Builds the images kvferry-router, kvferry-daemon and kvferry-worker with Docker, or with Buildah if Docker is not running.
 #
-#   docker/build.sh [OPTION OF THE BUILDER...]
+#   docker/build.sh [BUILD OPTION...]
 #   docker/build.sh --build-arg BASE=ubuntu:24.04
 #   docker/build.sh --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu128
 #
-# TAG (default: latest) names the images' tag; TARGETS (default: router daemon worker) which to build.
+# TAG sets the image tag (default: latest). TARGETS selects the images (default: router daemon worker).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 if docker info >/dev/null 2>&1; then
   build=(docker build)
 elif command -v buildah >/dev/null; then
-  # The docker format keeps health checks.
+  # The default OCI format would drop the HEALTHCHECK instructions.
   build=(buildah build --format docker)
 else
-  echo 'Neither a docker engine nor buildah is here; on Debian and Ubuntu: apt-get install buildah' >&2
+  echo 'Building images needs a running Docker engine or Buildah. On Debian and Ubuntu: apt-get install buildah' >&2
   exit 2
 fi
 

@@ -1,14 +1,14 @@
-# One cluster on one host: router, Redis as the directory, and a prefill and a decode place, each a daemon and a worker.
+# A single-host cluster: a router, Redis as the directory, and one prefill and one decode worker, each with a sidecar daemon.
 #
 #   docker compose --file docker/compose.yaml up --build --detach --wait
 #   curl http://127.0.0.1:8000/v1/completions -H 'content-type: application/json' \
 #     -d '{"model": "SmolLM2-135M-Instruct", "prompt": "The capital of France is", "max_tokens": 16}'
 #
-# BASE and TORCH_INDEX, of the environment, are the build arguments of docker/Dockerfile.
+# The environment variables BASE and TORCH_INDEX are passed to docker/Dockerfile as build arguments.
 #
-# A worker reaches its daemon by unix sockets in the volume `run`, through which the daemon passes its shared memory as a
-# file descriptor. Daemons share the volume too, so that pages go from one to the other by shared memory; with a volume
-# of its own for each place they go by TCP.
+# A worker connects to its daemon over Unix sockets in the `run` volume and receives the shared-memory pool as a file
+# descriptor. Because both daemons mount that volume, they transfer KV over shared memory. With a separate volume for each
+# daemon and its worker, they use TCP.
 
 x-service: &service
   user: kvferry
@@ -43,7 +43,7 @@ x-worker: &worker
 services:
   redis:
     image: redis:7-alpine
-    command: [redis-server, --save, "", --appendonly, "no"] # soft state: a restart costs one announcement
+    command: [redis-server, --save, "", --appendonly, "no"] # no persistence: daemons register again after a restart
     user: redis
     read_only: true
     cap_drop: [ALL]
@@ -57,10 +57,10 @@ services:
     build: {<<: *build, target: router}
     command: [--directory, "redis://redis:6379"]
     ports: ["127.0.0.1:8000:8000"]
-    volumes: ["models:/var/lib/kvferry/models:ro"] # the tokenizer of the model that workers announce
+    volumes: ["models:/var/lib/kvferry/models:ro"] # the router loads the tokenizer from the workers' model directory
     depends_on:
       redis: {condition: service_healthy}
-    healthcheck: # ready, not only alive: `up --wait` then returns when a request can be served
+    healthcheck: # check readiness, so that `up --wait` returns only once requests can be served
       test: [CMD, python, /usr/local/lib/kvferry/healthcheck.py, "http://127.0.0.1:8000/ready"]
       interval: 5s
       timeout: 10s

@@ -1,4 +1,4 @@
-"""A container's health: exit status 0 if the process answers, 1 if not. The argument is its http:// URL or its gRPC HOST:PORT."""
+"""Container health check. Takes an http:// URL or a gRPC HOST:PORT, and exits with 0 if the service is healthy or 1 if not."""
 
 import sys
 import urllib.request
@@ -6,30 +6,30 @@ import urllib.request
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-SECONDS = 2.0
-# The process is in this container: no proxy that the environment names leads to it.
-DIRECTLY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+TIMEOUT_SECONDS = 2.0
+# The service runs in this container, so ignore any proxy set in the environment.
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def http(url: str) -> None:
-    with DIRECTLY.open(url, timeout=SECONDS):
-        pass  # any status but 2xx and 3xx raises
+def check_http(url: str) -> None:
+    with OPENER.open(url, timeout=TIMEOUT_SECONDS):
+        pass  # open() raises on an error status
 
 
-def grpc_health(target: str) -> None:
+def check_grpc(target: str) -> None:
     with grpc.insecure_channel(target, options=[("grpc.enable_http_proxy", 0)]) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
-        answer = stub.Check(health_pb2.HealthCheckRequest(), timeout=SECONDS)  # type: ignore[attr-defined] # its stubs lack it
-    if answer.status != health_pb2.HealthCheckResponse.SERVING:
+        response = stub.Check(health_pb2.HealthCheckRequest(), timeout=TIMEOUT_SECONDS)  # type: ignore[attr-defined] # not in the type stubs
+    if response.status != health_pb2.HealthCheckResponse.SERVING:
         raise ConnectionError(f"{target} is not serving")
 
 
 def main() -> int:
-    where = sys.argv[1]
+    target = sys.argv[1]
     try:
-        http(where) if where.startswith("http://") else grpc_health(where)
-    except Exception as error:  # noqa: BLE001 - whatever the reason, the answer is "not healthy"
-        print(f"{where}: {error}", file=sys.stderr)
+        check_http(target) if target.startswith("http://") else check_grpc(target)
+    except Exception as error:  # noqa: BLE001 - any failure means unhealthy
+        print(f"{target}: {error}", file=sys.stderr)
         return 1
     return 0
 
