@@ -1,8 +1,8 @@
-"""Builds the native core of transfer/native. Everything else about the package stands in pyproject.toml.
+"""Builds the native core in transfer/native. All other package metadata is in pyproject.toml.
 
-The core is optional: where there is no C++ compiler the package installs without it, and its twin in Python is used, slowly.
-``KVFERRY_REQUIRE_CORE=1`` makes that an error. ``KVFERRY_SANITIZE=address,undefined`` or ``thread`` builds the core with
-gcc's or clang's sanitizers.
+The core is optional: without a C++ compiler the package still installs and uses the slower pure-Python fallback.
+``KVFERRY_REQUIRE_CORE=1`` makes a failed build an error. ``KVFERRY_SANITIZE=address,undefined`` or ``thread`` enables the
+compiler's sanitizers.
 """
 
 from __future__ import annotations
@@ -21,10 +21,22 @@ from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 from setuptools.errors import BaseError, CCompilerError
 
+
+def read_boolean(variable: str) -> bool:
+    """Read a boolean environment variable, which defaults to false. Exit with a message if its value is invalid."""
+    text = os.environ.get(variable, "")
+    match text.strip().lower():
+        case "1" | "true" | "yes" | "on":
+            return True
+        case "" | "0" | "false" | "no" | "off":
+            return False
+    sys.exit(f"kvferry: {variable} must be 1, true, yes, on, 0, false, no or off; got {text!r}")
+
+
 ROOT = Path(__file__).parent
-NATIVE = Path("kvferry/transfer/native")  # through the link: in a source distribution the package is all there is
+NATIVE = Path("kvferry/transfer/native")  # through the symlink, because an sdist contains only kvferry/
 SANITIZE = os.environ.get("KVFERRY_SANITIZE", "")
-REQUIRED = bool(SANITIZE or os.environ.get("KVFERRY_REQUIRE_CORE"))
+REQUIRED = read_boolean("KVFERRY_REQUIRE_CORE") or bool(SANITIZE)
 
 
 def has_header(name: str) -> bool:
@@ -38,12 +50,12 @@ def has_header(name: str) -> bool:
     return probe.returncode == 0
 
 
-def core() -> Extension:
+def make_extension() -> Extension:
     library = Path(nanobind.source_dir())
     flags = ["-std=c++17", "-O3", "-g0", "-fvisibility=hidden", "-Wall", "-Wextra", "-Wno-missing-field-initializers"]
     flags += ["-fno-strict-aliasing"]
     if SANITIZE:
-        flags += [f"-fsanitize={SANITIZE}", "-Wno-tsan", "-fno-omit-frame-pointer", "-g", "-O1"]
+        flags += [f"-fsanitize={SANITIZE}", "-Wno-tsan", "-fno-omit-frame-pointer", "-g1", "-O1"]
     return Extension(
         "kvferry.transfer.native._core",
         sources=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).glob("*.cpp")),
@@ -61,7 +73,7 @@ def core() -> Extension:
 
 
 class BuildCore(build_ext):
-    """Compiles what is older than its source or a header, as many files at once as there are cores."""
+    """Builds the extension incrementally and in parallel, and removes a stale core if the build fails."""
 
     def run(self) -> None:
         super().run()
@@ -72,38 +84,38 @@ class BuildCore(build_ext):
                         stale.unlink()
 
     def build_extension(self, ext: Extension) -> None:
-        # A folder for each set of options, and one that stays: an editable install would take a temporary one.
+        # Keep one persistent object directory per set of options. An editable install would use a temporary one.
         options = (self.compiler.compiler_so_cxx, ext.extra_compile_args, ext.define_macros, ext.include_dirs)
         self.build_temp = f"build/native/{zlib.crc32(repr(options).encode()):08x}"
-        # Not among the extension's own sources: those go into a source distribution.
+        # Add nanobind's source only now, because the declared sources are copied into the sdist.
         ext.sources = [*ext.sources, str(Path(nanobind.source_dir(), "nb_combined.cpp"))]
-        self.compiler.compile = self._parallel(self.compiler.compile, ext.depends)
+        self.compiler.compile = self._parallelize(self.compiler.compile, ext.depends)
         Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)
         try:
             super().build_extension(ext)
         except (BaseError, CCompilerError) as error:
             if REQUIRED:
                 raise
-            why = textwrap.shorten(str(error), 120)
-            print(f"kvferry: no native core, its twin in Python takes its place and is slow: {why}", file=sys.stderr)
+            reason = textwrap.shorten(str(error), 120)
+            print(f"kvferry: cannot build the native core; using the slower pure-Python fallback: {reason}", file=sys.stderr)
 
-    def _parallel(self, compile_: Any, headers: list[str]) -> Any:
+    def _parallelize(self, compile_: Any, headers: list[str]) -> Any:
         newest_header = max(Path(header).stat().st_mtime for header in headers)
 
-        def up_to_date(source: str, options: dict[str, Any]) -> str:
-            (made,) = self.compiler.object_filenames([source], output_dir=self.build_temp)
-            if not Path(made).exists() or Path(made).stat().st_mtime < max(newest_header, Path(source).stat().st_mtime):
+        def compile_if_stale(source: str, options: dict[str, Any]) -> str:
+            (output,) = self.compiler.object_filenames([source], output_dir=self.build_temp)
+            if not Path(output).exists() or Path(output).stat().st_mtime < max(newest_header, Path(source).stat().st_mtime):
                 compile_([source], **options)
-            return str(made)
+            return str(output)
 
         def compile_all(sources: list[str], **options: Any) -> list[str]:
             with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-                return list(pool.map(lambda source: up_to_date(source, options), sources))
+                return list(pool.map(lambda source: compile_if_stale(source, options), sources))
 
         return compile_all
 
 
 if sys.platform == "linux":
-    setup(ext_modules=[core()], cmdclass={"build_ext": BuildCore})
+    setup(ext_modules=[make_extension()], cmdclass={"build_ext": BuildCore})
 else:
     setup()

@@ -1,0 +1,29 @@
+"""Tests for how setup.py handles a failing compiler."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    ("value", "status", "message"),
+    [
+        *((value, 0, "pure-Python fallback") for value in ("", "0", "False", "no", " off ")),
+        *((value, 1, "error:") for value in ("1", "TRUE")),
+        ("maybe", 1, "KVFERRY_REQUIRE_CORE must be"),
+    ],
+)
+def test_require_core_decides_whether_a_failed_build_is_fatal(value, status, message, tmp_path, pytestconfig):
+    shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
+    native = tmp_path / "kvferry/transfer/native"
+    native.mkdir(parents=True)
+    (native / "module.cpp").touch()
+    (native / "module.hpp").touch()
+    env = {**os.environ, "CC": "false", "CXX": "false", "KVFERRY_REQUIRE_CORE": value}
+    command = [sys.executable, "setup.py", "--quiet", "build_ext"]
+    result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == status, result
+    assert message in result.stderr
