@@ -1,34 +1,63 @@
-"""What holds for every test."""
+"""Options, seeds and fixtures for all tests."""
 
-from __future__ import annotations
-
+import gc
 import logging
-from collections.abc import Iterator
+import re
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests.conformance import devices
 
-# Shared machines stall for seconds, so the time of one example says nothing; pytest's timeout catches what hangs.
-settings.register_profile("kvferry", deadline=None, print_blob=True)
-settings.load_profile("kvferry")
+pytest_plugins = ["tests.skip_guards", "tests.suites"]
+
+_DEFAULT_SEED = 1
+
+
+def pytest_addoption(parser):
+    parser.addoption("--far-host", default="", metavar="NAMESPACE=ADDRESS", help="run RDMA peers in this network namespace")
+    parser.addoption("--rewrite", action="store_true", help="regenerate the expected output of the golden scenarios")
+
+
+@pytest.hookimpl(tryfirst=True)  # before pytest-randomly draws a seed
+def pytest_configure(config):
+    devices.FAR_HOST = config.getoption("--far-host")
+    if config.getoption("randomly_seed", "default") == "default":
+        config.option.randomly_seed = _DEFAULT_SEED
+    # Shared machines stall for seconds, so Hypothesis must not judge timing. pytest-timeout catches hangs.
+    settings.register_profile(
+        "kvferry",
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+        derandomize=config.getoption("--hypothesis-seed") is None,
+        print_blob=True,
+    )
+    settings.load_profile("kvferry")
+
+
+def pytest_collection_finish():
+    """Exclude imported modules from garbage collection. Leak checks call gc.collect() often and would scan all of torch."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(scope="session")
+def run_seed(pytestconfig):
+    """The seed for randomised tests. It is fixed unless ``--randomly-seed`` (``make test SEED=n``) overrides it."""
+    return pytestconfig.getoption("randomly_seed")
+
+
+@pytest.fixture
+def tmp_path(request, tmp_path_factory):
+    """A shorter path than pytest's own, because tests create Unix sockets in it and those are limited to 107 bytes."""
+    return tmp_path_factory.mktemp(re.sub(r"\W", "_", request.node.name.removeprefix("test_"))[:15] + "-")
 
 
 @pytest.fixture(autouse=True)
-def _logging_as_before() -> Iterator[None]:
-    """A process that a test runs in this one sets logging up on a standard error that the test only lends it."""
+def _restore_logging():
+    """Remove the log handlers that in-process commands attach to pytest's temporary stderr."""
     root = logging.getLogger()
     handlers, level = list(root.handlers), root.level
     yield
     root.handlers[:] = handlers
     root.setLevel(level)
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--far-host", default="", metavar="NAMESPACE=ADDRESS", help="put peers by RDMA there, not into this process")
-    parser.addoption("--rewrite", action="store_true", help="write down anew how golden scenarios go")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    devices.FAR_HOST = config.getoption("--far-host")

@@ -1,0 +1,51 @@
+"""A pytest plugin that splits the tests into the quick and slow suites and distributes them over pytest-xdist workers."""
+
+import os
+
+import pytest
+
+# Directories and files that are slow as a whole. Individual tests use `pytest.mark.slow`.
+SLOW_PATHS = (
+    "tests/e2e/chaos/",
+    "tests/e2e/test_admin_page.py",
+    "tests/e2e/test_deaths.py",
+    "tests/e2e/test_disconnects.py",
+    "tests/e2e/test_second_turns.py",
+    "tests/e2e/test_several_machines.py",
+    "tests/e2e/test_split_equals_undivided.py",
+    "tests/e2e/test_stored_blocks.py",
+    "tests/e2e/test_storm.py",
+    "tests/e2e/test_up.py",
+    "tests/rdma/",
+    "tests/sim/test_cluster.py",
+    "tests/vllm/",
+)
+# RDMA tests reconfigure shared devices and network namespaces, and vLLM instances need several GB of memory each.
+_SERIAL_DIRECTORIES = ("rdma", "vllm")
+_MAX_WORKERS = 8
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers():
+    """Use one worker more than there are cores, because many tests wait for timers."""
+    return min(len(os.sched_getaffinity(0)) + 1, _MAX_WORKERS)
+
+
+def pytest_itemcollected(item):
+    if item.nodeid.startswith(SLOW_PATHS):
+        item.add_marker(pytest.mark.slow)
+    if group := _find_group(item):
+        item.add_marker(pytest.mark.xdist_group(group))
+
+
+def _find_group(item):
+    """Return the name of the group of tests that must run on the same worker as ``item``, if any."""
+    for directory in _SERIAL_DIRECTORIES:
+        if item.nodeid.startswith(f"tests/{directory}/"):
+            return directory
+    if "shared_cluster" in item.fixturenames:
+        return "shared_cluster"
+    # A module-scoped fixture would be set up again on every worker that gets one of its tests.
+    if any(definitions[-1].scope == "module" for definitions in item._fixtureinfo.name2fixturedefs.values()):
+        return item.path.stem
+    return None

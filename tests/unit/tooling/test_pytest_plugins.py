@@ -1,0 +1,37 @@
+"""Tests for the skip guards and the suite definitions."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.suites import SLOW_PATHS
+
+PASSES = "def test_passes(): pass\n"
+NEEDS_GPU = "def test_gpu(): pytest.skip('needs a GPU')\n"
+NEEDS_REDIS = "@pytest.mark.skipif(True, reason='needs redis-server')\ndef test_redis(): pass\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "options", "status"),
+    [
+        pytest.param(NEEDS_REDIS, "", 0, id="no-guards"),
+        pytest.param(NEEDS_GPU, "--require-passed", 1, id="all-skipped"),
+        pytest.param(NEEDS_GPU, "--require-passed -p xdist.plugin -n1", 1, id="all-skipped-xdist"),
+        pytest.param(PASSES + NEEDS_GPU, "--require-passed --require-dependencies", 0, id="missing-hardware"),
+        pytest.param(PASSES + NEEDS_REDIS, "--require-dependencies", 1, id="missing-program"),
+        pytest.param("pytest.importorskip('absent_module')", "--require-dependencies", 2, id="missing-module"),
+    ],
+)
+def test_skip_guards_set_the_exit_status(source, options, status, tmp_path, pytestconfig):
+    (tmp_path / "test_example.py").write_text(f"import pytest\n{source}")
+    env = {**os.environ, "PYTHONPATH": str(pytestconfig.rootpath), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "tests.skip_guards", f"--basetemp={tmp_path}/tmp", *options.split()]
+    result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == status, result
+    assert ("no test ran" in result.stdout or "forbids this skip" in result.stdout) == bool(status)
+
+
+def test_slow_paths_exist(pytestconfig):
+    assert [path for path in SLOW_PATHS if not (pytestconfig.rootpath / path).exists()] == []
