@@ -1,4 +1,4 @@
-"""Computing checksums of pages, away from the threads that move pages and those that decide."""
+"""Compute page checksums on a background thread, so that transfer and control threads never block on them."""
 
 from __future__ import annotations
 
@@ -20,46 +20,51 @@ __all__ = ["Checks", "Checksummer", "Told"]
 log = logging.getLogger(__name__)
 
 Told = Callable[[Sequence[int]], None]
-"""Takes checksums, in the order of the grant's checked blocks."""
+"""Callback that receives checksums in the order of the grant's checked blocks."""
 
 
 class Checks(Protocol):
-    """What a :class:`Checksummer` does for both ends of hand-offs."""
+    """Interface for asynchronous checksum computation, used by both the sender and the receiver of a hand-off."""
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: Told) -> None:
-        """Compute what ``grant``, given by a pool of ``target``, asks for, and call ``told``, never before this returns.
+        """Start computing the checksums that ``grant`` requires.
 
-        blocks: ours with the grant's tokens, in order. After :meth:`close` nobody is told.
+        Args:
+            blocks: Local blocks that hold the grant's tokens, in token order.
+            target: Layout of the pool that issued the grant.
+            grant: Selects the blocks to checksum.
+            told: Receives the checksums. It is never called synchronously, or after :meth:`close`.
         """
 
     def close(self) -> None:
-        """Wait for what is being read; nothing is after this."""
+        """Wait for the running computation to finish. No page is read after this returns."""
 
 
 class Checksummer:
-    """For pages of ``layout``, which lie at the start of region ``region`` of ``regions``, borrowed. Thread-safe.
+    """Thread-safe implementation of :class:`Checks` for one pool.
 
-    One thread, which is there from the first use on, reads about as many bytes a second as one that copies.
+    The pool has ``layout`` and starts at offset 0 of ``region``; the caller keeps ownership of ``regions``. One worker thread,
+    started on first use, has about the same throughput as a copy thread.
     """
 
     def __init__(self, layout: Layout, regions: Regions, region: int) -> None:
         self._layout = layout
         self._regions = regions
         self._region = region
-        self._thread = ThreadPoolExecutor(1, "kvferry-checksums")
+        self._executor = ThreadPoolExecutor(1, "kvferry-checksums")
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: Told) -> None:
         def run() -> None:
             try:
-                found = checksummed(self._layout, blocks, target, grant)
-                told(native.checksums(self._regions.memory(self._region), *found))
-            except Exception:  # the thread's edge: nobody else would hear of a defect, and who waits has a deadline
-                log.exception("checksums failed %s", shown(request=grant.request, grant=grant.grant))
+                ranges = checksummed(self._layout, blocks, target, grant)
+                told(native.checksums(self._regions.memory(self._region), *ranges))
+            except Exception:  # The executor would swallow the error. The hand-off fails at its deadline.
+                log.exception("checksum computation failed %s", shown(request=grant.request, grant=grant.grant))
 
         try:
-            self._thread.submit(run)
-        except RuntimeError as error:  # it is closed, or the machine has no thread for it: who waits has a deadline
-            log.info("checksums are not computed %s", shown(request=grant.request, grant=grant.grant, why=error))
+            self._executor.submit(run)
+        except RuntimeError as error:  # Closed, or no thread could be started. The hand-off fails at its deadline.
+            log.info("could not schedule checksum computation %s", shown(request=grant.request, grant=grant.grant, why=error))
 
     def close(self) -> None:
-        self._thread.shutdown(cancel_futures=True)
+        self._executor.shutdown(cancel_futures=True)

@@ -1,7 +1,7 @@
-"""What the two ends of a hand-off compare: which blocks of a grant, and which bytes of a pool in which order. Pure.
+"""Select the blocks and byte ranges that both ends of a hand-off checksum. Pure module.
 
-A block's checksum is over what its grant's writer owed of it, in the order in which the target's layout has it within one
-block. So both ends get the same number for the same content, whatever their block sizes and orders are.
+A block's checksum covers the bytes that the writer must transfer, in the order that the target layout stores them within a block.
+Both ends therefore get the same value for the same content, even if their block sizes or axis orders differ.
 """
 
 from __future__ import annotations
@@ -21,19 +21,22 @@ from kvferry.types import Verify
 
 __all__ = ["CHECKSUM_EVERY", "MAX_CHECKSUMS", "Summed", "checked_blocks", "checksummed", "differing"]
 
-# A hand-off of 64 blocks, 1 MiB each, layer by layer in 140 ms, takes 1 % longer with one of them checked, 2 to 3 % with two,
-# and 14 to 17 % with all. Each end reads a byte in .1 to .2 ns.
+# Checksums cost each end 0.1 to 0.2 ns per byte. Checking 1 block in 64 slows a layer-wise hand-off by about 1%; checking every
+# block slows it by about 15%.
 CHECKSUM_EVERY = {Verify.OFF: 0, Verify.SAMPLED: 64, Verify.FULL: 1}
-"""Of every so many-th block a grant asks for the checksum."""
+"""Sampling interval in blocks for each verification mode. 0 disables checksums."""
 
 MAX_CHECKSUMS = 4096
-"""That a writer tells at once; of more, as many in each part but the last."""
+"""Maximum number of checksums per frame. Longer lists are split so that every frame but the last is full."""
 
-_LAYOUTS = 64  # of targets that are known
+_LAYOUT_CACHE_SIZE = 64  # distinct target layouts
 
 
 class Summed(NamedTuple):
-    """Runs of bytes of one pool, those of one checksum after those of the other: ``ends[i]`` is where the i-th ends. int64."""
+    """Byte ranges of one pool, grouped by checksum, as int64 arrays.
+
+    ``ends[i]`` is the exclusive end index, in ``offsets`` and ``lengths``, of the ranges that checksum i covers.
+    """
 
     offsets: Offsets
     lengths: Offsets
@@ -41,48 +44,54 @@ class Summed(NamedTuple):
 
 
 def checked_blocks(target: Layout, grant: Grant) -> range:
-    """Of which blocks checksums are owed, by their places in the grant's table.
+    """Return the indices into ``grant.blocks`` of the blocks that need a checksum.
 
-    Where it is not all of them, grants begin at different blocks, so that every part of a prompt is looked at now and then.
+    When sampling, the first index depends on the grant ID, so that all positions in a prompt are checked over time.
     """
-    every = grant.checksum_every
-    if not every or grant.cached_tokens >= grant.tokens:
+    interval = grant.checksum_every
+    if not interval or grant.cached_tokens >= grant.tokens:
         return range(0)
     first = grant.cached_tokens // target.block_tokens
-    return range(first + (grant.grant - first) % every, target.blocks_for(grant.tokens), every)
+    return range(first + (grant.grant - first) % interval, target.blocks_for(grant.tokens), interval)
 
 
 def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
-    """What the checksums of ``grant``, given by a pool of ``target``, are made over in ``pool``, at either end.
+    """Return the byte ranges of the local pool that the checksums of ``grant`` cover.
 
-    blocks: those of ``pool`` with the grant's tokens, in order. Of a layer with a window it is what the end of the prompt looks
-    at: no more is sure to have moved. Raises as :func:`kvferry.transfer.plan.plan`.
+    For a sliding-window layer, only the window at the end of the prompt is covered, because earlier tokens may not have been
+    transferred. Raises the same errors as :func:`kvferry.transfer.plan.plan`.
+
+    Args:
+        pool: Layout of the local pool, on either the sender or the receiver.
+        blocks: Local blocks that hold the grant's tokens, in token order.
+        target: Layout of the pool that issued the grant.
+        grant: Selects the blocks to checksum.
     """
-    checked, apart = checked_blocks(target, grant), _apart(target)
-    places = 2 * np.arange(len(grant.blocks), dtype=np.int64)
-    plans = Plans(pool, blocks, apart, places, grant.tokens)
-    found = joined_runs([plans.of(span).one_by_one() for span in _spans(target, grant, checked)], 2)
-    offsets, there = found.offsets
-    by_place = np.argsort(there, kind="stable")  # where `pool` has smaller blocks, one of the target's comes in parts
-    ends = np.searchsorted(there[by_place], 2 * apart.block_bytes * (np.asarray(checked, dtype=np.int64) + 1))
-    return Summed(offsets[by_place], found.lengths[by_place], ends)
+    checked, spaced = checked_blocks(target, grant), _make_spaced_layout(target)
+    even_blocks = 2 * np.arange(len(grant.blocks), dtype=np.int64)
+    plans = Plans(pool, blocks, spaced, even_blocks, grant.tokens)
+    ranges = joined_runs([plans.of(span).one_by_one() for span in _list_checked_spans(target, grant, checked)], 2)
+    offsets, target_offsets = ranges.offsets
+    target_order = np.argsort(target_offsets, kind="stable")  # A target block may span several smaller local blocks.
+    ends = np.searchsorted(target_offsets[target_order], 2 * spaced.block_bytes * (np.asarray(checked, dtype=np.int64) + 1))
+    return Summed(offsets[target_order], ranges.lengths[target_order], ends)
 
 
 def differing(ours: Sequence[int], theirs: Sequence[int]) -> list[int]:
-    """Places at which two equally long lists of checksums differ."""
-    return [place for place, (here, there) in enumerate(zip(ours, theirs, strict=True)) if here != there]
+    """Return the indices at which two checksum lists of equal length differ."""
+    return [index for index, (local, remote) in enumerate(zip(ours, theirs, strict=True)) if local != remote]
 
 
-@lru_cache(_LAYOUTS)
-def _apart(target: Layout) -> Layout:
-    """A pool whose blocks lie one by one. With a gap after each of them, as every second is left out, no run crosses two."""
+@lru_cache(_LAYOUT_CACHE_SIZE)
+def _make_spaced_layout(target: Layout) -> Layout:
+    """Return a block-major layout with twice the blocks. Using only its even blocks keeps runs from merging across blocks."""
     order = (Axis.BLOCK, *(axis for axis in target.order if axis is not Axis.BLOCK))
     return replace(target, blocks=2 * target.blocks, order=order)
 
 
-def _spans(target: Layout, grant: Grant, checked: range) -> list[PagesReady]:
-    """All owed tokens of the checked blocks; neighbours are one span."""
+def _list_checked_spans(target: Layout, grant: Grant, checked: range) -> list[PagesReady]:
+    """Return the spans of uncached tokens in the checked blocks, merging adjacent blocks."""
     size = target.block_tokens
-    stretches = [(checked.start, checked.stop)] if checked.step == 1 else [(block, block + 1) for block in checked]
-    bounds = [(max(grant.cached_tokens, first * size), min(grant.tokens, end * size)) for first, end in stretches]
+    block_ranges = [(checked.start, checked.stop)] if checked.step == 1 else [(block, block + 1) for block in checked]
+    bounds = [(max(grant.cached_tokens, first * size), min(grant.tokens, end * size)) for first, end in block_ranges]
     return [PagesReady(0, target.total_layers, first, end - first) for first, end in bounds if first < end]

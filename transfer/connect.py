@@ -1,4 +1,4 @@
-"""Reaching one life of a peer's daemon, and making sure that it is the one, with pages that fit ours."""
+"""Client side of the data-plane handshake: connect to a daemon and verify its incarnation, layout and fingerprint."""
 
 from __future__ import annotations
 
@@ -36,13 +36,14 @@ __all__ = ["OtherNodeError", "dial", "greet", "placed", "reached", "unreached"]
 
 
 class OtherNodeError(PeerUnavailableError):
-    """Another node answers at the peer's address."""
+    """A different node is listening at the peer's address."""
 
 
 def dial(endpoint: DataEndpoint, target: NodeAddress, path: Path, seconds: float, source: str = "") -> socket.socket:
-    """A connected socket: a unix one for shm, else TCP, from the local address ``source`` (any where it is empty).
+    """Return a socket connected to the peer: a Unix socket for shm, otherwise TCP, bound to ``source`` if given.
 
-    Raises PeerUnavailableError naming the address.
+    Raises:
+        PeerUnavailableError: The connection failed or took longer than ``seconds``.
     """
     try:
         sock = _dial_unix(endpoint.unix, seconds) if path is Path.SHM else _dial_tcp(endpoint.tcp, seconds, source)
@@ -52,17 +53,17 @@ def dial(endpoint: DataEndpoint, target: NodeAddress, path: Path, seconds: float
             f"the peer cannot be reached at {address}" + (f" from {source}" if source else ""),
             where=Where(stage=Stage.CONNECT, peer=str(target), path=path),
             why=str(error),
-            hint="Look whether its daemon runs and this address can be reached from here.",
+            hint="Check that its daemon is running and that this host can reach the address.",
         ) from error
     set_options(sock)
     return sock
 
 
 def reached(endpoint: DataEndpoint, sock: socket.socket) -> DataEndpoint:
-    """``endpoint`` with the one of its TCP addresses that ``sock`` is connected to: it may be a name that has several."""
+    """Return ``endpoint`` with the numeric address that ``sock`` connected to, because a host name may have several."""
     try:
         host, port = socket.getnameinfo(sock.getpeername(), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
-    except OSError:  # gone again already, as the first use will tell
+    except OSError:  # Already disconnected; the first I/O call will report it.
         return endpoint
     return replace(endpoint, tcp=f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
@@ -70,66 +71,72 @@ def reached(endpoint: DataEndpoint, sock: socket.socket) -> DataEndpoint:
 def greet(
     sock: socket.socket, hello: Hello, fds: Sequence[int], target: NodeAddress, seconds: float
 ) -> tuple[Welcome, list[int]]:
-    """Say HELLO, with ``fds`` beside it, and check the answer; it, and the descriptors beside it, are the caller's to close.
+    """Send HELLO with ``fds`` attached, and validate the response.
 
-    Raises PeerUnavailableError where another life of the node answers or none does, LayoutMismatchError or
-    FingerprintMismatchError with every field that differs, and whatever else the peer refuses with.
+    Returns:
+        The WELCOME frame and its attached file descriptors, which the caller must close.
+
+    Raises:
+        PeerUnavailableError: The peer did not respond, or is not the incarnation ``target``.
+        LayoutMismatchError: The KV layouts are incompatible.
+        FingerprintMismatchError: The model fingerprints differ.
+        KvferryError: The peer rejected the handshake for another reason.
     """
     where = Where(stage=Stage.CONNECT, peer=str(target), path=hello.path)
     try:
         send_with_descriptors(sock, encode(hello), fds)
-        answer, theirs = read_frame_with_descriptors(sock, seconds, MAX_REGIONS)
+        response, peer_fds = read_frame_with_descriptors(sock, seconds, MAX_REGIONS)
     except OSError as error:
-        hint = "Look whether its daemon is stopped or overloaded."
-        raise PeerUnavailableError("the peer did not answer", where=where, why=str(error), hint=hint) from error
-    except KvferryError as error:  # what came is no frame, or one of another version
+        hint = "Check whether its daemon is stalled or overloaded."
+        raise PeerUnavailableError("the peer did not respond to the handshake", where=where, why=str(error), hint=hint) from error
+    except KvferryError as error:  # The response is malformed or has another protocol version.
         raise placed(error, where) from error
     try:
-        match answer:
+        match response:
             case Welcome(identity, _):
-                _check(hello.identity, identity, target, where)
-                return answer, theirs
+                _verify_identity(hello.identity, identity, target, where)
+                return response, peer_fds
             case Refuse(identity, refusal):
-                _refused(hello.identity, identity, target, where, refusal)
+                _raise_refusal(hello.identity, identity, target, where, refusal)
             case None:
-                hint = "The log of its daemon says why."
-                raise PeerUnavailableError("the peer closed the connection instead of answering", where=where, hint=hint)
+                hint = "Check the peer daemon's log for the cause."
+                raise PeerUnavailableError("the peer closed the connection during the handshake", where=where, hint=hint)
             case _:
-                raise ProtocolError(f"the peer answered with {type(answer).__name__}", where=where)
+                raise ProtocolError(f"unexpected {type(response).__name__} frame in response to HELLO", where=where)
     except BaseException:
-        close_all(theirs)
+        close_all(peer_fds)
         raise
 
 
 def unreached(error: PeerUnavailableError) -> bool:
-    """Whether nobody answered at all, or a device could not be set up: another path, or another try, may do better."""
-    own = (OSError, ValueError, ConfigError, MemoryUnavailableError, OverloadedError, InternalError)
-    return isinstance(error.__cause__, own)
+    """Return whether ``error`` is a connectivity or device set-up failure, which a retry or another path may avoid."""
+    retryable = (OSError, ValueError, ConfigError, MemoryUnavailableError, OverloadedError, InternalError)
+    return isinstance(error.__cause__, retryable)
 
 
 def placed(error: KvferryError, where: Where) -> KvferryError:
-    """``error`` with the parts of ``where`` that it does not name itself."""
+    """Fill in the missing stage, peer and path of ``error`` from ``where``, in place, and return the error."""
     own = error.where
     error.where = Where(own.stage or where.stage, own.peer or where.peer, own.path or where.path, own.elapsed)
     return error
 
 
 def _dial_tcp(address: str, seconds: float, source: str) -> socket.socket:
-    """By the first address of the name that answers; each gets its part of the time that is left."""
+    """Try each resolved address in order, dividing the remaining time equally among the untried ones."""
     deadline = time.monotonic() + seconds
-    places = socket.getaddrinfo(*parse_host_port(address), type=socket.SOCK_STREAM)
-    failure = OSError("the name has no address")
-    for left, (family, kind, protocol, _, place) in zip(range(len(places), 0, -1), places, strict=True):
+    candidates = socket.getaddrinfo(*parse_host_port(address), type=socket.SOCK_STREAM)
+    failure = OSError("the host name resolved to no addresses")
+    for num_left, (family, kind, protocol, _, sockaddr) in zip(range(len(candidates), 0, -1), candidates, strict=True):
         try:
             sock = socket.socket(family, kind, protocol)
-        except OSError as error:  # this machine has no IPv6
+        except OSError as error:  # Unsupported address family, such as IPv6.
             failure = error
             continue
         try:
-            sock.settimeout(max(0.001, (deadline - time.monotonic()) / left))
+            sock.settimeout(max(0.001, (deadline - time.monotonic()) / num_left))
             if source:
                 sock.bind((source, 0))
-            sock.connect(place)
+            sock.connect(sockaddr)
             sock.settimeout(None)
         except OSError as error:
             sock.close()
@@ -142,7 +149,7 @@ def _dial_tcp(address: str, seconds: float, source: str) -> socket.socket:
 def _dial_unix(address: str, seconds: float) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        limit_sends(sock, seconds)  # also bounds the wait for a place in the listener's queue
+        limit_sends(sock, seconds)  # Also limits how long connect() waits when the listen backlog is full.
         sock.connect(address)
     except OSError:
         sock.close()
@@ -150,12 +157,12 @@ def _dial_unix(address: str, seconds: float) -> socket.socket:
     return sock
 
 
-def _check(ours: Identity, theirs: Identity, target: NodeAddress, where: Where) -> None:
+def _verify_identity(ours: Identity, theirs: Identity, target: NodeAddress, where: Where) -> None:
     if theirs.address != target:
-        what, hint = "the peer is not the one that gave the ticket", "Ask for a new ticket."
+        what, hint = "the peer is not the daemon that issued the ticket", "Request a new ticket."
         if theirs.address.node != target.node:
-            raise OtherNodeError(what, where=where, why=f"{theirs.address} answers", hint=hint)
-        raise PeerUnavailableError(what, where=where, why=f"{theirs.address} answers: it was restarted", hint=hint)
+            raise OtherNodeError(what, where=where, why=f"{theirs.address} is listening at its address", hint=hint)
+        raise PeerUnavailableError(what, where=where, why=f"it was restarted and is now {theirs.address}", hint=hint)
     try:
         require_compatible(ours.layout, theirs.layout, str(target))
         require_same_fingerprint(ours.fingerprint, theirs.fingerprint, str(target))
@@ -163,7 +170,7 @@ def _check(ours: Identity, theirs: Identity, target: NodeAddress, where: Where) 
         raise placed(error, where) from None
 
 
-def _refused(ours: Identity, theirs: Identity, target: NodeAddress, where: Where, error: KvferryError) -> NoReturn:
-    _check(ours, theirs, target, where)  # a mismatch is told from our side of it
+def _raise_refusal(ours: Identity, theirs: Identity, target: NodeAddress, where: Where, error: KvferryError) -> NoReturn:
+    _verify_identity(ours, theirs, target, where)  # Report a mismatch from the local point of view.
     error.where = where
     raise error

@@ -1,4 +1,4 @@
-"""Which (layer, token) cells of a prompt are claimed: a set that refuses to take a cell twice. Pure."""
+"""Track which (layer, token) cells of a hand-off have been seen, and reject duplicates. Pure module."""
 
 from __future__ import annotations
 
@@ -12,71 +12,75 @@ from kvferry.transfer.invariants import hold_true
 __all__ = ["Coverage"]
 
 Bounds = tuple[int, ...]
-"""Disjoint token intervals that do not touch: start, end, start, end, …, ascending."""
+"""Disjoint, non-adjacent token intervals, flattened in ascending order: start, end, start, end, ..."""
 
 
 class Coverage:
-    """Token intervals of each layer. Neighbouring layers that have the same ones are one *band*: of pages that come in order
-    there are two or three, so that a claim costs the same for any number of layers.
+    """A set of (layer, token) cells, stored as token intervals per layer.
+
+    Adjacent layers with equal intervals share one *band*. Pages that arrive in order need only two or three bands, so the cost of
+    a claim does not depend on the number of layers.
     """
 
     def __init__(self, layers: int) -> None:
-        self._firsts = [0, layers]  # first layer of each band, and where the last one ends
-        self._taken: list[Bounds] = [()]
+        self._band_starts = [0, layers]  # first layer of each band, followed by the end of the last band
+        self._intervals: list[Bounds] = [()]
         self.cells = 0
 
     def claim(self, span: PagesReady) -> None:
-        """Add ``span``. Raises ProtocolError, and adds nothing, where any of it is there already."""
+        """Add ``span``. If it overlaps the set, raise ProtocolError and leave the set unchanged."""
         first, end = span.first_token, span.first_token + span.tokens
-        low, high = self._cut(span.first_layer), self._cut(span.first_layer + span.layers)
-        bands = self._taken[low:high]
-        twice = [layer for layer, bounds in zip(self._firsts[low:high], bands, strict=True) if _overlaps(bounds, first, end)]
-        if not twice:
-            self._taken[low:high] = [_added(bounds, first, end) for bounds in bands]
+        low, high = self._split_band(span.first_layer), self._split_band(span.first_layer + span.layers)
+        bands = self._intervals[low:high]
+        duplicates = [
+            layer for layer, bounds in zip(self._band_starts[low:high], bands, strict=True) if _overlaps(bounds, first, end)
+        ]
+        if not duplicates:
+            self._intervals[low:high] = [_insert_interval(bounds, first, end) for bounds in bands]
             self.cells += span.layers * span.tokens
-        self._join(high)
-        self._join(low)
-        if twice:
-            what = f"pages of layer {twice[0]}, tokens [{first}, {end}) come twice"
-            raise ProtocolError(what, why="those that are there already may be in use")
+        self._merge_band(high)
+        self._merge_band(low)
+        if duplicates:
+            what = f"duplicate pages for layer {duplicates[0]}, tokens [{first}, {end})"
+            raise ProtocolError(what, why="the earlier copy may already be in use")
 
     def whole_layers(self, first: int, end: int) -> int:
-        """Of how many layers, counted from the first, all tokens in [first, end) are there, and no others."""
-        bands = zip(self._firsts, self._taken, strict=False)
-        return next((layer for layer, bounds in bands if bounds != (first, end)), self._firsts[-1])
+        """Return the number of leading layers that cover exactly the tokens [first, end)."""
+        bands = zip(self._band_starts, self._intervals, strict=False)
+        return next((layer for layer, bounds in bands if bounds != (first, end)), self._band_starts[-1])
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where the set contradicts itself."""
+        """Raise AssertionError if the internal state is inconsistent."""
         cells = 0
-        for (first, end), bounds in zip(pairwise(self._firsts), self._taken, strict=True):
-            hold_true(all(a < b for a, b in pairwise(bounds)), "intervals are sorted, not empty, and apart")
+        for (first, end), bounds in zip(pairwise(self._band_starts), self._intervals, strict=True):
+            hold_true(all(a < b for a, b in pairwise(bounds)), "intervals are sorted, non-empty and non-adjacent")
             cells += (end - first) * (sum(bounds[1::2]) - sum(bounds[::2]))
-        hold_true(all(a < b for a, b in pairwise(self._firsts)), "bands are sorted and not empty")
-        hold_true(all(a != b for a, b in pairwise(self._taken)), "bands that are alike are one")
-        hold_true(cells == self.cells, "cells are counted")
+        hold_true(all(a < b for a, b in pairwise(self._band_starts)), "bands are sorted and not empty")
+        hold_true(all(a != b for a, b in pairwise(self._intervals)), "equal adjacent bands are merged")
+        hold_true(cells == self.cells, "the cell count matches the intervals")
 
-    def _cut(self, layer: int) -> int:
-        """The band that begins with ``layer``, made where there is none."""
-        at = bisect_left(self._firsts, layer)
-        if self._firsts[at] != layer:
-            self._firsts.insert(at, layer)
-            self._taken.insert(at, self._taken[at - 1])
-        return at
+    def _split_band(self, layer: int) -> int:
+        """Return the index of the band that starts at ``layer``, splitting a band if necessary."""
+        index = bisect_left(self._band_starts, layer)
+        if self._band_starts[index] != layer:
+            self._band_starts.insert(index, layer)
+            self._intervals.insert(index, self._intervals[index - 1])
+        return index
 
-    def _join(self, at: int) -> None:
-        """Make a band one with that before it where they are alike."""
-        if 0 < at < len(self._taken) and self._taken[at] == self._taken[at - 1]:
-            del self._firsts[at], self._taken[at]
+    def _merge_band(self, index: int) -> None:
+        """Merge the band at ``index`` into its predecessor if their intervals are equal."""
+        if 0 < index < len(self._intervals) and self._intervals[index] == self._intervals[index - 1]:
+            del self._band_starts[index], self._intervals[index]
 
 
 def _overlaps(bounds: Bounds, first: int, end: int) -> bool:
-    at = bisect_right(bounds, first)
-    return at % 2 == 1 or (at < len(bounds) and bounds[at] < end)  # it begins within an interval, or reaches into the next
+    index = bisect_right(bounds, first)
+    return index % 2 == 1 or (index < len(bounds) and bounds[index] < end)  # starts inside an interval or reaches the next
 
 
-def _added(bounds: Bounds, first: int, end: int) -> Bounds:
-    """``bounds`` with [first, end), which shares no token with them."""
-    at = bisect_right(bounds, first)
-    before = bounds[: at - 1] if at and bounds[at - 1] == first else (*bounds[:at], first)
-    after = bounds[at + 1 :] if at < len(bounds) and bounds[at] == end else (end, *bounds[at:])
+def _insert_interval(bounds: Bounds, first: int, end: int) -> Bounds:
+    """Return ``bounds`` with the non-overlapping interval [first, end) inserted."""
+    index = bisect_right(bounds, first)
+    before = bounds[: index - 1] if index and bounds[index - 1] == first else (*bounds[:index], first)
+    after = bounds[index + 1 :] if index < len(bounds) and bounds[index] == end else (end, *bounds[index:])
     return before + after

@@ -1,6 +1,6 @@
-"""The bound on what is on its way to all peers together (invariant I9): at the bound links wait, and memory does not grow.
+"""Limit the total bytes in flight to all peers (invariant I9). At the limit, links wait instead of buffering.
 
-A link that has nothing on its way never waits: peers that take nothing would keep all others from getting anything.
+A link with nothing in flight is always admitted. Otherwise stalled peers could hold all credit and starve healthy ones.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ __all__ = ["Credit"]
 
 
 class Credit:
-    """``most`` bytes, and one batch of each link beyond, may be on their way at once. Thread-safe."""
+    """Thread-safe credit window that allows ``most`` bytes in flight, plus up to one batch per link."""
 
     def __init__(self, most: int) -> None:
-        self._most = most
+        self._max_bytes = most
         self._lock = threading.Lock()
         self._used = 0
         self._waiting: dict[Callable[[], None], None] = {}
@@ -25,23 +25,26 @@ class Credit:
         return self._used
 
     def take(self, nbytes: int, room: Callable[[], None], *, first: bool = False) -> bool:
-        """Take ``nbytes``; False at the bound, and ``room`` is called once there may be room again.
+        """Try to acquire ``nbytes`` of credit and return whether it succeeded.
 
-        ``first``: the link has nothing on its way, and gets them in any case.
+        Args:
+            nbytes: Size of the batch to send.
+            room: After a failed attempt, called once when credit may be available again.
+            first: Whether the link has nothing in flight, in which case the limit is ignored.
         """
         with self._lock:
-            if self._used >= self._most and not first:
+            if self._used >= self._max_bytes and not first:
                 self._waiting[room] = None
                 return False
             self._used += nbytes
             return True
 
     def give(self, nbytes: int) -> None:
-        """Give back what was taken."""
+        """Release ``nbytes`` of credit, and notify waiters if usage drops below the limit."""
         with self._lock:
             self._used -= nbytes
-            waiting = list(self._waiting) if self._used < self._most else []
+            waiting = list(self._waiting) if self._used < self._max_bytes else []
             if waiting:
                 self._waiting.clear()
-        for room in waiting:
-            room()
+        for notify in waiting:
+            notify()

@@ -1,6 +1,6 @@
-"""What lies in a doorbell's ring: how a worker tells the daemon beside it which pages are written. Pure.
+"""Record format of the doorbell ring, through which a worker reports written pages to its daemon. Pure module.
 
-The ring itself is ``kvferry.transfer.native.Doorbell``; this is what its 32 bytes a record mean.
+``kvferry.transfer.native.Doorbell`` implements the ring. This module decodes its 32-byte records.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ _RECORD = struct.Struct("<QIIIIII")
 
 
 class Kind(IntEnum):
-    """What is announced of a push."""
+    """Type of a doorbell record."""
 
     PAGES = 1
-    """layers [first_layer, first_layer + layers) of tokens [first_token, first_token + tokens) are written"""
+    """The worker has written layers [first_layer, first_layer + layers) of tokens [first_token, first_token + tokens)."""
     LAST = 2
-    """nothing more will be; the numbers of the span mean nothing"""
+    """The push has no more pages. The layer and token fields are ignored."""
 
 
 class Announcement(NamedTuple):
-    """One record as it was found: unchecked. ``kind`` may be no :class:`Kind`; ``reserved`` is 0 in this version."""
+    """An unvalidated doorbell record. ``kind`` may not be a valid :class:`Kind`; ``reserved`` is 0 in this version."""
 
     push: int
     first_layer: int
@@ -37,5 +37,5 @@ class Announcement(NamedTuple):
 
 
 def announcements(drained: bytes) -> Iterator[Announcement]:
-    """The records that ``Doorbell.drain`` returned."""
+    """Decode the bytes returned by ``Doorbell.drain`` into records."""
     return map(Announcement._make, _RECORD.iter_unpack(drained))

@@ -1,4 +1,4 @@
-"""Sending pages: the one entry for whoever has a ticket and source blocks. Chooses the path; keeps one link a peer life."""
+"""Entry point for sending KV pages. Selects the path and keeps one link per peer incarnation."""
 
 from __future__ import annotations
 
@@ -42,20 +42,28 @@ __all__ = ["Engine"]
 log = logging.getLogger(__name__)
 
 _CONNECT_SECONDS = 5.0
-# Where nobody answers within less, it was the hand-off that had no time: others try for themselves, and at once.
-_FAIR_SECONDS = 1.0
-# A link has a thread and, by RDMA, a MB or so of queues.
-_MOST_LINKS = 1024
-_MOST_BYTES_ON_WAY = 64 << 20
-_NAMES = {Path.RDMA: "RDMA", Path.SHM: "shared memory", Path.TCP: "TCP"}
+# A connect attempt with a shorter timeout says nothing about the peer, so it neither starts a backoff nor fails other waiters.
+_MIN_CONCLUSIVE_SECONDS = 1.0
+# Each link costs a thread and, with RDMA, about 1 MB of queues.
+_MAX_LINKS = 1024
+_MAX_BYTES_IN_FLIGHT = 64 << 20
+_PATH_NAMES = {Path.RDMA: "RDMA", Path.SHM: "shared memory", Path.TCP: "TCP"}
 
 
 class Engine:
-    """Sends pages of ``layout``, which lie at the start of region 0 of every one of ``transports``.
+    """Sends KV pages from the local pool to peers. Thread-safe.
 
-    ``host_id`` is the id of this machine, as in ``DataEndpoint.host``; ``chance`` spreads pauses; ``run`` sees to it that
-    somebody calls a new link's ``turn``; ``checks``, owned, is needed for targets that ask for checksums; ``weights`` are
-    those of namespaces that do not weigh 1 where several share a link. All methods may be called from any thread.
+    Args:
+        address: This node and its incarnation.
+        layout: Layout of the pool, which must start at offset 0 of region 0 in every transport.
+        transports: Available transports by path.
+        path_policy: Allowed paths, in order of preference.
+        host_id: ID of this host, compared with ``DataEndpoint.host`` to detect same-host peers.
+        clock: Monotonic clock for deadlines.
+        chance: Random generator for backoff jitter.
+        run: Arranges repeated calls to a new link's ``turn``. By default it starts a thread.
+        checks: Computes checksums, and is required if a target requests them. The engine closes it.
+        weights: Fair-queueing weights of namespaces that share a link. The default weight is 1.
     """
 
     def __init__(
@@ -77,16 +85,16 @@ class Engine:
         self._policy = path_policy
         self._host_id = host_id
         self._clock = clock
-        self._chance = chance
+        self._rng = chance
         self._run = run
         self._checks = checks
         self._weights = weights
-        self._credit = Credit(_MOST_BYTES_ON_WAY)
+        self._credit = Credit(_MAX_BYTES_IN_FLIGHT)
         self._lock = threading.Lock()
         self._peers = PeerLinks()
         self._links: dict[NodeAddress, Link] = {}
         self._ended: set[Link] = set()
-        self._connecting: dict[NodeAddress, Future[Link | None]] = {}  # None: its hand-off had no time
+        self._connecting: dict[NodeAddress, Future[Link | None]] = {}  # A None result tells waiters to try for themselves.
         self._closed = False
 
     def open(
@@ -97,36 +105,41 @@ class Engine:
         traffic: TrafficClass = TrafficClass.HANDOFF,
         namespace: Namespace = NO_NAMESPACE,
     ) -> Handoff:
-        """Start a hand-off of ``source_blocks``, which hold the prompt's tokens in order; connects where no link is up yet.
+        """Start a hand-off into the ticket's grant, connecting to the peer if necessary.
 
-        It ends within ``timeout_seconds``, by itself if need be. Raises PeerUnavailableError where the peer, or that life
-        of it, cannot be reached; LayoutMismatchError, FingerprintMismatchError; ConfigError where the path policy forbids.
+        ``source_blocks`` hold the prompt's tokens in order. The hand-off fails if it is not done within ``timeout_seconds``.
+
+        Raises:
+            PeerUnavailableError: The peer is unreachable or has restarted.
+            LayoutMismatchError: The KV layouts are incompatible.
+            FingerprintMismatchError: The model fingerprints differ.
+            ConfigError: The path policy allows no path to the peer.
         """
         deadline = self._clock.now() + timeout_seconds
-        self._require(source_blocks, ticket)
+        self._validate_source_blocks(source_blocks, ticket)
         while True:
-            link, fresh = self._link(ticket, deadline)
-            plans = _plans(self._layout, source_blocks, ticket)
-            summing = partial(self._checks.start, source_blocks, ticket.layout, ticket.grant) if self._checks else None
+            link, fresh = self._get_link(ticket, deadline)
+            plans = _build_plans(self._layout, source_blocks, ticket)
+            start_checksums = partial(self._checks.start, source_blocks, ticket.layout, ticket.grant) if self._checks else None
             try:
-                return link.open(ticket, plans, deadline, traffic, namespace, summing)
+                return link.open(ticket, plans, deadline, traffic, namespace, start_checksums)
             except KvferryError:
-                # A link kept from before may have broken unnoticed until now; one just made has no such excuse.
-                self._forget(link)
+                # A cached link may have failed unnoticed, so reconnect. A failure on a new link is final.
+                self._unregister_link(link)
                 if fresh:
                     raise
 
     def is_linked(self, target: NodeAddress) -> bool:
-        """Whether a hand-off to it begins without connecting."""
+        """Return whether a link to ``target`` exists, so that a hand-off can start without connecting."""
         return target in self._links
 
     def close(self) -> None:
-        """Fail all hand-offs, close all links, end all threads. Nothing that is read of the arena after this counts."""
+        """Fail all hand-offs, close all links and join their threads. The source blocks may be reused afterwards."""
         with self._lock:
             self._closed = True
             links = list(self._links.values())
         for link in links:
-            link.end(CancelledByCallerError("the sending side is stopping", where=link.where))
+            link.end(CancelledByCallerError("the sender is shutting down", where=link.where))
         with self._lock:
             ended = list(self._ended)
         for link in ended:
@@ -134,25 +147,25 @@ class Engine:
         if self._checks is not None:
             self._checks.close()
 
-    def _require(self, source_blocks: Sequence[BlockId], ticket: Ticket) -> None:
+    def _validate_source_blocks(self, source_blocks: Sequence[BlockId], ticket: Ticket) -> None:
         needed = self._layout.blocks_for(ticket.grant.tokens)
         if len(source_blocks) < needed:
             raise InternalError(
-                f"{len(source_blocks)} source blocks for {ticket.grant.tokens} tokens", why=f"{needed} are needed"
+                f"got only {len(source_blocks)} source blocks for {ticket.grant.tokens} tokens", why=f"{needed} are needed"
             )
         if not _are_in_pool(self._layout, source_blocks):
-            raise InternalError(f"source blocks outside the pool of {self._layout.blocks}")
+            raise InternalError(f"a source block is outside the pool of {self._layout.blocks} blocks")
 
-    def _link(self, ticket: Ticket, deadline: float) -> tuple[Link, bool]:
-        """The link to the ticket's target, and whether it was made just now. One thread connects, others wait for it."""
+    def _get_link(self, ticket: Ticket, deadline: float) -> tuple[Link, bool]:
+        """Return the link to the ticket's target and whether it is new. Concurrent callers share one connection attempt."""
         target = ticket.target
         seconds = min(deadline - self._clock.now(), _CONNECT_SECONDS)
         if seconds <= 0:
             where = Where(stage=Stage.HANDOFF, peer=str(target))
-            raise DeadlineExceededError("a hand-off has no time left", where=where, why="its request's deadline has passed")
+            raise DeadlineExceededError("cannot start the hand-off", where=where, why="its request's deadline has passed")
         with self._lock:
             if self._closed:
-                raise CancelledByCallerError("the sending side is stopping")
+                raise CancelledByCallerError("the sender is shutting down")
             state = self._peers.want(target, self._clock.now())
             if state is LinkState.ESTABLISHED:
                 return self._links[target], False
@@ -161,53 +174,57 @@ class Engine:
             pending = self._connecting[target]
         if state is LinkState.CONNECTING:
             wait((pending,), seconds)
-            made = pending.result() if pending.done() else None
-            return (made, True) if made is not None else self._link(ticket, deadline)
+            connected = pending.result() if pending.done() else None
+            return (connected, True) if connected is not None else self._get_link(ticket, deadline)
         try:
-            self._make_room()
+            self._evict_if_full()
             link = self._connect(ticket, seconds)
         except BaseException as error:
-            had_no_time = seconds < _FAIR_SECONDS and isinstance(error, PeerUnavailableError) and unreached(error)
-            self._unlinked(target, None if had_no_time else error)
-            if had_no_time:
+            inconclusive = seconds < _MIN_CONCLUSIVE_SECONDS and isinstance(error, PeerUnavailableError) and unreached(error)
+            self._record_connect_failure(target, None if inconclusive else error)
+            if inconclusive:
                 pending.set_result(None)
             else:
                 pending.set_exception(error)
             raise
-        kept = self._keep(link)
+        registered = self._register_link(link)
         pending.set_result(link)
-        if not kept:  # close() did not know this link
-            link.end(CancelledByCallerError("the sending side is stopping", where=link.where))
+        if not registered:  # close() ran before this link was registered.
+            link.end(CancelledByCallerError("the sender is shutting down", where=link.where))
             link.join()
         return link, True
 
-    def _unlinked(self, target: NodeAddress, error: BaseException | None) -> None:
-        """No link came of an attempt; with no ``error``, that says nothing of the peer."""
+    def _record_connect_failure(self, target: NodeAddress, error: BaseException | None) -> None:
+        """Record a failed connection attempt. ``error`` is None if the timeout was too short to blame the peer."""
         with self._lock:
             del self._connecting[target]
             if isinstance(error, PeerUnavailableError) and unreached(error):
-                self._peers.unreached(target, error, self._clock.now(), self._chance)
+                self._peers.unreached(target, error, self._clock.now(), self._rng)
             else:
                 self._peers.refused(target)
 
-    def _make_room(self) -> None:
-        """Close the link that nobody has used for longest where there would be too many."""
+    def _evict_if_full(self) -> None:
+        """At the link limit, close the least recently used idle link. Raises OverloadedError if none is idle."""
         with self._lock:
-            if len(self._links) < _MOST_LINKS:
+            if len(self._links) < _MAX_LINKS:
                 return
             idle = [(link.idle_since, link) for link in self._links.values()]
         since, link = min(((since, link) for since, link in idle if since is not None), default=(None, None), key=itemgetter(0))
         if since is None or link is None:
             raise OverloadedError(
-                f"pages are on their way to {_MOST_LINKS} peers", why="no more are reached at once", hint="Try again later."
+                f"cannot connect to more than {_MAX_LINKS} peers",
+                why="every link has hand-offs in flight",
+                hint="Try again later.",
             )
-        link.end(CancelledByCallerError("its place was needed", where=link.where), unless_used=True)
+        link.end(
+            CancelledByCallerError("the idle link was evicted to connect to another peer", where=link.where), unless_used=True
+        )
 
-    def _keep(self, link: Link) -> bool:
-        """Make a new link known to all, unless the engine was closed meanwhile."""
+    def _register_link(self, link: Link) -> bool:
+        """Register a new link if it is still usable. Return False if the engine was closed in the meantime."""
         with self._lock:
             del self._connecting[link.target]
-            if self._closed or link.ended:  # one that ends from now on is forgotten by its own word
+            if self._closed or link.ended:  # A link that ends after this check unregisters itself.
                 self._peers.refused(link.target)
             else:
                 self._peers.reached(link.target)
@@ -216,43 +233,52 @@ class Engine:
 
     def _connect(self, ticket: Ticket, seconds: float) -> Link:
         target = ticket.target
-        path, carrier, missed = self._reach(ticket, seconds)
+        path, conn, failures = self._try_paths(ticket, seconds)
         link = Link(
-            carrier, self._address, target, path, self._layout, self._clock, self._credit, self._forget, self._weights, missed
+            conn,
+            self._address,
+            target,
+            path,
+            self._layout,
+            self._clock,
+            self._credit,
+            self._unregister_link,
+            self._weights,
+            failures,
         )
         log.info("link up %s", shown(peer=target, path=path.value, slowed_by=link.detail or None))
         self._run(link)
         return link
 
-    def _reach(self, ticket: Ticket, seconds: float) -> tuple[Path, TransportLink, str]:
-        """By the first path of the policy on which somebody answers; and why those before it were not taken."""
+    def _try_paths(self, ticket: Ticket, seconds: float) -> tuple[Path, TransportLink, str]:
+        """Try the allowed paths in order. Return the first that connects, its link, and why the earlier paths failed."""
         same_host = bool(ticket.endpoint.unix) and ticket.endpoint.host == self._host_id
         paths = [path for path in self._policy.paths if path in self._transports and (same_host or path is not Path.SHM)]
         if not paths:
             raise ConfigError(
-                "pages may only travel by shared memory",
+                "the path policy allows only shared memory",
                 where=Where(stage=Stage.CONNECT, peer=str(ticket.target), path=Path.SHM),
                 why="the peer is on another machine",
                 hint="Allow TCP with --path=auto.",
             )
         deadline = self._clock.now() + seconds
-        missed: list[str] = []
-        for path, following in zip(paths, [*paths[1:], None], strict=True):
+        failures: list[str] = []
+        for path, next_path in zip(paths, [*paths[1:], None], strict=True):
             try:
                 remaining = max(0.001, deadline - self._clock.now())
-                seconds = remaining if following is None else remaining / 2
-                return path, self._transports[path].connect(ticket.endpoint, ticket.target, seconds), "; ".join(missed)
+                seconds = remaining if next_path is None else remaining / 2
+                return path, self._transports[path].connect(ticket.endpoint, ticket.target, seconds), "; ".join(failures)
             except PeerUnavailableError as error:
-                # A container with mounts of its own may have another daemon's socket, or ours, by the name that the ticket has.
-                if following is None or not (isinstance(error, OtherNodeError) or unreached(error)):
+                # In a container with its own mounts, the ticket's socket path may lead to another daemon, or to this one.
+                if next_path is None or not (isinstance(error, OtherNodeError) or unreached(error)):
                     raise
                 fields = shown(peer=ticket.target, error=error)
-                log.warning("a peer is not reached by %s, %s instead %s", _NAMES[path], _NAMES[following], fields)
-                missed.append(f"not by {_NAMES[path]}: {error.why or error.what}")
+                log.warning("peer unreachable over %s, falling back to %s %s", _PATH_NAMES[path], _PATH_NAMES[next_path], fields)
+                failures.append(f"{_PATH_NAMES[path]} unavailable: {error.why or error.what}")
         raise InternalError("no path was tried")
 
-    def _forget(self, link: Link) -> None:
-        """A link has ended; its threads are about to."""
+    def _unregister_link(self, link: Link) -> None:
+        """Unregister a closed link, keeping a reference until its thread exits so that :meth:`close` can join it."""
         with self._lock:
             if self._links.get(link.target) is link:
                 del self._links[link.target]
@@ -260,16 +286,16 @@ class Engine:
             self._ended = {other for other in self._ended if other.is_alive} | {link}
 
 
-def _plans(layout: Layout, source_blocks: Sequence[BlockId], ticket: Ticket) -> Plans:
-    """How pages get into the ticket's blocks. Raises ProtocolError or LayoutMismatchError where they cannot."""
+def _build_plans(layout: Layout, source_blocks: Sequence[BlockId], ticket: Ticket) -> Plans:
+    """Validate the ticket's blocks and return the hand-off's planner. Raises ProtocolError or LayoutMismatchError."""
     blocks = ticket.grant.blocks
     if len(blocks) < ticket.layout.blocks_for(ticket.grant.tokens):
-        raise ProtocolError(f"a ticket with {len(blocks)} blocks for {ticket.grant.tokens} tokens")
+        raise ProtocolError(f"the ticket has only {len(blocks)} blocks for {ticket.grant.tokens} tokens")
     if not _are_in_pool(ticket.layout, blocks):
-        raise ProtocolError(f"a ticket with blocks outside its pool of {ticket.layout.blocks}")
+        raise ProtocolError(f"the ticket has a block outside its pool of {ticket.layout.blocks} blocks")
     return Plans(layout, source_blocks, ticket.layout, blocks, in_pools=True)
 
 
 def _are_in_pool(layout: Layout, blocks: Sequence[BlockId]) -> bool:
-    # Of the few blocks of a small hand-off numpy needs 25 us with cold caches, these two 5.
+    # For a small hand-off with cold CPU caches, min() and max() take 5 us where numpy takes 25 us.
     return not blocks or (min(blocks) >= 0 and max(blocks) < layout.blocks)

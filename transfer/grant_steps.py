@@ -1,4 +1,4 @@
-"""What can happen to a grant, where that leads, and what is to be done then. Pure."""
+"""States, events, transitions and commands of the grant state machine. Pure module."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ __all__ = [
 
 
 class GrantState(Enum):
+    """Lifecycle state of a grant. :mod:`kvferry.transfer.grants` describes each state."""
+
     GRANTED = auto()
     COMPLETING = auto()
     CHECKING = auto()
@@ -33,21 +35,21 @@ class GrantState(Enum):
 
 
 class Event(Enum):
-    """What can happen to a grant."""
+    """Input to the grant state machine."""
 
     PART_ARRIVED = auto()
-    """pages or checksums are in, more are owed"""
+    """Pages or checksums arrived, and more are expected."""
     ALL_ARRIVED = auto()
-    """pages or checksums are in, nothing more is owed"""
+    """The last expected pages or checksums arrived."""
     BROKE = auto()
-    """pages or checksums are in that are not owed"""
+    """The writer violated the protocol by sending unexpected pages or checksums."""
     PEER_FAILED = auto()
     TAKEN_BACK = auto()
-    """revoked, or its deadline passed"""
+    """The grant was revoked or expired."""
     QUIET = auto()
-    """its window is closed and no write of it is landing"""
+    """The write window is closed and no write is in progress."""
     AGREED = auto()
-    """its pages have the checksums that were told, or none were owed"""
+    """The received pages match the writer's checksums, or no checksums were required."""
     DIFFERED = auto()
     ADOPTED = auto()
 
@@ -60,7 +62,7 @@ TRANSITIONS: dict[tuple[GrantState, Event], GrantState] = {
     (_G.GRANTED, Event.PEER_FAILED): _G.REVOKING,
     (_G.GRANTED, Event.TAKEN_BACK): _G.REVOKING,
     (_G.COMPLETING, Event.BROKE): _G.REVOKING,
-    (_G.COMPLETING, Event.PEER_FAILED): _G.COMPLETING,  # the pages are in; their writer is not needed any more
+    (_G.COMPLETING, Event.PEER_FAILED): _G.COMPLETING,  # All pages have arrived, so the writer is no longer needed.
     (_G.COMPLETING, Event.TAKEN_BACK): _G.REVOKING,
     (_G.COMPLETING, Event.QUIET): _G.CHECKING,
     (_G.CHECKING, Event.BROKE): _G.GONE,
@@ -80,23 +82,23 @@ TRANSITIONS: dict[tuple[GrantState, Event], GrantState] = {
 
 @dataclass(frozen=True, slots=True)
 class OpenWindow:
-    """Let writes of this grant land, in its writable bytes and nowhere else. At most once a grant, and before all else."""
+    """Command to accept writes to the grant's writable extents only. Issued at most once per grant, before other commands."""
 
     grant: Grant
 
 
 @dataclass(frozen=True, slots=True)
 class CloseWindow:
-    """Let no new write of this grant land, and say ``GrantTable.quiet`` when none does. Once for each OpenWindow."""
+    """Command to reject new writes and call ``GrantTable.quiet`` once none is in progress. Issued once per OpenWindow."""
 
     grant: Grant
 
 
 @dataclass(frozen=True, slots=True)
 class CheckPages:
-    """Compute the checksums that the grant asks for, and tell them by ``GrantTable.checked``. At most once a grant.
+    """Command to checksum the received pages and pass the result to ``GrantTable.checked``. Issued at most once per grant.
 
-    Its blocks are only read for that, and may be free before it ends: the grant may be over meanwhile.
+    The grant may end and its blocks may be freed during the computation. This is safe because the blocks are only read.
     """
 
     grant: Grant
@@ -104,14 +106,14 @@ class CheckPages:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """Every page is in as it was sent, and no write can change one any more: whoever awaits the grant may adopt it."""
+    """Notification that the grant can be adopted: all pages arrived, passed verification and can no longer be written."""
 
     grant: Grant
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The grant will not complete, or was not adopted in time. At most once a grant, and never after its adoption."""
+    """Notification that the grant failed or was not adopted in time. Issued at most once per grant, never after adoption."""
 
     grant: Grant
     error: KvferryError
@@ -119,7 +121,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class FreeBlocks:
-    """No write can land any more: what ``owner`` holds is free. At most once a grant, and never for an adopted one."""
+    """Command to free the blocks of ``owner``, which no write can still reach. Issued at most once, never after adoption."""
 
     owner: OwnerId
 

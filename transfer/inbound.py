@@ -1,7 +1,7 @@
-"""A peer that reaches us: its greeting, which makes its connection a stream of a link, and who is at the other end of which.
+"""Server side of the data-plane handshake, and the registry of inbound links.
 
-The greeting is answered in Python, on a blocking socket, within a bounded time. From then on the connection is the native
-endpoint's, which checks every write against the windows that are open.
+The handshake runs in Python on a blocking socket with a timeout. The connection then becomes a stream of a link in the native
+endpoint, which checks every write against the open windows.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ __all__ = ["Greeting", "Peer", "Peers"]
 
 log = logging.getLogger(__name__)
 
-_FAREWELL_SECONDS = 1.0
-_FAREWELL_BYTES = 1 << 20
+_LINGER_SECONDS = 1.0
+_MAX_LINGER_BYTES = 1 << 20
 _RING_DESCRIPTORS = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Who is at the other end of a link. ``token``: what the link calls itself; ``checksums``: whether it tells any."""
+    """The initiator of an inbound link. ``token`` is its ID for the link; ``checksums`` is whether it sends checksums."""
 
     identity: Identity
     path: Path
@@ -71,28 +71,32 @@ class Peer:
 
 
 class Peers:
-    """The links that peers made to ``regions.endpoint``, and who made them. Thread-safe."""
+    """Thread-safe registry of the inbound links of ``regions.endpoint`` and their peers."""
 
     def __init__(self, regions: Regions) -> None:
         self._endpoint = regions.endpoint
         self._adapters = regions.adapters
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
-        self._links: dict[str, int] = {}  # by token, of links of several streams
-        self._rails: dict[int, dict[int, ServedRail]] = {}  # by link and number
-        self._ended_early: set[int] = set()  # before it was known here whose they are
+        self._links: dict[str, int] = {}  # token -> link ID, for multi-stream links
+        self._rails: dict[int, dict[int, ServedRail]] = {}  # link ID -> rail number -> rail
+        self._ended_early: set[int] = set()  # links that ended before their peer was recorded
 
     def __len__(self) -> int:
         with self._lock:
             return len(self._peers)
 
     def serve_shm(self, peer: Peer, sock: socket.socket, ring: tuple[int, int, int], memories: list[Memory]) -> None:
-        """Take ``sock`` and the descriptors ``ring``, all borrowed, as a link. Raises ProtocolError where they are unfit."""
-        try:  # not under the lock: large memory takes long to map
+        """Serve a shared-memory link over ``sock`` and the ``ring`` descriptors, which the caller still owns.
+
+        Raises:
+            ProtocolError: The peer's descriptors are unusable.
+        """
+        try:  # Mapping a large region is slow, so do it outside the lock.
             link = self._endpoint.serve_shm(sock.fileno(), *ring, memories)
         except (OSError, ValueError) as error:
             raise ProtocolError(
-                "a link cannot be made of what was passed", where=peer.where(Stage.CONNECT), why=str(error)
+                "cannot create a shared-memory link from the peer's descriptors", where=peer.where(Stage.CONNECT), why=str(error)
             ) from error
         with self._lock:
             if link in self._ended_early:
@@ -101,22 +105,28 @@ class Peers:
                 self._peers[link] = peer
 
     def serve_tcp(self, peer: Peer, stream: int, sock: socket.socket) -> None:
-        """Take ``sock``, borrowed, as a link, or where ``stream`` is not its first one as one more stream of it.
+        """Serve ``sock`` as a new link if ``stream`` is 0, or add it to the peer's link. The caller still owns the socket.
 
-        Raises ProtocolError where the link is another peer's or there already, PeerUnavailableError where it has ended.
+        Raises:
+            ProtocolError: Stream 0 names an existing link, or the link belongs to another peer.
+            PeerUnavailableError: The link has ended.
         """
         self._serve(peer, stream, lambda link: self._endpoint.serve_tcp(link, sock.fileno()))
 
     def serve_rdma(self, peer: Peer, stream: int, sock: socket.socket, queue: QueueAddress) -> RailInfo:
-        """The same for a rail that ends at the peer's ``queue``; what is there at our end.
+        """Connect an RDMA rail to the peer's queue pair and return the parameters of the local end.
 
-        Raises ConfigError where no device of ours reaches it, OverloadedError for a further rail where others need the room.
+        The rail creates or joins a link as in :meth:`serve_tcp`.
+
+        Raises:
+            ConfigError: No local device can reach the peer.
+            OverloadedError: This is an additional rail, and other links need the remaining device capacity.
         """
         gid = IPv6Address(queue.gid)
-        self._close_gone_rails(peer.token)
-        first = crc32(peer.token.encode())  # another port for each link: one that fails is not the first again
-        with self._adapters.toward(gid.ipv4_mapped or gid, lambda ways: ways[(first + stream) % len(ways)]) as way:
-            rail = ServedRail(way, queue, f"{peer.identity.address} {peer.token}")
+        self._close_failed_rails(peer.token)
+        first = crc32(peer.token.encode())  # Vary the first port per link, so that a retry can avoid a failed port.
+        with self._adapters.toward(gid.ipv4_mapped or gid, lambda routes: routes[(first + stream) % len(routes)]) as route:
+            rail = ServedRail(route, queue, f"{peer.identity.address} {peer.token}")
 
         def serve(link: int) -> int:
             link, number = serve_verbs(self._endpoint, link, sock.fileno(), rail.pair, rail.regions, rail.mailbox)
@@ -130,59 +140,61 @@ class Peers:
             raise
         return rail.info()
 
-    def _close_gone_rails(self, token: str) -> None:
-        """Those of this link that broke make room for the one that takes their place."""
+    def _close_failed_rails(self, token: str) -> None:
+        """Close a link's failed rails to free device resources for their replacements."""
         with self._lock:
             link = self._links.get(token)
-            gone = self._take_rails(link, served_rails(self._endpoint, link)) if link is not None else []
-        for rail in gone:
+            removed = self._pop_rails(link, served_rails(self._endpoint, link)) if link is not None else []
+        for rail in removed:
             rail.close()
 
-    def _take_rails(self, link: int, but: Sequence[int] = ()) -> list[ServedRail]:
-        """To be closed without the lock: a device may take its time."""
+    def _pop_rails(self, link: int, keep: Sequence[int] = ()) -> list[ServedRail]:
+        """Remove and return a link's rails, except ``keep``. Close them outside the lock, because the device may block."""
         rails = self._rails.get(link, {})
-        return [rails.pop(number) for number in rails.keys() - set(but)]
+        return [rails.pop(number) for number in rails.keys() - set(keep)]
 
     def _serve(self, peer: Peer, stream: int, serve: Callable[[int], int]) -> None:
         with self._lock:
             link = self._links.get(peer.token)
             if stream == 0:
                 if link is not None:
-                    raise ProtocolError("a link begins twice", where=peer.where(Stage.CONNECT))
+                    raise ProtocolError("the peer tried to open a link that already exists", where=peer.where(Stage.CONNECT))
                 link = serve(0)
                 self._links[peer.token] = link
                 self._peers[link] = peer
                 return
             if link is None:
-                raise _ended(peer)
+                raise _link_closed_error(peer)
             if self._peers[link] != peer:
-                raise ProtocolError("a stream does not belong to its link", where=peer.where(Stage.CONNECT))
+                raise ProtocolError(
+                    "the stream's peer does not match the peer that opened the link", where=peer.where(Stage.CONNECT)
+                )
             try:
                 serve(link)
             except ValueError as error:
-                raise _ended(peer) from error
+                raise _link_closed_error(peer) from error
 
     def find(self, link: int) -> Peer | None:
-        """Whose link it is; None for one that was forgotten."""
+        """Return the peer of ``link``, or None if the link is not registered."""
         with self._lock:
             return self._peers.get(link)
 
     def forget(self, link: int) -> Peer | None:
-        """A link has ended, which each does once; whose it was, None where that is not known yet."""
+        """Unregister an ended link and return its peer, or None if none was recorded yet. Call this once per link."""
         with self._lock:
-            gone = self._take_rails(link)
+            removed = self._pop_rails(link)
             self._rails.pop(link, None)
             peer = self._peers.pop(link, None)
             if peer is None:
                 self._ended_early.add(link)
             elif self._links.get(peer.token) == link:
                 del self._links[peer.token]
-        for rail in gone:
+        for rail in removed:
             rail.close()
         return peer
 
     def drop_all(self) -> None:
-        """End every link; nothing of them lands after this."""
+        """Close all inbound links. None of them writes to local memory after this returns."""
         with self._lock:
             links = list(self._peers)
         for link in links:
@@ -190,97 +202,96 @@ class Peers:
 
 
 class Greeting:
-    """Owns ``sock``, just accepted. ``run`` answers it, for a thread of its own; ``stop`` ends that from another.
+    """Server-side handshake for one accepted socket, which this object owns.
 
-    ``verify``: which pages are compared with what was sent, so that a peer has to tell their checksums.
+    Call :meth:`run` on a dedicated thread and :meth:`stop` from any other. ``verify`` determines whether the peer must support
+    checksums.
     """
 
     def __init__(
         self, sock: socket.socket, ours: Identity, regions: Regions, peers: Peers, refused: Refused, verify: Verify = Verify.OFF
     ) -> None:
         self._sock = sock
-        self._path = Path.SHM if sock.family == socket.AF_UNIX else Path.TCP  # or what HELLO says
-        self._ours = ours
+        self._path = Path.SHM if sock.family == socket.AF_UNIX else Path.TCP  # HELLO may change TCP to RDMA.
+        self._identity = ours
         self._regions = regions
         self._peers = peers
-        self._refused = refused
+        self._count_refusal = refused
         self._verify = verify
-        self._name: str | None = None
+        self._peer_name: str | None = None
         self._is_served = False
 
     def run(self) -> None:
-        """Make the connection a link's, or refuse it."""
+        """Perform the handshake, then attach the connection to a link or reject it."""
         try:
             set_options(self._sock)
-            self._greet()
-        except OSError as broken:
-            log.debug("a connection broke within its greeting %s", shown(where=self._where(), why=broken))
-            if not self._is_served:  # else the end of its link is counted
-                self._refused(Refusal.INCOMPLETE)
-        except PeerUnavailableError as gone:
-            log.debug("a connection was not taken %s", shown(peer=self._name, error=gone))
-            self._refuse(gone)
-        except KvferryError as refused:
-            log.warning("a connection was refused %s", shown(peer=self._name, error=refused))
-            self._refuse(refused)
-        except Exception as defect:  # the thread's edge: nobody else would hear of a defect
-            log.exception("a connection failed %s", shown(where=self._where()))
+            self._handshake()
+        except OSError as error:
+            log.debug("connection lost during handshake %s", shown(where=self._where(), why=error))
+            if not self._is_served:  # Otherwise the failure is counted when the link ends.
+                self._count_refusal(Refusal.INCOMPLETE)
+        except PeerUnavailableError as error:
+            log.debug("could not accept connection %s", shown(peer=self._peer_name, error=error))
+            self._refuse(error)
+        except KvferryError as error:
+            log.warning("connection rejected %s", shown(peer=self._peer_name, error=error))
+            self._refuse(error)
+        except Exception as error:  # Top of the thread: no caller can report the error.
+            log.exception("unexpected error during handshake %s", shown(where=self._where()))
             self._refuse(
-                InternalError("taking a connection failed", where=self._where(), why=f"{type(defect).__name__}: {defect}")
+                InternalError("data-plane handshake failed", where=self._where(), why=f"{type(error).__name__}: {error}")
             )
         finally:
             self._sock.close()
 
     def stop(self) -> None:
-        """Make :meth:`run` return soon. From any thread, also after it has returned."""
+        """Interrupt :meth:`run`. Safe to call from any thread, even after it has returned."""
         hang_up(self._sock)
 
     def _where(self) -> Where:
-        return Where(stage=Stage.CONNECT, peer=self._name, path=self._path)
+        return Where(stage=Stage.CONNECT, peer=self._peer_name, path=self._path)
 
-    def _greet(self) -> None:
+    def _handshake(self) -> None:
         frame, fds = read_frame_with_descriptors(self._sock, FRAME_SECONDS, _RING_DESCRIPTORS + MAX_REGIONS)
         try:
-            if frame is None:  # somebody looked whether the port is open
+            if frame is None:  # A port probe: the client closed without sending data.
                 return
             if not isinstance(frame, Hello):
-                raise ProtocolError("a connection does not begin with HELLO", where=self._where())
-            self._name = str(frame.identity.address)
-            self._require_fit(frame, fds)
+                raise ProtocolError("the first frame on a data connection must be HELLO", where=self._where())
+            self._peer_name = str(frame.identity.address)
+            self._validate_hello(frame, fds)
             rail = self._serve(frame, fds)
             self._is_served = True
-            welcome = encode(Welcome(self._ours, self._regions.told(self._path), rail))
+            welcome = encode(Welcome(self._identity, self._regions.told(self._path), rail))
         finally:
             close_all(fds)
-        # The peer sends nothing before it has read this, so that nobody else writes to the socket yet.
+        # The peer sends nothing until it reads WELCOME, so the native endpoint is not writing to the socket yet.
         readable = self._regions.descriptors(readable_only=True) if self._path is Path.SHM else []
         send_with_descriptors(self._sock, welcome, readable)
 
-    def _require_fit(self, hello: Hello, fds: list[int]) -> None:
-        fits = hello.path in ((Path.SHM,) if self._path is Path.SHM else (Path.TCP, Path.RDMA))
-        if not fits or bool(fds) != (self._path is Path.SHM) or (hello.queue is not None) != (hello.path is Path.RDMA):
+    def _validate_hello(self, hello: Hello, fds: list[int]) -> None:
+        path_matches = hello.path in ((Path.SHM,) if self._path is Path.SHM else (Path.TCP, Path.RDMA))
+        if not path_matches or bool(fds) != (self._path is Path.SHM) or (hello.queue is not None) != (hello.path is Path.RDMA):
             why = f"path {hello.path.value}, {len(fds)} descriptors"
-            raise ProtocolError("a greeting does not fit its socket", where=self._where(), why=why)
+            raise ProtocolError("HELLO is not valid for this socket type", where=self._where(), why=why)
         self._path = hello.path
-        require_compatible(self._ours.layout, hello.identity.layout, str(hello.identity.address))
-        _require_same_share(self._ours.layout, hello.identity.layout, self._where())
-        require_same_fingerprint(self._ours.fingerprint, hello.identity.fingerprint, str(hello.identity.address))
+        require_compatible(self._identity.layout, hello.identity.layout, str(hello.identity.address))
+        _require_same_shard(self._identity.layout, hello.identity.layout, self._where())
+        require_same_fingerprint(self._identity.fingerprint, hello.identity.fingerprint, str(hello.identity.address))
         if not hello.checksums:
-            self._do_without_checksums(hello)
+            self._handle_missing_checksums(hello)
 
-    def _do_without_checksums(self, hello: Hello) -> None:
-        """Raises VersionMismatchError where all pages are to be compared."""
+    def _handle_missing_checksums(self, hello: Hello) -> None:
+        """Handle a peer without checksum support: raise VersionMismatchError under full verification, warn under sampling."""
         if self._verify is Verify.FULL:
             raise VersionMismatchError(
-                "the peer tells no checksums of its pages",
+                "the peer does not send page checksums",
                 where=self._where(),
-                why="its version knows of none, and all pages are compared here",
-                hint="Run one version of kvferry on both sides, or --verify=sampled here.",
+                why="its version does not support them, but this daemon runs with --verify=full",
+                hint="Run the same version of kvferry on both sides, or use --verify=sampled on this daemon.",
             )
-        if self._verify is Verify.SAMPLED and hello.stream == 0:  # once a link, however many streams it has
-            log.warning(
-                "pages of a peer are not compared with what it sent %s", shown(peer=self._name, why="it tells no checksums")
-            )
+        if self._verify is Verify.SAMPLED and hello.stream == 0:  # Warn once per link.
+            log.warning("skipping checksum verification for peer %s", shown(peer=self._peer_name, why="it sends no checksums"))
 
     def _serve(self, hello: Hello, fds: list[int]) -> RailInfo | None:
         peer = Peer(hello.identity, self._path, hello.link, hello.checksums)
@@ -290,46 +301,44 @@ class Greeting:
             self._peers.serve_tcp(peer, hello.stream, self._sock)
             return None
         if len(fds) < _RING_DESCRIPTORS:
-            raise ProtocolError(f"{len(fds)} descriptors came with a greeting", where=self._where(), why="a ring has three")
+            raise ProtocolError(f"HELLO has only {len(fds)} descriptors", where=self._where(), why="a shared-memory ring needs 3")
         ring, files = (fds[0], fds[1], fds[2]), fds[_RING_DESCRIPTORS:]
-        if not all(_is_event(fd) for fd in ring[1:]):
-            raise ProtocolError("descriptors were passed that are no events", where=self._where())
+        if not all(_is_eventfd(fd) for fd in ring[1:]):
+            raise ProtocolError("the ring's notification descriptors are not eventfds", where=self._where())
         memories = peer_memories(hello.regions, files, peer_process(self._sock), readable_only=False)
         self._peers.serve_shm(peer, self._sock, ring, memories)
         return None
 
     def _refuse(self, error: KvferryError) -> None:
-        """Count it, say why, and give that a chance to be read: closing with bytes unread would make the kernel throw it away."""
-        self._refused(error.reason)
+        """Count the rejection, send REFUSE and drain the socket. Closing with unread data could discard the REFUSE frame."""
+        self._count_refusal(error.reason)
         try:
-            send_all(self._sock, [memoryview(encode(Refuse(self._ours, error)))])
+            send_all(self._sock, [memoryview(encode(Refuse(self._identity, error)))])
             self._sock.shutdown(socket.SHUT_WR)
-            discard(self._sock, _FAREWELL_BYTES, _FAREWELL_SECONDS)
-        except OSError:  # the peer has gone, which ends the wait
+            discard(self._sock, _MAX_LINGER_BYTES, _LINGER_SECONDS)
+        except OSError:  # The peer disconnected or the linger time expired.
             return
 
 
-def _require_same_share(ours: Layout, theirs: Layout, where: Where) -> None:
-    """A grant has one writer, who owes all that our rank holds; what a rank with another share brings cannot make it whole."""
+def _require_same_shard(ours: Layout, theirs: Layout, where: Where) -> None:
+    """Require both ranks to hold the same layers and heads, because a grant's single writer must supply all of its KV."""
     if (ours.held_layers, ours.held_heads) != (theirs.held_layers, theirs.held_heads):
         raise LayoutMismatchError(
-            "the peer's rank holds another part of the model",
+            "the peer's rank holds a different shard of the model",
             where=where,
-            why=f"layers {_shown(ours.held_layers)}, heads {_shown(ours.held_heads)} here; "
-            f"layers {_shown(theirs.held_layers)}, heads {_shown(theirs.held_heads)} there",
-            hint="Split layers and heads over ranks in the same way on both sides.",
+            why=f"layers {_format_range(ours.held_layers)}, heads {_format_range(ours.held_heads)} locally; "
+            f"layers {_format_range(theirs.held_layers)}, heads {_format_range(theirs.held_heads)} on the peer",
+            hint="Use the same tensor- and pipeline-parallel configuration on both sides.",
         )
 
 
-def _shown(numbers: range) -> str:
+def _format_range(numbers: range) -> str:
     return f"[{numbers.start}, {numbers.stop})"
 
 
-def _is_event(fd: int) -> bool:
-    return os.readlink(f"/proc/self/fd/{fd}") == "anon_inode:[eventfd]"  # noqa: PTH115 - it is no path
+def _is_eventfd(fd: int) -> bool:
+    return os.readlink(f"/proc/self/fd/{fd}") == "anon_inode:[eventfd]"  # noqa: PTH115 - the target is not a path
 
 
-def _ended(peer: Peer) -> PeerUnavailableError:
-    return PeerUnavailableError(
-        "a link that is over cannot get a stream", where=peer.where(Stage.CONNECT), hint="Make a new link."
-    )
+def _link_closed_error(peer: Peer) -> PeerUnavailableError:
+    return PeerUnavailableError("cannot add a stream to a closed link", where=peer.where(Stage.CONNECT), hint="Open a new link.")

@@ -1,4 +1,4 @@
-"""What ``check_invariants`` methods say things with: an assertion that ``python -O`` keeps."""
+"""Assertion helper for ``check_invariants`` methods that stays active under ``python -O``."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ __all__ = ["hold_true"]
 
 
 def hold_true(condition: bool, what: str) -> None:
-    """Raise AssertionError unless ``condition``; ``what`` is the sentence that should hold."""
+    """Raise AssertionError if ``condition`` is false. ``what`` states the invariant."""
     if not condition:
-        raise AssertionError(f"does not hold: {what}")
+        raise AssertionError(f"invariant violated: {what}")

@@ -1,6 +1,6 @@
-"""Values of a JSON body that a peer sent, each checked before it is believed. Pure.
+"""Validate values in JSON bodies received from a peer. Pure module.
 
-All but :func:`dump` raise ValueError or TypeError where a value is not what it should be.
+Every function except :func:`dump` raises ValueError or TypeError for invalid input.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 __all__ = ["MAX_NAME", "dump", "flag", "load", "mapping", "name", "number", "numbers", "seconds"]
 
 MAX_NAME = 256
-"""Characters of a name."""
+"""Maximum length of a name, in characters."""
 
 
 def dump(fields: dict[str, Any]) -> bytes:
@@ -26,36 +26,37 @@ def load(body: bytes) -> dict[str, Any]:
 
 
 def numbers(value: Any, count: int) -> Any:
+    """Validate a list of ``count`` unsigned integers: a 64-bit address followed by 32-bit values."""
     if not isinstance(value, list) or len(value) != count:
-        raise ValueError(f"not a list of {count} numbers")
+        raise ValueError(f"expected a list of {count} numbers")
     return (number(value[0], 1 << 64), *(number(each, 1 << 32) for each in value[1:]))
 
 
 def number(value: Any, limit: int) -> int:
     if type(value) is not int or not 0 <= value < limit:
-        raise ValueError(f"not an integer of 0 to below {limit}")
+        raise ValueError(f"the value is not an integer in [0, {limit})")
     return value
 
 
 def mapping(value: Any) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise TypeError("not a JSON object")
+        raise TypeError("expected a JSON object")
     return value
 
 
 def name(value: Any) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= MAX_NAME or not value.isprintable():
-        raise ValueError(f"a name has 1 to {MAX_NAME} printable characters")
+        raise ValueError(f"a name must have 1 to {MAX_NAME} printable characters")
     return value
 
 
 def flag(value: Any) -> bool:
     if type(value) is not bool:
-        raise ValueError("neither true nor false")
+        raise ValueError("expected true or false")
     return value
 
 
 def seconds(value: Any) -> float:
     if type(value) is not float or not 0 <= value < 1e9:
-        raise ValueError("not a number of seconds")
+        raise ValueError("expected a duration in seconds, as a float in [0, 1e9)")
     return value

@@ -1,9 +1,10 @@
-"""One link to one life of a peer's daemon, and the hand-offs that share it.
+"""Multiplex outgoing hand-offs over one link to a peer daemon.
 
-Hand-offs take turns, a frame each, as :mod:`kvferry.transfer.turns` says; a frame is one batch of the transport. Whoever
-announces pages submits them, while there is room. One thread waits for completions, submits what waited for room, and looks
-after deadlines. All state of a link and of its hand-offs' sessions is guarded by the link's lock; futures are resolved and
-others are told without it.
+:mod:`kvferry.transfer.scheduler` interleaves the hand-offs frame by frame, and each frame is one transport batch. The thread that
+announces pages submits them directly if there is capacity. The link's own thread polls for completions, submits queued frames and
+enforces deadlines.
+
+The link's lock guards its state and the sessions of its hand-offs. Futures and the close callback run outside the lock.
 """
 
 from __future__ import annotations
@@ -40,29 +41,29 @@ from kvferry.types import NodeAddress, Path
 __all__ = ["IDLE_SECONDS", "Handoff", "Link"]
 
 IDLE_SECONDS = 600.0
-"""A link that nobody has used for so long is closed: it holds threads here, and queue pairs or sockets on both sides."""
+"""Idle time after which a link is closed, to release its threads and the queue pairs or sockets on both sides."""
 
 log = logging.getLogger(__name__)
 
 _TAG = struct.Struct("<4I")
-# An idle link looks whether its peer is there as often; what completes or breaks does not wait for it.
-_IDLE_SECONDS = 5.0
-# What the carrier had no room for is offered again after this, if nothing completes before.
+# Interval at which an idle link checks its peer. Completions and failures interrupt the wait.
+_IDLE_POLL_SECONDS = 5.0
+# Delay before resubmitting to a full transport queue, unless a completion arrives first.
 _RETRY_SECONDS = 0.02
-_LOST = (Status.PEER_LOST, Status.MALFORMED)
+_FATAL_STATUSES = (Status.PEER_LOST, Status.MALFORMED)
 
-Summing = Callable[[Told], None]
-"""Begins to compute the checksums that a hand-off's ticket asks for."""
+StartChecksums = Callable[[Told], None]
+"""Starts computing the checksums that a hand-off's ticket requires, and passes them to the given callback."""
 
 
-class _Outcome(Future[HandoffReport]):
+class _UncancellableFuture(Future[HandoffReport]):
     def cancel(self) -> bool:
-        """A waiter that is cancelled must not cancel it for others."""
+        """Ignore cancellation, so that one cancelled waiter does not affect the others."""
         return False
 
 
 class Handoff:
-    """One request's pages on their way to one grant. Made by ``Engine.open``; all methods may be called from any thread."""
+    """Thread-safe handle for the transfer of one request's KV pages into one grant. Created by ``Engine.open``."""
 
     def __init__(
         self,
@@ -74,10 +75,10 @@ class Handoff:
         deadline: float,
         traffic: TrafficClass,
         namespace: Namespace,
-        summing: Summing | None,
+        summing: StartChecksums | None,
     ) -> None:
         self._link = link
-        self._future = _Outcome()
+        self._future = _UncancellableFuture()
         self.session = session
         self.ticket = ticket
         self.plans = plans
@@ -94,41 +95,48 @@ class Handoff:
 
     @property
     def future(self) -> Future[HandoffReport]:
-        """What :meth:`finish` returns, for who wants to hear of an earlier end."""
+        """The future that :meth:`finish` returns. Use it to observe a failure before all pages are announced."""
         return self._future
 
     def ready(self, span: PagesReady) -> bool:
-        """Pages of ``span`` are written: send or queue them. False, with nothing taken, at the bound: see :meth:`wait_for_room`.
+        """Send or queue the pages of ``span``, which the engine has finished writing.
 
-        Raises the error the hand-off failed with; ProtocolError for pages that are not owed, come twice or after the last.
+        Returns:
+            False if the queue is full and nothing was accepted. Call :meth:`wait_for_room` and retry.
+
+        Raises:
+            ProtocolError: The span is outside the grant, is a duplicate, or follows :meth:`finish`.
+            KvferryError: The hand-off has already failed with this error.
         """
         return self._link.ready(self, span)
 
     def wait_for_room(self, seconds: float) -> bool:
-        """Block until :meth:`ready` can take more or the hand-off has ended, for at most ``seconds``; say whether it is so."""
+        """Block until :meth:`ready` can accept more pages or the hand-off fails. Return False after ``seconds``."""
         return self._link.wait_for_room(self, seconds)
 
     def finish(self) -> Future[HandoffReport]:
-        """All pages were announced. The future resolves when all have arrived, and fails with the typed error.
+        """Mark all pages as announced, and return a future for the hand-off's report or error.
 
-        When it is done, nothing that is still read of ours counts: the source blocks may be reused.
+        The source blocks may be reused once the future is done, whether it succeeded or failed.
         """
         self._link.finish(self)
         return self._future
 
     def abort(self, error: KvferryError) -> Future[HandoffReport]:
-        """Give up, and tell the peer. The future fails with ``error``, unless the hand-off had ended before; soon, whatever the
-        peer does. From then on nothing that is still read of ours counts.
+        """Abort the hand-off, notify the peer and return the hand-off's future.
+
+        Unless the hand-off has already ended, the future fails promptly with ``error``, even if the peer is stalled. The source
+        blocks may be reused once it is done.
         """
         self._link.fail(self, error)
         return self._future
 
     def report(self) -> HandoffReport:
-        """What has moved so far."""
+        """Return the transfer statistics so far."""
         return self._link.report(self)
 
     def resolve(self) -> None:
-        """Settle the future; the session has ended. Not under the link's lock: it runs callbacks."""
+        """Complete the future of an ended session. This runs callbacks, so the caller must not hold the link's lock."""
         if self.session.error is not None:
             self._future.set_exception(self.session.error)
         else:
@@ -136,9 +144,16 @@ class Handoff:
 
 
 class Link:
-    """Owns ``carrier``, over which ``path`` leads to ``target``. ``credit`` is shared with other links; ``told(link)`` is called
-    when the link has ended. ``weights``: of namespaces that do not weigh 1; ``missed``: why no better path is taken, where it is
-    so. Somebody calls :meth:`turn` again and again: a thread of its own after :meth:`start`.
+    """Schedules hand-offs over a transport connection to one incarnation of a peer.
+
+    The link makes progress through repeated calls to :meth:`turn`. :meth:`start` runs them on a dedicated thread.
+
+    Args:
+        carrier: Connection to ``target`` over ``path``. The link takes ownership.
+        credit: In-flight byte budget, shared with other links.
+        told: Called with the link after it has closed.
+        weights: Fair-queueing weights by namespace. The default weight is 1.
+        missed: The reason why a faster path was not used, if any.
     """
 
     def __init__(
@@ -161,15 +176,15 @@ class Link:
         self._layout = layout
         self._clock = clock
         self._credit = credit
-        self._told = told
-        self._missed = missed
+        self._on_closed = told
+        self._fallback_reason = missed
         self._lock = threading.Condition()
-        self._handoffs: dict[Handoff, None] = {}  # in the order of their opening
-        self._turns: Turns[Handoff] = Turns(weights)
-        self._notes: deque[bytes] = deque()
-        self._held: Batch | None = None  # did not fit in the carrier's queue
-        self._on_way: dict[int, tuple[Handoff, int]] = {}
-        self._last_batch = 0
+        self._handoffs: dict[Handoff, None] = {}  # ordered set, oldest first
+        self._scheduler: Turns[Handoff] = Turns(weights)
+        self._control_messages: deque[bytes] = deque()
+        self._deferred: Batch | None = None  # waits for space in the transport's queue
+        self._in_flight: dict[int, tuple[Handoff, int]] = {}
+        self._last_batch_id = 0
         self._sleeps_until = -math.inf
         self._used_at = clock.now()
         self._error: KvferryError | None = None
@@ -181,8 +196,8 @@ class Link:
 
     @property
     def detail(self) -> str:
-        """What makes this slower than it should be; empty where nothing does."""
-        return "; ".join(part for part in (self._missed, self.carrier.detail) if part)
+        """The reasons why this link is slower than expected, or an empty string."""
+        return "; ".join(part for part in (self._fallback_reason, self.carrier.detail) if part)
 
     @property
     def ended(self) -> bool:
@@ -190,20 +205,20 @@ class Link:
 
     @property
     def idle_since(self) -> float | None:
-        """Since when no hand-off is on it; None while one is."""
+        """The time at which the link became idle, or None while it has hand-offs."""
         return None if self._handoffs else self._used_at
 
     @property
     def is_alive(self) -> bool:
-        """Whether its thread is still running."""
+        """Whether the link's polling thread is running."""
         return self._thread.is_alive()
 
     def start(self) -> None:
-        """Give the link its thread, which ends with it."""
+        """Start the polling thread, which exits when the link closes."""
         self._thread.start()
 
     def join(self) -> None:
-        """Wait until the thread of an ended link, where it got one, is over."""
+        """Wait for a closed link's polling thread to exit, if it was started."""
         if self._thread.ident is not None:
             self._thread.join()
 
@@ -214,19 +229,22 @@ class Link:
         deadline: float,
         traffic: TrafficClass = TrafficClass.HANDOFF,
         namespace: Namespace = NO_NAMESPACE,
-        summing: Summing | None = None,
+        summing: StartChecksums | None = None,
     ) -> Handoff:
-        """Add a hand-off. ``summing`` is needed where its ticket asks for checksums. Raises the error the link ended with."""
+        """Start a hand-off, or raise the link's error if it has closed.
+
+        ``summing`` computes the source checksums and is required if the ticket requests any.
+        """
         session = Session(self._layout, ticket, self._source, self.path, self.detail, frame_bytes(traffic))
         handoff = Handoff(self, session, ticket, plans, self._clock.now(), deadline, traffic, namespace, summing)
         if self.carrier.ended:
-            self._lose()
+            self._handle_disconnect()
         with self._lock:
             if self._error is not None:
                 raise self._error
             self._handoffs[handoff] = None
-            too_late = deadline < self._sleeps_until
-        if too_late:
+            needs_wakeup = deadline < self._sleeps_until
+        if needs_wakeup:
             self.carrier.wake()
         return handoff
 
@@ -236,7 +254,7 @@ class Link:
             if not handoff.session.ready(span, self._clock.now()):
                 return False
             if idle:
-                self._turns.wait(handoff.traffic, handoff.namespace, handoff)
+                self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
             self._send()
             return True
 
@@ -246,121 +264,124 @@ class Link:
             return self._lock.wait_for(lambda: session.has_room or session.error is not None, seconds)
 
     def finish(self, handoff: Handoff) -> None:
-        vouches = False
+        send_checksums = False
         with self._lock:
             if handoff.session.state is SessionState.OPEN:
                 handoff.session.finish()
-                vouches = handoff.session.needs_checksums
-            self._after(handoff)
-        if vouches and handoff.summing is not None:
-            handoff.summing(partial(self._vouch, handoff))
-        self._settle([handoff])
+                send_checksums = handoff.session.needs_checksums
+            self._propagate_failure(handoff)
+        if send_checksums and handoff.summing is not None:
+            handoff.summing(partial(self._send_checksums, handoff))
+        self._resolve_ended([handoff])
 
     def fail(self, handoff: Handoff, error: KvferryError) -> None:
         with self._lock:
             handoff.session.fail(error)
-            self._after(handoff)
-        self._settle([handoff])
+            self._propagate_failure(handoff)
+        self._resolve_ended([handoff])
 
     def report(self, handoff: Handoff) -> HandoffReport:
         with self._lock:
             return handoff.session.report()
 
     def turn(self, seconds: float) -> None:
-        """Wait up to ``seconds`` for something to complete; then do all there is to do, and return."""
+        """Run one polling iteration: wait up to ``seconds``, process completions and deadlines, and submit queued frames."""
         done = self.carrier.poll(seconds)
         with self._lock:
             if self._error is not None:
                 return
             now = self._clock.now()
-            touched = [self._landed(completion, now) for completion in done]
+            touched = [self._handle_completion(completion, now) for completion in done]
             for handoff in [h for h in self._handoffs if now >= h.deadline and not h.failing]:
                 handoff.session.fail(handoff.session.late(replace(self.where, elapsed=now - handoff.opened_at)))
-                self._after(handoff)
+                self._propagate_failure(handoff)
                 touched.append(handoff)
             self._send()
             is_idle = not self._handoffs and now - self._used_at >= IDLE_SECONDS
         if self.carrier.ended:
-            broken = [completion.status for completion in done if completion.status in _LOST]
-            self._lose(broken[0] if broken else Status.PEER_LOST)
-        self._settle(touched)
+            fatal = [completion.status for completion in done if completion.status in _FATAL_STATUSES]
+            self._handle_disconnect(fatal[0] if fatal else Status.PEER_LOST)
+        self._resolve_ended(touched)
         if is_idle:
-            self.end(CancelledByCallerError("nobody has used the link", where=self.where), unless_used=True)
+            self.end(CancelledByCallerError("the link was closed after its idle timeout", where=self.where), unless_used=True)
 
     def end(self, error: KvferryError, *, unless_used: bool = False) -> None:
-        """Close the connection; all hand-offs on it fail with ``error``. A link ends once, by its first reason."""
+        """Close the link and fail its hand-offs with ``error``.
+
+        Does nothing if the link is already closed, or if ``unless_used`` is set and the link has hand-offs.
+        """
         with self._lock:
             if self._error is not None or (unless_used and self._handoffs):
                 return
             self._error = error
-            self._turns = Turns()
-            self._notes.clear()
+            self._scheduler = Turns()
+            self._control_messages.clear()
             self._lock.notify_all()
-        self.carrier.end()  # before any hand-off ends: what is read of ours from here on does not count
+        self.carrier.end()  # Must precede the end of any hand-off, whose source blocks may then be reused.
         with self._lock:
-            self._held = None
-            freed = sum(nbytes for _, nbytes in self._on_way.values())
-            self._on_way.clear()
+            self._deferred = None
+            freed = sum(nbytes for _, nbytes in self._in_flight.values())
+            self._in_flight.clear()
             lost = list(self._handoffs)
             for handoff in lost:
                 handoff.session.lose(error, self._clock.now())
         self._credit.give(freed)
         log.log(logging.WARNING if lost else logging.DEBUG, "link ended %s", shown(handoffs=len(lost), error=error))
-        self._settle(lost)
-        self._told(self)
+        self._resolve_ended(lost)
+        self._on_closed(self)
 
-    def _lose(self, status: Status = Status.PEER_LOST) -> None:
-        """The carrier has ended by itself."""
+    def _handle_disconnect(self, status: Status = Status.PEER_LOST) -> None:
+        """Close the link after its transport connection has failed."""
         self.end(self._error_of(status) or error_of(Status.PEER_LOST, self.where))
 
     def _error_of(self, status: Status) -> KvferryError | None:
         if status is Status.OK:
             return None
-        known = self.carrier.error if status in _LOST else None
-        return placed(known, self.where) if known is not None else error_of(status, self.where)
+        cause = self.carrier.error if status in _FATAL_STATUSES else None
+        return placed(cause, self.where) if cause is not None else error_of(status, self.where)
 
-    def _landed(self, completion: Completion, now: float) -> Handoff:
-        """Under the lock: a batch has ended."""
-        handoff, nbytes = self._on_way.pop(completion.batch)
-        self._turns.landed(handoff.traffic, nbytes)
+    def _handle_completion(self, completion: Completion, now: float) -> Handoff:
+        """Account for a completed batch and return its hand-off. The caller must hold the lock."""
+        handoff, nbytes = self._in_flight.pop(completion.batch)
+        self._scheduler.landed(handoff.traffic, nbytes)
         self._credit.give(nbytes)
         handoff.session.landed(completion.batch, self._error_of(completion.status), now)
-        self._after(handoff)
+        self._propagate_failure(handoff)
         return handoff
 
-    def _vouch(self, handoff: Handoff, checksums: Sequence[int]) -> None:
-        """Tell the peer the checksums of what it gets, unless the hand-off is over."""
+    def _send_checksums(self, handoff: Handoff, checksums: Sequence[int]) -> None:
+        """Send the source checksums to the peer, unless the hand-off has failed or ended."""
         with self._lock:
             if not handoff.session.needs_checksums:
                 return
             scope = handoff.ticket.grant.grant, handoff.ticket.grant.epoch
             for first in range(0, len(checksums), MAX_CHECKSUMS):
-                self._notes.append(encode(Checksums(*scope, tuple(checksums[first : first + MAX_CHECKSUMS]))))
+                self._control_messages.append(encode(Checksums(*scope, tuple(checksums[first : first + MAX_CHECKSUMS]))))
             handoff.session.vouched()
             self._send()
-            if self._notes:
-                self.carrier.wake()  # its thread offers them again
-        self._settle([handoff])
+            if self._control_messages:
+                self.carrier.wake()  # The polling thread retries the unsent messages.
+        self._resolve_ended([handoff])
 
-    def _after(self, handoff: Handoff) -> None:
-        """Under the lock, after a step that may have made ``handoff`` fail: take back what is on its way, tell the peer, once."""
+    def _propagate_failure(self, handoff: Handoff) -> None:
+        """If ``handoff`` has just failed, cancel its batches and notify the peer once. The caller must hold the lock."""
         session = handoff.session
         if session.error is None or handoff.failing or self._error is not None:
             return
         handoff.failing = True
-        self._turns.leave(handoff.traffic, handoff.namespace, handoff)
-        if self._held is not None and self._held.id in session.on_way:
-            held, self._held = self._held, None
-            self._landed(Completion(held.id, Status.CANCELLED, 0, 0.0), self._clock.now())
+        self._scheduler.leave(handoff.traffic, handoff.namespace, handoff)
+        if self._deferred is not None and self._deferred.id in session.on_way:
+            deferred, self._deferred = self._deferred, None
+            self._handle_completion(Completion(deferred.id, Status.CANCELLED, 0, 0.0), self._clock.now())
         for batch in session.on_way:
             self.carrier.cancel(batch)
         grant = handoff.ticket.grant
-        self._notes.append(encode(Fail(grant.grant, grant.epoch, session.error)))
+        self._control_messages.append(encode(Fail(grant.grant, grant.epoch, session.error)))
         self._send()
         self._lock.notify_all()
 
-    def _settle(self, handoffs: Iterable[Handoff]) -> None:
-        """Let go of those that have ended."""
+    def _resolve_ended(self, handoffs: Iterable[Handoff]) -> None:
+        """Remove any of ``handoffs`` that have ended and resolve their futures."""
         with self._lock:
             ended = [handoff for handoff in dict.fromkeys(handoffs) if handoff.session.state.ended and handoff in self._handoffs]
             for handoff in ended:
@@ -372,42 +393,42 @@ class Link:
             handoff.resolve()
 
     def _send(self) -> None:
-        """Under the lock: hand to the carrier what there is room for, a frame of each hand-off in its turn."""
-        while self._notes and self.carrier.note(self._notes[0]):
-            self._notes.popleft()
-        if self._held is not None:
-            if not self.carrier.submit(self._held):
+        """Submit control messages, then frames in scheduler order, while there is capacity. The caller must hold the lock."""
+        while self._control_messages and self.carrier.note(self._control_messages[0]):
+            self._control_messages.popleft()
+        if self._deferred is not None:
+            if not self.carrier.submit(self._deferred):
                 return
-            self._held = None
-        taken = False
-        while self._held is None and (handoff := self._turns.next()) is not None:
+            self._deferred = None
+        dequeued = False
+        while self._deferred is None and (handoff := self._scheduler.next()) is not None:
             nbytes = handoff.session.next_bytes
-            if not self._credit.take(nbytes, self.carrier.wake, first=not self._on_way):
+            if not self._credit.take(nbytes, self.carrier.wake, first=not self._in_flight):
                 break
-            batch = self._take(handoff, nbytes)
-            taken = True
+            batch = self._dequeue_batch(handoff, nbytes)
+            dequeued = True
             if handoff.session.has_frames:
-                self._turns.wait(handoff.traffic, handoff.namespace, handoff)
-            self._turns.sent(handoff.traffic, handoff.namespace, nbytes)
+                self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
+            self._scheduler.sent(handoff.traffic, handoff.namespace, nbytes)
             if not self.carrier.submit(batch):
-                self._held = batch
-        if taken:
-            self._lock.notify_all()  # there is room for more pages
+                self._deferred = batch
+        if dequeued:
+            self._lock.notify_all()  # Wake callers of wait_for_room().
 
-    def _take(self, handoff: Handoff, nbytes: int) -> Batch:
-        """The batch of a hand-off's next frame, which is on its way from now on."""
-        self._last_batch += 1
-        number = self._last_batch
-        span = handoff.session.take(number, self._clock.now())
-        self._on_way[number] = (handoff, nbytes)
+    def _dequeue_batch(self, handoff: Handoff, nbytes: int) -> Batch:
+        """Dequeue a hand-off's next frame, mark it as in flight and return its batch."""
+        self._last_batch_id += 1
+        batch_id = self._last_batch_id
+        span = handoff.session.take(batch_id, self._clock.now())
+        self._in_flight[batch_id] = (handoff, nbytes)
         ticket = handoff.ticket
         planes = handoff.plans.of(span)
-        (near, far), lengths = planes.runs
+        (src_offsets, dst_offsets), lengths = planes.runs
         return Batch(
-            number,
+            batch_id,
             Op.WRITE,
-            near,
-            far,
+            src_offsets,
+            dst_offsets,
             lengths,
             scope=Scope(ticket.grant.grant, ticket.grant.epoch),
             tag=_TAG.pack(span.first_layer, span.layers, span.first_token, span.tokens),
@@ -420,15 +441,15 @@ class Link:
         try:
             while not self.ended:
                 self.turn(self.patience())
-        except Exception as error:  # the thread's edge: nobody else would hear of a defect
-            log.exception("a link failed %s", shown(peer=self.target))
+        except Exception as error:  # Top of the thread: no caller can report the error.
+            log.exception("unexpected error in link thread %s", shown(peer=self.target))
             self.end(InternalError("sending pages failed", where=self.where, why=f"{type(error).__name__}: {error}"))
 
     def patience(self) -> float:
-        """How long the next :meth:`turn` may wait with nothing happening."""
+        """Return the timeout in seconds for the next :meth:`turn`, and record it so that an earlier deadline wakes the link."""
         with self._lock:
             now = self._clock.now()
-            due = [handoff.deadline for handoff in self._handoffs if not handoff.failing]
-            longest = _RETRY_SECONDS if self._notes or self._held is not None else _IDLE_SECONDS
-            self._sleeps_until = max(now, min([now + longest, *due]))
+            deadlines = [handoff.deadline for handoff in self._handoffs if not handoff.failing]
+            max_wait = _RETRY_SECONDS if self._control_messages or self._deferred is not None else _IDLE_POLL_SECONDS
+            self._sleeps_until = max(now, min([now + max_wait, *deadlines]))
             return self._sleeps_until - now

@@ -1,4 +1,4 @@
-"""The paths by which this process can reach its peers."""
+"""Create the transports that are available to this process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["transports"]
 
 log = logging.getLogger(__name__)
 
-_POOL = 0
+_POOL_REGION = 0
 
 
 def transports(
@@ -29,16 +29,19 @@ def transports(
     clock: Clock,
     tcp: TcpOptions = TcpOptions(),  # noqa: B008 (immutable)
 ) -> dict[Path, Transport]:
-    """One for each path, over ``regions``, which are borrowed and outlive them. Region 0 is the pool of ``identity.layout``."""
-    told = regions.told(Path.TCP)
-    if not told or told[_POOL].size < identity.layout.pool_bytes:
+    """Return one transport per available path.
+
+    ``regions`` must outlive the transports, and its region 0 must be the pool described by ``identity.layout``.
+    """
+    registered = regions.told(Path.TCP)
+    if not registered or registered[_POOL_REGION].size < identity.layout.pool_bytes:
         raise InternalError("the pool is not registered", why=f"its layout needs {identity.layout.pool_bytes} bytes")
     if slowness():
-        log.warning("pages are moved slowly %s", shown(by=slowness()))
-    found: dict[Path, Transport] = {
+        log.warning("transfers are using a slow implementation %s", shown(by=slowness()))
+    available: dict[Path, Transport] = {
         Path.SHM: ShmTransport(identity, regions),
         Path.TCP: TcpTransport(identity, regions, tcp, clock),
     }
     if regions.adapters:
-        found[Path.RDMA] = RdmaTransport(identity, regions, tcp.streams, clock)
-    return found
+        available[Path.RDMA] = RdmaTransport(identity, regions, tcp.streams, clock)
+    return available

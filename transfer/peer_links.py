@@ -1,9 +1,8 @@
-"""How the peers stand that pages are sent to. Pure: ``now`` and the random generator are arguments.
+"""Connection state and backoff for outgoing links. Pure module: ``now`` and the random generator are arguments.
 
-A peer, which is one life of a daemon, is connected to when it is first wanted. Where nobody answered it is left alone for a
-while, longer each time, so that requests fail at once instead of waiting one after the other for somebody who is gone. What
-leads from where to where stands in :data:`TRANSITIONS`. A link that is not wanted any more has nothing on it, so it closes
-without having to be drained.
+A peer, which is one incarnation of a daemon, is connected on first use. An unreachable peer enters exponential backoff, during
+which requests fail immediately instead of each waiting for a connect timeout. There is no draining state, because only idle links
+are closed voluntarily. :data:`TRANSITIONS` lists all transitions.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from kvferry.types import NodeAddress
 
 __all__ = ["TRANSITIONS", "Chance", "LinkState", "PeerLinks"]
 
-_FIRST_PAUSE_SECONDS = 0.1
-_LONGEST_PAUSE_SECONDS = 2.0
-# A peer that nobody asks for so long after its pause is forgotten: most will never come back under this incarnation.
-_REMEMBERED_SECONDS = 60.0
+_INITIAL_BACKOFF_SECONDS = 0.1
+_MAX_BACKOFF_SECONDS = 2.0
+# An entry is dropped this long after its backoff ends, because most unreachable incarnations never return.
+_RETENTION_SECONDS = 60.0
 
 
 class Chance(Protocol):
-    """The part of ``random.Random`` that is used."""
+    """Source of backoff jitter, such as ``random.Random``."""
 
     def random(self) -> float: ...
 
@@ -33,17 +32,17 @@ class Chance(Protocol):
 class LinkState(Enum):
     ABSENT = auto()
     CONNECTING = auto()
-    """dialled and greeted: layouts and fingerprints are compared"""
+    """The connection and the handshake, which compares layouts and fingerprints, are in progress."""
     ESTABLISHED = auto()
     BACKOFF = auto()
-    """nobody answered, and nobody is asked before the pause is over"""
+    """The peer was unreachable and is not retried until the backoff expires."""
 
 
 class Event(Enum):
     WANTED = auto()
     REACHED = auto()
     REFUSED = auto()
-    """somebody answered, and it came to nothing"""
+    """The peer responded, but no link was established."""
     UNREACHED = auto()
     ENDED = auto()
 
@@ -62,81 +61,87 @@ TRANSITIONS: dict[tuple[LinkState, Event], LinkState] = {
 @dataclass(slots=True)
 class _Peer:
     state: LinkState = LinkState.ABSENT
-    failures: int = 0
-    resumes: float = 0.0
+    num_failures: int = 0
+    retry_at: float = 0.0
     error: KvferryError | None = None
 
 
 class PeerLinks:
-    """One entry for each peer that is wanted, reached or left alone; none for others."""
+    """Tracks each peer that is connecting, connected or in backoff."""
 
     def __init__(self) -> None:
         self._peers: dict[NodeAddress, _Peer] = {}
 
     def want(self, peer: NodeAddress, now: float) -> LinkState:
-        """Somebody has pages for ``peer``. ABSENT: connect to it, and say how that ended; CONNECTING: somebody does already.
+        """Request a link to ``peer``.
 
-        Raises PeerUnavailableError within the pause after nobody answered.
+        Returns:
+            ESTABLISHED if a link exists, or CONNECTING if another caller is connecting. ABSENT means that this caller must
+            connect and then call :meth:`reached`, :meth:`refused` or :meth:`unreached`.
+
+        Raises:
+            PeerUnavailableError: The peer is in backoff.
         """
         known = self._peers.get(peer)
         if known is not None and known.state is LinkState.ESTABLISHED:
             return known.state
-        self._forget_old(now)  # .15 ms where a thousand peers are up, which no hand-off to one of these needs
+        self._prune_expired(now)  # Takes 0.15 ms for 1,000 peers, so established links skip it.
         entry = self._peers.setdefault(peer, _Peer())
         before = entry.state
-        if before is LinkState.BACKOFF and now < entry.resumes:
+        if before is LinkState.BACKOFF and now < entry.retry_at:
             raise PeerUnavailableError(
-                "the peer did not answer a moment ago",
+                "the peer is in backoff after a failed connection attempt",
                 where=Where(Stage.CONNECT, str(peer), entry.error.where.path if entry.error else None),
                 why=f"{entry.error}",
-                hint=f"It is tried again in {entry.resumes - now:.1f} s.",
+                hint=f"Retry in {entry.retry_at - now:.1f} s.",
             )
         if before in (LinkState.ABSENT, LinkState.BACKOFF):
-            self._move(peer, Event.WANTED)
+            self._transition(peer, Event.WANTED)
             return LinkState.ABSENT
         return before
 
     def reached(self, peer: NodeAddress) -> None:
-        self._move(peer, Event.REACHED)
-        self._peers[peer].failures = 0
+        """Record a successful connection and reset the backoff."""
+        self._transition(peer, Event.REACHED)
+        self._peers[peer].num_failures = 0
 
     def refused(self, peer: NodeAddress) -> None:
-        """It answered, and no link came of it: the next to want it tries again."""
-        self._move(peer, Event.REFUSED)
+        """Record a failed attempt that needs no backoff, such as a rejected handshake."""
+        self._transition(peer, Event.REFUSED)
 
     def unreached(self, peer: NodeAddress, error: KvferryError, now: float, chance: Chance) -> None:
-        """Nobody answered. The pause doubles each time, and half of it is left to chance: many senders lose a peer together."""
-        self._move(peer, Event.UNREACHED)
+        """Start a backoff that doubles with each failure. Jitter keeps the peer's many senders from retrying together."""
+        self._transition(peer, Event.UNREACHED)
         entry = self._peers[peer]
-        pause = min(_LONGEST_PAUSE_SECONDS, _FIRST_PAUSE_SECONDS * 2.0**entry.failures)
-        entry.failures = min(entry.failures + 1, 10)
-        entry.resumes = now + pause * (0.5 + chance.random() / 2)
+        backoff = min(_MAX_BACKOFF_SECONDS, _INITIAL_BACKOFF_SECONDS * 2.0**entry.num_failures)
+        entry.num_failures = min(entry.num_failures + 1, 10)
+        entry.retry_at = now + backoff * (0.5 + chance.random() / 2)
         entry.error = error
 
     def ended(self, peer: NodeAddress) -> None:
-        """The link to ``peer`` is no more."""
-        self._move(peer, Event.ENDED)
+        """Record that the link to ``peer`` has closed."""
+        self._transition(peer, Event.ENDED)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where an entry contradicts itself."""
+        """Raise AssertionError if the internal state is inconsistent."""
         for entry in self._peers.values():
-            hold_true(entry.state is not LinkState.ABSENT, "nothing is kept of a peer that nobody wants")
-            hold_true(entry.state is not LinkState.BACKOFF or entry.failures > 0, "a pause has a reason")
+            hold_true(entry.state is not LinkState.ABSENT, "absent peers have no entry")
+            hold_true(entry.state is not LinkState.BACKOFF or entry.num_failures > 0, "backoff follows a failure")
 
-    def _move(self, peer: NodeAddress, event: Event) -> None:
+    def _transition(self, peer: NodeAddress, event: Event) -> None:
         entry = self._peers.get(peer, _Peer())
         target = TRANSITIONS.get((entry.state, event))
         if target is None:
-            raise InternalError(f"the link to {peer} cannot take {event.name} while it is {entry.state.name}")
+            raise InternalError(f"the link to {peer} cannot handle event {event.name} in state {entry.state.name}")
         entry.state = target
         if target is LinkState.ABSENT:
             del self._peers[peer]
 
-    def _forget_old(self, now: float) -> None:
-        old = [
+    def _prune_expired(self, now: float) -> None:
+        expired = [
             peer
             for peer, entry in self._peers.items()
-            if entry.state is LinkState.BACKOFF and now >= entry.resumes + _REMEMBERED_SECONDS
+            if entry.state is LinkState.BACKOFF and now >= entry.retry_at + _RETENTION_SECONDS
         ]
-        for peer in old:
+        for peer in expired:
             del self._peers[peer]

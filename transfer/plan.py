@@ -1,7 +1,7 @@
-"""Which bytes of one pool hold a span, and which copies carry it into another pool of any layout. Pure.
+"""Plan the copies that move a span of KV between pools with different layouts. Pure module.
 
-Layers of a span are counted over the model, so that ranks of different splits mean the same by it; what a plan moves of a
-span is what both ranks hold. Of a layer with a window it is only what that layer still looks at.
+A *span* is a range of layers and tokens. Its layer indices are model-wide, so it means the same on every rank. A plan covers only
+the layers and heads that both ranks hold and, for a sliding-window layer, only the tokens in the window.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ __all__ = [
     "split",
 ]
 
-_SHAPES = 8  # a layer-wise hand-off has one shape a chunk of the prompt, and sends one chunk after the other
-_LAYOUTS = 64  # pairs of layouts that are known; a node has one for each kind of peer
+_SHAPE_CACHE_SIZE = 8  # A layer-wise hand-off has one shape per prefill chunk and sends the chunks in order.
+_LAYOUT_CACHE_SIZE = 64  # A node needs one pair of layouts for each kind of peer.
 
 
 @dataclass(frozen=True, slots=True)
 class Extents:
-    """Runs of bytes of one pool; runs that touch are one. Both arrays int64, of equal length."""
+    """Coalesced byte ranges of one pool, as int64 arrays of equal length."""
 
     offsets: Offsets
     lengths: Offsets
@@ -52,9 +52,9 @@ class Extents:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Copies from one pool into another: ``lengths[i]`` bytes from ``src_offsets[i]`` to ``dst_offsets[i]``.
+    """A list of copies between two pools: ``lengths[i]`` bytes from ``src_offsets[i]`` to ``dst_offsets[i]``.
 
-    int64, of equal length. No copy continues the one before it on both sides.
+    The arrays are int64 and of equal length. Consecutive copies that are contiguous in both pools are merged.
     """
 
     src_offsets: Offsets
@@ -74,51 +74,63 @@ def plan(
     span: PagesReady | None = None,
     tokens: int | None = None,
 ) -> Plan:
-    """The copies that carry ``span`` from blocks of ``src`` to blocks of ``dst``: what both ranks hold of it.
+    """Return the copies that transfer ``span``, limited to the layers and heads that both ranks hold.
 
-    src_blocks, dst_blocks: the i-th holds tokens [i*block_tokens, (i+1)*block_tokens) of one sequence; arrays are faster than
-    tuples. span: None is all layers of all tokens that both tables hold. tokens: how long the sequence is, from whose end
-    windows count; None is the end of the span, by which chunks of a prompt move more than they need, and never less.
+    Args:
+        src: Layout of the source pool.
+        src_blocks: Source block table. Entry i holds tokens [i * block_tokens, (i + 1) * block_tokens) of the sequence. An array
+            is faster than a tuple.
+        dst: Layout of the destination pool.
+        dst_blocks: Destination block table.
+        span: Layers and tokens to copy. Defaults to everything that both block tables cover.
+        tokens: Sequence length, which positions sliding windows. Defaults to the end of the span, so a prefill chunk may transfer
+            more than necessary but never less.
 
-    Raises ProtocolError where the span or a block it needs is not there, LayoutMismatchError where pages differ in kind.
+    Raises:
+        ProtocolError: The span or one of its blocks is out of range.
+        LayoutMismatchError: The layouts are incompatible.
     """
-    spans = _Spans(_common_to(src, dst), (src_blocks, dst_blocks), tokens)
-    runs = spans.of(span or spans.whole).one_by_one()
+    mapper = _SpanMapper(_common_to(src, dst), (src_blocks, dst_blocks), tokens)
+    runs = mapper.of(span or mapper.whole).one_by_one()
     src_offsets, dst_offsets = runs.offsets
     return Plan(src_offsets, dst_offsets, runs.lengths)
 
 
 def extents(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | None = None) -> Extents:
-    """Where ``span`` lies in the pool of ``layout``, in memory's order but for the table's: what this rank holds of it.
+    """Return the byte ranges that hold this rank's part of ``span``, in memory order but with blocks in table order.
 
-    Arguments as for :func:`plan`. Raises ProtocolError where the span or a block it needs is not there.
+    See :func:`plan` for the arguments. Raises ProtocolError if the span or one of its blocks is out of range.
     """
-    runs = _Spans(_common_to(layout), (blocks,), tokens).of(span).one_by_one()
+    runs = _SpanMapper(_common_to(layout), (blocks,), tokens).of(span).one_by_one()
     return Extents(runs.offsets[0], runs.lengths)
 
 
 def span_bytes(layout: Layout, span: PagesReady, other: Layout | None = None, tokens: int | None = None) -> int:
-    """Bytes of what ``layout`` holds of ``span``; with ``other``, of what both hold, which a plan between them moves."""
-    share = _common_to(layout, other or layout)
-    parts = share.parts(span, tokens)
-    cells = sum(len(part.layers) * (part.end_token - part.first_token) for part in parts)
-    return cells * len(share.heads) * layout.tensors * layout.row_bytes
+    """Return the size in bytes of the part of ``span`` that ``layout`` holds, or that both it and ``other`` hold."""
+    shard = _common_to(layout, other or layout)
+    parts = shard.parts(span, tokens)
+    num_cells = sum(len(part.layers) * (part.end_token - part.first_token) for part in parts)
+    return num_cells * len(shard.heads) * layout.tensors * layout.row_bytes
 
 
 def require_span(span: PagesReady, layers: int, first_token: int, tokens: int) -> None:
-    """Raise ProtocolError unless ``span`` is not empty and lies in ``layers`` layers and tokens [first_token, tokens)."""
+    """Raise ProtocolError unless ``span`` is non-empty and within layers [0, layers) and tokens [first_token, tokens)."""
     if span.layers < 1 or span.first_layer < 0 or span.first_layer + span.layers > layers:
-        raise ProtocolError(f"pages of layers {_range(span.first_layer, span.layers)}", why=f"the model has {layers} layers")
+        raise ProtocolError(
+            f"invalid range of layers {_format_range(span.first_layer, span.layers)}", why=f"the model has {layers} layers"
+        )
     if span.tokens < 1 or span.first_token < first_token or span.first_token + span.tokens > tokens:
         raise ProtocolError(
-            f"pages of tokens {_range(span.first_token, span.tokens)}", why=f"tokens [{first_token}, {tokens}) are asked for"
+            f"invalid range of tokens {_format_range(span.first_token, span.tokens)}",
+            why=f"expected a non-empty range within [{first_token}, {tokens})",
         )
 
 
 def split(layout: Layout, span: PagesReady, most_bytes: int) -> Iterator[PagesReady]:
-    """Cut ``span`` into parts of at most ``most_bytes`` (or one token of one layer), in canonical order.
+    """Split ``span`` into parts of at most ``most_bytes``, ordered by layer and then by token.
 
-    Whole layers stay together while they fit; a layer is cut at block edges where a block fits.
+    Whole layers stay together if they fit. Otherwise a layer is split, at block boundaries if a block fits. A part always has at
+    least one token of one layer, even if that exceeds the limit.
     """
     layer_bytes = layout.tensors * span.tokens * layout.token_bytes
     if layer_bytes <= most_bytes:
@@ -139,36 +151,36 @@ def split(layout: Layout, span: PagesReady, most_bytes: int) -> Iterator[PagesRe
 
 
 def require_compatible(ours: Layout, theirs: Layout, peer: str) -> None:
-    """Raise LayoutMismatchError naming every field in which pages of ``theirs`` cannot be copied into ``ours``."""
-    found = differences(ours, theirs)
-    if found:
+    """Raise LayoutMismatchError, listing the conflicting fields, if pages cannot be copied between the two layouts."""
+    mismatches = differences(ours, theirs)
+    if mismatches:
         raise LayoutMismatchError(
             "KV layouts do not match",
             where=Where(stage=Stage.CONNECT, peer=peer),
-            why=render_differences(found),
-            hint="Serve one model with one dtype on both sides.",
+            why=render_differences(mismatches),
+            hint="Serve the same model with the same KV dtype on both sides.",
         )
 
 
 def require_same_fingerprint(ours: Fingerprint, theirs: Fingerprint, peer: str, stage: Stage = Stage.CONNECT) -> None:
-    """Raise FingerprintMismatchError naming every field in which the two differ."""
-    found = fingerprint_differences(ours, theirs)
-    if found:
+    """Raise FingerprintMismatchError, listing the conflicting fields, if the two fingerprints differ."""
+    mismatches = fingerprint_differences(ours, theirs)
+    if mismatches:
         raise FingerprintMismatchError(
             "model fingerprints do not match",
             where=Where(stage=stage, peer=peer),
-            why=render_differences(found),
+            why=render_differences(mismatches),
             hint="Serve the same model, revision and dtype on both sides.",
         )
 
 
-def _range(first: int, count: int) -> str:
+def _format_range(first: int, count: int) -> str:
     return f"[{first}, {first + count})"
 
 
 @dataclass(frozen=True, slots=True)
-class _Share:
-    """What ranks of one model all hold: layers and heads by their numbers in the model, and a layout to know windows from."""
+class _CommonShard:
+    """The layers and heads that a set of ranks all hold, as model-wide indices. ``layout`` supplies the sliding windows."""
 
     layers: range
     heads: range
@@ -176,7 +188,7 @@ class _Share:
     pools: Pools
 
     def parts(self, span: PagesReady, tokens: int | None) -> list[Part]:
-        """The boxes that ``span`` has of it, in a sequence of ``tokens`` tokens."""
+        """Clip ``span`` to this shard and to the sliding windows of a sequence of length ``tokens``."""
         first_token, end_token = span.first_token, span.first_token + span.tokens
         start, stop = max(self.layers.start, span.first_layer), min(self.layers.stop, span.first_layer + span.layers)
         if start >= stop or not self.heads:
@@ -187,53 +199,52 @@ class _Share:
         end = end_token if tokens is None else tokens
         parts = []
         for window, group in groupby(layers, key=self.layout.window):
-            alike = list(group)
+            group_layers = list(group)
             first = max(first_token, end - window) if window else first_token
             if first < end_token:
-                parts.append(Part(range(alike[0], alike[-1] + 1), first, end_token))
+                parts.append(Part(range(group_layers[0], group_layers[-1] + 1), first, end_token))
         return parts
 
 
-@lru_cache(_LAYOUTS)
-def _common_to(*layouts: Layout) -> _Share:
-    """Raises LayoutMismatchError where pages of the first cannot be copied into the last."""
+@lru_cache(_LAYOUT_CACHE_SIZE)
+def _common_to(*layouts: Layout) -> _CommonShard:
+    """Return the shard common to all layouts. Raises LayoutMismatchError if the first and last are incompatible."""
     require_compatible(layouts[-1], layouts[0], "the source of a plan")
-    heads = _common([layout.held_heads for layout in layouts])
-    return _Share(_common([layout.held_layers for layout in layouts]), heads, layouts[-1], Pools(layouts, heads))
+    heads = _intersect([layout.held_heads for layout in layouts])
+    return _CommonShard(_intersect([layout.held_layers for layout in layouts]), heads, layouts[-1], Pools(layouts, heads))
 
 
-class _Spans:
-    """Runs of spans in the pools of ``share``, whose blocks are in ``tables``. Raises as :func:`plan`."""
+class _SpanMapper:
+    """Maps spans to byte runs in the pools of ``shard``, given one block table per pool. See :func:`plan` for errors."""
 
     def __init__(
-        self, share: _Share, tables: Sequence[Blocks], tokens: int | None, shapes: int = 1, in_pools: bool = False
+        self, shard: _CommonShard, tables: Sequence[Blocks], tokens: int | None, max_shapes: int = 1, in_pools: bool = False
     ) -> None:
-        held = min([len(table) * layout.block_tokens for table, layout in zip(tables, share.pools.layouts, strict=True)])
-        self._held = held if tokens is None else min(held, tokens)
+        capacity = min([len(table) * layout.block_tokens for table, layout in zip(tables, shard.pools.layouts, strict=True)])
+        self._max_tokens = capacity if tokens is None else min(capacity, tokens)
         self._tokens = tokens
-        self._share = share
-        self._walk = Walk(share.pools, tables, shapes, in_pools)
+        self._shard = shard
+        self._walk = Walk(shard.pools, tables, max_shapes, in_pools)
 
     @property
     def whole(self) -> PagesReady:
-        return PagesReady(0, self._share.layout.total_layers, 0, self._held)
+        return PagesReady(0, self._shard.layout.total_layers, 0, self._max_tokens)
 
     def of(self, span: PagesReady) -> Planes:
-        """The runs of ``span``, some of which may continue others. Arrays are shared with other answers: do not write to them."""
-        require_span(span, self._share.layout.total_layers, 0, self._held)
-        parts = [self._walk.planes(part) for part in self._share.parts(span, self._tokens)]
+        """Return the byte runs of ``span``, not necessarily coalesced. The arrays are cached and must not be modified."""
+        require_span(span, self._shard.layout.total_layers, 0, self._max_tokens)
+        parts = [self._walk.planes(part) for part in self._shard.parts(span, self._tokens)]
         if len(parts) == 1:
             return parts[0]
-        sides = len(self._share.pools.layouts)
-        return Planes(joined_runs([part.one_by_one() for part in parts], sides), (np.zeros(1, np.int64),) * sides)
+        num_sides = len(self._shard.pools.layouts)
+        return Planes(joined_runs([part.one_by_one() for part in parts], num_sides), (np.zeros(1, np.int64),) * num_sides)
 
 
-class Plans(_Spans):
-    """The plans of one hand-off, span by span: copies from side 0 to side 1. A span's shape is worked out once; other layers have
-    the same runs elsewhere.
+class Plans(_SpanMapper):
+    """Plans the copies of one hand-off span by span, from side 0 (source) to side 1 (destination). Not thread-safe.
 
-    Arguments and errors as for :func:`plan`; ``in_pools``: all blocks are known to be in their pools. Not for several threads at
-    once.
+    The runs for a span's shape are computed once and shifted for other layers. See :func:`plan` for arguments and errors. Set
+    ``in_pools`` to skip bounds checks if the caller has already validated all block IDs.
     """
 
     def __init__(
@@ -246,8 +257,8 @@ class Plans(_Spans):
         *,
         in_pools: bool = False,
     ) -> None:
-        super().__init__(_common_to(src, dst), (src_blocks, dst_blocks), tokens, _SHAPES, in_pools)
+        super().__init__(_common_to(src, dst), (src_blocks, dst_blocks), tokens, _SHAPE_CACHE_SIZE, in_pools)
 
 
-def _common(ranges: list[range]) -> range:
+def _intersect(ranges: list[range]) -> range:
     return range(max(each.start for each in ranges), min(each.stop for each in ranges))

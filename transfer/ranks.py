@@ -1,4 +1,4 @@
-"""Which ranks of a source a target rank takes its KV from. Pure."""
+"""Select the source ranks from which a target rank receives its KV. Pure module."""
 
 from __future__ import annotations
 
@@ -14,37 +14,40 @@ __all__ = ["source_ranks"]
 
 
 def source_ranks(target: Layout, sources: Sequence[Layout]) -> tuple[int, ...]:
-    """Indices into ``sources``, the ranks of one model, ascending: together they hold each head of each layer of ``target`` once.
+    """Select source ranks that together hold every layer and KV head of ``target`` exactly once.
 
-    Of ranks that hold the same, one is taken; which one depends on the target's rank, so that targets spread over them.
+    If several ranks hold the same shard, the target's TP rank picks one, which spreads the load across replicas.
 
-    Raises LayoutMismatchError where a source cannot be copied from, or where some of the target's KV is held by no source or
-    by two that are not copies of each other.
+    Returns:
+        Ascending indices into ``sources``, the layouts of one model's ranks.
+
+    Raises:
+        LayoutMismatchError: A source is incompatible, or the distinct source shards leave a gap or overlap.
     """
-    copies: dict[tuple[range, range], list[int]] = {}
+    replicas: dict[tuple[range, range], list[int]] = {}
     for index, source in enumerate(sources):
         require_compatible(target, source, f"rank {index} of the source")
-        if _common(target.held_layers, source.held_layers) and _common(target.held_heads, source.held_heads):
-            copies.setdefault((source.held_layers, source.held_heads), []).append(index)
-    times = np.zeros((target.layers, target.heads), dtype=np.int64)
-    for layers, heads in copies:
-        times[_within(layers, target.held_layers), _within(heads, target.held_heads)] += 1
-    if (times != 1).any():
-        layer, head = np.argwhere(times != 1)[0].tolist()
+        if _intersect(target.held_layers, source.held_layers) and _intersect(target.held_heads, source.held_heads):
+            replicas.setdefault((source.held_layers, source.held_heads), []).append(index)
+    counts = np.zeros((target.layers, target.heads), dtype=np.int64)
+    for layers, heads in replicas:
+        counts[_relative_slice(layers, target.held_layers), _relative_slice(heads, target.held_heads)] += 1
+    if (counts != 1).any():
+        layer, head = np.argwhere(counts != 1)[0].tolist()
         raise LayoutMismatchError(
-            "the source's ranks do not add up to the model",
+            "the source ranks do not cover the target's KV exactly once",
             where=Where(stage=Stage.CONNECT),
-            why=f"head {target.held_heads[head]} of layer {target.held_layers[layer]} is held {times[layer, head]} times",
-            hint="Name each rank of the source once, all with one split of layers and heads.",
+            why=f"head {target.held_heads[head]} of layer {target.held_layers[layer]} is held {counts[layer, head]} times",
+            hint="List every source rank once, all with the same tensor- and pipeline-parallel sizes.",
         )
-    return tuple(sorted(same[target.tp_rank % len(same)] for same in copies.values()))
+    return tuple(sorted(ranks[target.tp_rank % len(ranks)] for ranks in replicas.values()))
 
 
-def _common(ours: range, theirs: range) -> range:
+def _intersect(ours: range, theirs: range) -> range:
     return range(max(ours.start, theirs.start), min(ours.stop, theirs.stop))
 
 
-def _within(part: range, whole: range) -> slice:
-    """``part`` as indices of ``whole``, which it shares something with."""
-    both = _common(part, whole)
-    return slice(both.start - whole.start, both.stop - whole.start)
+def _relative_slice(part: range, whole: range) -> slice:
+    """Return the non-empty intersection of ``part`` and ``whole`` as a slice relative to the start of ``whole``."""
+    overlap = _intersect(part, whole)
+    return slice(overlap.start - whole.start, overlap.stop - whole.start)

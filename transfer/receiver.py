@@ -1,11 +1,11 @@
-"""Taking pages: listens for peers, on a unix socket for those of this machine and on TCP for all others.
+"""Receive KV pages: listen on a Unix socket for same-host peers and on TCP for all others.
 
-A connection that was greeted is the native endpoint's, which places what fits an open window and refuses the rest. One
-thread waits for what the endpoint tells and passes it on to the gate.
+After the handshake, the native endpoint serves the connection. It applies writes that fall within an open window and rejects the
+rest. One thread forwards the endpoint's events to the :class:`Gate`.
 
-A peer that stalls within a write keeps the window from being quiet, and so the blocks of a grant that is over in quarantine.
-The endpoint gives it half a second from the closing of the window; then its stream is ended, which is as quiet. A peer that
-shares memory cannot stall: we copy its pages.
+A peer that stalls in the middle of a write keeps the window from quiescing, which holds a failed grant's blocks in quarantine.
+The endpoint therefore closes that stream 0.5 seconds after the window closes. A shared-memory peer cannot stall a write, because
+the receiver does the copying.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ __all__ = ["Gate", "Receiver"]
 
 log = logging.getLogger(__name__)
 
-_MOST_CONNECTIONS = 1024
+_MAX_CONNECTIONS = 1024
 _BACKLOG = 128
-_AFTER_FAILURE_SECONDS = 0.05
-_EVENTS_SECONDS = 60.0
-# How the endpoint answers what it refuses. All else that it says is no refusal.
-_REASONS: dict[Status, Reason | Refusal] = {
+_ACCEPT_RETRY_SECONDS = 0.05
+_EVENT_POLL_SECONDS = 60.0
+# Endpoint statuses that count as refusals, and the reason under which each is counted.
+_REFUSAL_REASONS: dict[Status, Reason | Refusal] = {
     Status.STALE_WINDOW: Reason.STALE_GRANT,
     Status.OUTSIDE_WINDOW: Refusal.OUTSIDE_GRANT,
     Status.OUT_OF_RANGE: Refusal.OUTSIDE_MEMORY,
@@ -53,36 +53,43 @@ _REASONS: dict[Status, Reason | Refusal] = {
 _TAG = struct.Struct("<4I")
 
 
-# How a link ends that should have gone on.
-_BROKEN: dict[Status, Reason | Refusal] = {Status.MALFORMED: Reason.PROTOCOL, Status.PEER_LOST: Refusal.INCOMPLETE}
+# Statuses of links that ended abnormally, and the reason under which each is counted.
+_LINK_FAILURE_REASONS: dict[Status, Reason | Refusal] = {Status.MALFORMED: Reason.PROTOCOL, Status.PEER_LOST: Refusal.INCOMPLETE}
 
 
 class Gate(Protocol):
-    """Who decides what arrivals mean: the owner of the grant table. Called from one thread; must not block for long.
+    """Handler for receiver events, implemented by the owner of the grant table.
 
-    A grant's window has the id of the grant. News of a grant that is over is fine.
+    All methods are called from one thread and must return quickly. They must tolerate events for grants that have ended. A window
+    has the same ID as its grant.
     """
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int) -> None:
-        """A write has landed whole in the window; its writer calls it ``span``."""
+        """Handle a completed write of ``nbytes`` bytes that the writer tagged as ``span``."""
 
     def vouched(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where) -> None:
-        """The writer has told the next checksums that the grant asks for; None: it knows of none."""
+        """Handle the writer's next checksums for a grant. None means that the writer does not support checksums."""
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
-        """The window, closed before, is quiet: no write of it is landing any more."""
+        """Handle the quiescence of a closed window: no write to it is still in progress."""
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> None:
-        """The writer gave the grant up, or is gone."""
+        """Handle the writer's abort or disconnection."""
 
 
 class Receiver:
-    """Lets peers reach ``regions`` (borrowed), as far as windows are open and memory is readable; tells ``gate`` of it.
+    """Data-plane server that lets peers write to open windows and read from readable regions.
 
-    ``unix_path`` is created, replacing a socket left there by a dead process, and removed by :meth:`close`.
-    ``tcp_listen`` is "HOST:PORT"; port 0 takes a free one. ``refusals`` counts what is refused.
-    Where ``verify`` is FULL, that is every peer that tells no checksums.
-    Raises ConfigError where one of them cannot be listened on.
+    Args:
+        regions: Memory to serve. The caller keeps ownership.
+        gate: Receives arrival, checksum and failure events.
+        unix_path: Socket to create, replacing a stale one. :meth:`close` removes it.
+        tcp_listen: HOST:PORT to listen on. Port 0 selects a free port.
+        refusals: Counts rejected connections and operations.
+        verify: With FULL, peers that do not send checksums are rejected.
+
+    Raises:
+        ConfigError: A listening socket cannot be created.
     """
 
     def __init__(
@@ -104,11 +111,11 @@ class Receiver:
         self._unix_path = unix_path
         self._refusals = refusals
         self._verify = verify
-        self._refused = refusals.at(Port.DATA)
-        self._counted = dict.fromkeys(_REASONS, 0)
+        self._count_refusal = refusals.at(Port.DATA)
+        self._counted = dict.fromkeys(_REFUSAL_REASONS, 0)
         self._lock = threading.Lock()
-        self._greetings: dict[Greeting, threading.Thread] = {}
-        self._ending: set[int] = set()  # links that are not listened to any more
+        self._handshakes: dict[Greeting, threading.Thread] = {}
+        self._ending: set[int] = set()  # links being dropped, whose control messages are ignored
         self._closed = threading.Event()
         self._dropped = threading.Event()
         self._wake_read, self._wake_write = os.pipe()
@@ -120,18 +127,18 @@ class Receiver:
         except ConfigError:
             self._close_listeners()
             raise
-        self._acceptor = threading.Thread(target=self._accept, name="kvferry-accept", daemon=True)
-        self._hearer = threading.Thread(target=self._hear, name="kvferry-arrivals", daemon=True)
+        self._acceptor = threading.Thread(target=self._accept_loop, name="kvferry-accept", daemon=True)
+        self._dispatcher = threading.Thread(target=self._dispatch_events, name="kvferry-arrivals", daemon=True)
         self._acceptor.start()
-        self._hearer.start()
+        self._dispatcher.start()
 
     @property
     def tcp_port(self) -> int:
-        """The port really listened on."""
+        """The TCP port that the listener is bound to."""
         return int(self._listeners[1].getsockname()[1])
 
     def close(self) -> None:
-        """Stop listening, end all links that peers made. Nothing of them lands after this, and the gate hears no more."""
+        """Stop listening and close all inbound links. No writes or gate calls happen after this returns."""
         with self._lock:
             if self._closed.is_set():
                 return
@@ -140,22 +147,22 @@ class Receiver:
         self._acceptor.join()
         self._close_listeners()
         with self._lock:
-            greetings = list(self._greetings.items())
-        for greeting, _ in greetings:
-            greeting.stop()
-        for _, thread in greetings:
+            handshakes = list(self._handshakes.items())
+        for handshake, _ in handshakes:
+            handshake.stop()
+        for _, thread in handshakes:
             thread.join()
         self._peers.drop_all()
         self._dropped.set()
         self._regions.endpoint.wake()
-        self._hearer.join()
+        self._dispatcher.join()
         self.count_refused()
 
     def count_refused(self) -> None:
-        """Bring the count of refusals up to date: the endpoint refuses writes and reads without a word to anybody else."""
+        """Update the refusal counters from the native endpoint, which emits no events for rejected reads and writes."""
         with self._lock:
             refused = self._regions.endpoint.refused
-            for status, reason in _REASONS.items():
+            for status, reason in _REFUSAL_REASONS.items():
                 if refused[status] > self._counted[status]:
                     self._refusals.add(Port.DATA, reason, refused[status] - self._counted[status])
                     self._counted[status] = refused[status]
@@ -163,12 +170,12 @@ class Receiver:
     def _close_listeners(self) -> None:
         for listener in self._listeners:
             if listener.family == socket.AF_UNIX and _inode(self._unix_path) == self._unix_inode:
-                self._unix_path.unlink()  # and not one that another process has put there since
+                self._unix_path.unlink()  # The inode check protects a socket that another process has since created.
             listener.close()
         os.close(self._wake_read)
         os.close(self._wake_write)
 
-    def _accept(self) -> None:
+    def _accept_loop(self) -> None:
         with selectors.DefaultSelector() as selector:
             selector.register(self._wake_read, selectors.EVENT_READ)
             for listener in self._listeners:
@@ -177,54 +184,54 @@ class Receiver:
                 for key, _ in selector.select():
                     if key.data is None:
                         return
-                    self._take(key.data)
+                    self._accept_connection(key.data)
 
-    def _take(self, listener: socket.socket) -> None:
+    def _accept_connection(self, listener: socket.socket) -> None:
         try:
             sock, _ = listener.accept()
-        except OSError as error:  # the peer left again, or descriptors ran out: neither ends the listener
-            log.warning("a connection was not taken %s", shown(why=error))
-            self._closed.wait(_AFTER_FAILURE_SECONDS)
+        except OSError as error:  # Keep listening after an aborted connection or descriptor exhaustion.
+            log.warning("could not accept connection %s", shown(why=error))
+            self._closed.wait(_ACCEPT_RETRY_SECONDS)
             return
         sock.setblocking(True)
-        greeting = Greeting(sock, self._identity, self._regions, self._peers, self._refused, self._verify)
+        handshake = Greeting(sock, self._identity, self._regions, self._peers, self._count_refusal, self._verify)
         with self._lock:
-            if len(self._greetings) + len(self._peers) >= _MOST_CONNECTIONS:
-                log.warning("a connection was refused %s", shown(why=f"{_MOST_CONNECTIONS} are open"))
-                self._refused(Reason.OVERLOADED)
+            if len(self._handshakes) + len(self._peers) >= _MAX_CONNECTIONS:
+                log.warning("connection rejected %s", shown(why=f"the limit of {_MAX_CONNECTIONS} connections was reached"))
+                self._count_refusal(Reason.OVERLOADED)
                 sock.close()
                 return
-            thread = threading.Thread(target=self._greet, args=(greeting,), name="kvferry-greet", daemon=True)
-            self._greetings[greeting] = thread
+            thread = threading.Thread(target=self._run_handshake, args=(handshake,), name="kvferry-handshake", daemon=True)
+            self._handshakes[handshake] = thread
         try:
             thread.start()
-        except RuntimeError as error:  # no more threads for now
-            log.warning("a connection was not taken %s", shown(why=error))
+        except RuntimeError as error:  # The thread limit was reached.
+            log.warning("could not accept connection %s", shown(why=error))
             sock.close()
             with self._lock:
-                del self._greetings[greeting]
+                del self._handshakes[handshake]
 
-    def _greet(self, greeting: Greeting) -> None:
+    def _run_handshake(self, handshake: Greeting) -> None:
         try:
-            greeting.run()
+            handshake.run()
         finally:
             with self._lock:
-                del self._greetings[greeting]
+                del self._handshakes[handshake]
 
-    def _hear(self) -> None:
-        """Pass on what the endpoint tells, until all links were dropped and everything that had happened was told."""
+    def _dispatch_events(self) -> None:
+        """Dispatch endpoint events until all links have been dropped and the event queue is empty."""
         while True:
-            last = self._dropped.is_set()
-            events = self._regions.endpoint.events(0.0 if last else _EVENTS_SECONDS)
+            draining = self._dropped.is_set()
+            events = self._regions.endpoint.events(0.0 if draining else _EVENT_POLL_SECONDS)
             for event in events:
                 try:
-                    self._tell(event)
-                except Exception:  # the thread's edge: what follows is to be heard all the same
-                    log.exception("news of a link was lost %s", shown(link=event.link, grant=event.window))
-            if last and not events:
+                    self._handle_event(event)
+                except Exception:  # One failing handler must not block later events.
+                    log.exception("failed to handle link event %s", shown(link=event.link, grant=event.window))
+            if draining and not events:
                 return
 
-    def _tell(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         grant, epoch = GrantId(event.window), Epoch(event.epoch)
         match EventKind(event.kind):
             case EventKind.ARRIVED:
@@ -238,32 +245,36 @@ class Receiver:
                 peer = self._peers.find(event.link)
                 where = peer.where() if peer else Where(stage=Stage.HANDOFF)
                 lost = PeerUnavailableError(
-                    "the connection of the writer ended", where=where, why="its process or the way to it is gone"
+                    "the writer disconnected", where=where, why="its process exited or the network failed"
                 )
                 self._gate.peer_failed(grant, epoch, lost)
             case EventKind.NOTE:
-                self._take_note(event.link, event.data)
+                self._handle_control_message(event.link, event.data)
             case EventKind.LINK_ENDED:
-                self._take_leave(event.link, Status(event.status), event.data.decode(errors="replace"))
+                self._handle_link_ended(event.link, Status(event.status), event.data.decode(errors="replace"))
 
-    def _take_note(self, link: int, data: bytes) -> None:
-        """A writer vouches for its pages, or gives a grant up. Whoever says anything else is not listened to any more."""
+    def _handle_control_message(self, link: int, data: bytes) -> None:
+        """Handle a CHECKSUMS or FAIL control message. Any other message closes the link."""
         if link in self._ending:
             return
         peer = self._peers.find(link)
         try:
             if len(data) < HEAD_BYTES:
-                raise ProtocolError(f"a note of {len(data)} bytes", why=f"its head alone has {HEAD_BYTES}")
-            number, length = decode_head(data[:HEAD_BYTES])
+                raise ProtocolError(f"malformed control message of {len(data)} bytes", why=f"a header needs {HEAD_BYTES}")
+            frame_type, length = decode_head(data[:HEAD_BYTES])
             if length != len(data) - HEAD_BYTES:
-                raise ProtocolError(f"a note of {len(data)} bytes", why=f"it says {length} of them follow its head")
-            frame = decode(number, data[HEAD_BYTES:])
+                raise ProtocolError(
+                    f"malformed control message of {len(data)} bytes", why=f"its header declares a {length}-byte body"
+                )
+            frame = decode(frame_type, data[HEAD_BYTES:])
             if not isinstance(frame, (Fail, Checksums)):
-                raise ProtocolError(f"a peer sent {type(frame).__name__} within a link")
-        except KvferryError as error:  # it is no frame, or one of another version
-            log.warning("a link is ended %s", shown(peer=peer and peer.identity.address, error=error))
-            self._refused(error.reason)
-            # It waits for what the peer's last write does, which may be nothing; the end of the link is told as any other.
+                raise ProtocolError(f"unexpected {type(frame).__name__} frame on an established link")
+        except KvferryError as error:  # The frame is malformed or has another protocol version.
+            log.warning(
+                "closing link after an invalid control message %s", shown(peer=peer and peer.identity.address, error=error)
+            )
+            self._count_refusal(error.reason)
+            # drop() waits for the peer's last write, which may be stalled, so run it on another thread. LINK_ENDED follows.
             self._ending.add(link)
             threading.Thread(target=self._regions.endpoint.drop, args=(link,), name="kvferry-drop", daemon=True).start()
             return
@@ -273,15 +284,15 @@ class Receiver:
             where = peer.where() if peer else Where(stage=Stage.HANDOFF)
             self._gate.vouched(frame.grant, frame.epoch, frame.values, where)
 
-    def _take_leave(self, link: int, status: Status, why: str) -> None:
+    def _handle_link_ended(self, link: int, status: Status, why: str) -> None:
         self._ending.discard(link)
-        if status in _BROKEN:
-            self._refused(_BROKEN[status])
+        if status in _LINK_FAILURE_REASONS:
+            self._count_refusal(_LINK_FAILURE_REASONS[status])
         peer = self._peers.forget(link)
-        # Peers come and go, or we have dropped them; what breaks is news.
+        # Orderly disconnects and local drops are routine, so warn only about failures.
         level = logging.DEBUG if status in (Status.OK, Status.CANCELLED) else logging.WARNING
-        who = {"peer": peer.identity.address, "path": peer.path.value} if peer else {}
-        log.log(level, "link of a peer ended %s", shown(**who, status=status.name, why=why))
+        peer_fields = {"peer": peer.identity.address, "path": peer.path.value} if peer else {}
+        log.log(level, "inbound link closed %s", shown(**peer_fields, status=status.name, why=why))
 
 
 def _inode(path: FilePath) -> int | None:
@@ -301,23 +312,23 @@ def _listen_unix(path: FilePath) -> socket.socket:
         sock.listen(_BACKLOG)
     except OSError as error:
         sock.close()
-        raise ConfigError(f"{path} cannot be listened on", why=str(error), hint="Choose another --socket-dir.") from error
+        raise ConfigError(f"cannot listen on {path}", why=str(error), hint="Choose another --socket-dir.") from error
     return sock
 
 
 def _listen_tcp(address: str) -> socket.socket:
-    hint = "Choose another --data-listen; port 0 takes a free one."
+    hint = "Choose another --data-listen; port 0 selects a free port."
     try:
         host, port = parse_host_port(address)
-        family, kind, protocol, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        family, kind, protocol, _, sockaddr = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{address!r} cannot be listened on", why=str(error), hint=hint) from error
+        raise ConfigError(f"cannot listen on {address!r}", why=str(error), hint=hint) from error
     sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(place)
+        sock.bind(sockaddr)
         sock.listen(_BACKLOG)
     except OSError as error:
         sock.close()
-        raise ConfigError(f"{address} cannot be listened on", why=str(error), hint=hint) from error
+        raise ConfigError(f"cannot listen on {address}", why=str(error), hint=hint) from error
     return sock

@@ -1,7 +1,7 @@
-"""Memory that transfers may touch: ours, registered with the native endpoint and devices, and a peer's as it is.
+"""Register local memory for transfers, and validate the memory that same-host peers share.
 
-A peer on the same machine is not trusted to keep its memory as long as it said. A descriptor sealed against shrinking may be
-mapped; one that is not is read by system call instead, where a truncation gives a short read and not a SIGBUS.
+A peer could truncate a shared file at any time. Only descriptors sealed against shrinking are mapped. Others are read with system
+calls, so that truncation causes a short read instead of SIGBUS.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ __all__ = ["Bytes", "Memory", "Regions", "peer_memories"]
 
 Bytes = npt.NDArray[np.uint8]
 Memory = tuple[int, int, int, int, int, bool]
-"""A peer's region as the native API takes it: (kind, descriptor, process, address, size, readable)."""
+"""A peer's region in the format of the native API: (kind, fd, pid, address, size, readable)."""
 
 _NO_DESCRIPTOR = -1
-_BLOCK_BYTES = 512  # of stat's st_blocks, whatever the file system
+_BLOCK_BYTES = 512  # unit of st_blocks on every file system
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +41,15 @@ class _Region:
     memory: Bytes
 
 
-_NOWHERE = _Region(RegionInfo(0, RegionKind.PROCESS, 0, False), _NO_DESCRIPTOR, np.empty(0, dtype=np.uint8))
+_EMPTY_REGION = _Region(RegionInfo(0, RegionKind.PROCESS, 0, False), _NO_DESCRIPTOR, np.empty(0, dtype=np.uint8))
 
 
 class Regions:
-    """One native endpoint, what is registered with it, and what peers are told of that. Thread-safe.
+    """Owns a native endpoint and the memory regions registered with it. Thread-safe.
 
-    ``copy_threads``: threads that copy for peers on this machine; 0 takes as many as the machine has cores, up to a bound.
-    ``ports``: RDMA ports to open; all regions are registered with their devices too.
+    Args:
+        copy_threads: Number of threads for shared-memory copies. 0 uses one per core, up to a limit.
+        ports: RDMA ports to open. Every region is also registered with their devices.
     """
 
     def __init__(self, copy_threads: int = 0, ports: Sequence[Port] = ()) -> None:
@@ -56,19 +57,24 @@ class Regions:
         self.endpoint = native.Endpoint(copy_threads)
         self._lock = threading.Lock()
         self._regions: dict[int, _Region] = {}
-        self._given_up: set[int] = set()
+        self._deregistered: set[int] = set()
 
     def register(self, memory: Bytes, fd: int | None = None, *, readable: bool = True) -> int:
-        """Let transfers touch ``memory``; its id, counted from 0.
+        """Register ``memory`` for transfers and return its region ID. IDs count from 0.
 
-        ``fd``: the file that ``memory`` maps from its start, borrowed until :meth:`deregister`; without one, a peer on this
-        machine reads the memory of the process, where the kernel permits. ``readable``: whether peers may READ it.
-        Raises InternalError where MAX_REGIONS have been registered.
+        Args:
+            memory: The buffer to register.
+            fd: File that ``memory`` maps from offset 0. Keep it open until :meth:`deregister`. Without it, same-host peers use
+                process_vm_readv, if the kernel permits.
+            readable: Whether peers may READ the region.
+
+        Raises:
+            InternalError: MAX_REGIONS regions have already been registered.
         """
-        kind = RegionKind.PROCESS if fd is None else RegionKind.MEMFD if _cannot_shrink(fd) else RegionKind.FILE
+        kind = RegionKind.PROCESS if fd is None else RegionKind.MEMFD if _is_shrink_sealed(fd) else RegionKind.FILE
         with self._lock:
             if len(self._regions) >= MAX_REGIONS:
-                raise InternalError(f"more than {MAX_REGIONS} regions are registered")
+                raise InternalError(f"cannot register more than {MAX_REGIONS} regions")
             region = self.endpoint.register(memory, remote_read=readable)
             self.adapters.register(region, memory, readable=readable)
             info = RegionInfo(len(memory), kind, memory.ctypes.data, readable)
@@ -76,25 +82,28 @@ class Regions:
         return region
 
     def deregister(self, region: int, seconds: float) -> bool:
-        """Admit no new transfer of it, and wait for those under way; False while there still are some: call it again."""
+        """Reject new transfers on ``region`` and wait up to ``seconds`` for those in flight.
+
+        Returns False if some are still in flight, in which case the caller must call this again.
+        """
         with self._lock:
-            if region in self._given_up:
+            if region in self._deregistered:
                 return True
-            self._regions[region] = _NOWHERE
-        quiet = self.endpoint.deregister(region, seconds)
-        if quiet:
+            self._regions[region] = _EMPTY_REGION
+        drained = self.endpoint.deregister(region, seconds)
+        if drained:
             self.adapters.deregister(region)
             with self._lock:
-                self._given_up.add(region)
-        return quiet
+                self._deregistered.add(region)
+        return drained
 
     def memory(self, region: int) -> Bytes:
-        """What was registered under this id; empty where it is not any more."""
+        """Return the buffer of ``region``, or an empty array if it has been deregistered."""
         with self._lock:
             return self._regions[region].memory
 
     def told(self, path: Path) -> tuple[RegionInfo, ...]:
-        """What a peer is told of our regions, by id. Addresses are nobody's business on another machine."""
+        """Return the regions to advertise to a peer, indexed by ID. Virtual addresses are disclosed only over shm."""
         with self._lock:
             infos = [self._regions[region].info for region in sorted(self._regions)]
         if path is Path.SHM:
@@ -102,59 +111,66 @@ class Regions:
         return tuple(RegionInfo(info.size, info.kind, 0, info.readable) for info in infos)
 
     def descriptors(self, *, readable_only: bool) -> list[int]:
-        """The descriptors, borrowed, that go to a peer on this machine beside :meth:`told`."""
+        """Return the file descriptors to send to a same-host peer along with :meth:`told`. Do not close them."""
         with self._lock:
             regions = [self._regions[region] for region in sorted(self._regions)]
         return [r.fd for r in regions if r.info.has_descriptor and (r.info.readable or not readable_only)]
 
     def rails(self) -> tuple[RailUse, ...]:
-        """What leaves by each RDMA port."""
+        """Return the outgoing traffic statistics of each RDMA port."""
         return self.adapters.uses.counts()
 
     def close(self) -> None:
-        """End all transfers and links; nothing of our memory is touched after this."""
+        """End all transfers and links. Registered memory is not accessed after this returns."""
         self.endpoint.close()
         self.adapters.close()
         with self._lock:
-            self._regions = dict.fromkeys(self._regions, _NOWHERE)
+            self._regions = dict.fromkeys(self._regions, _EMPTY_REGION)
 
 
 def peer_memories(infos: Sequence[RegionInfo], fds: Sequence[int], pid: int, *, readable_only: bool) -> list[Memory]:
-    """A peer's regions for the native API; ``fds``, borrowed, came beside ``infos``, and ``pid`` is the peer's process.
+    """Validate a same-host peer's regions and convert them for the native API.
 
-    ``readable_only``: descriptors of other regions did not come. Raises ProtocolError where the two do not fit.
+    Args:
+        infos: The regions that the peer advertised.
+        fds: The descriptors sent with them. The caller keeps ownership.
+        pid: The peer's process ID.
+        readable_only: Whether the peer sent descriptors only for its readable regions.
+
+    Raises:
+        ProtocolError: The descriptors do not match the regions.
     """
-    passed = [info.has_descriptor and (info.readable or not readable_only) for info in infos]
-    if sum(passed) != len(fds):
-        raise ProtocolError(f"{len(fds)} descriptors of regions came", why=f"{sum(passed)} were told of")
-    rest = iter(fds)
-    return [_memory(info, next(rest) if has else _NO_DESCRIPTOR, pid) for info, has in zip(infos, passed, strict=True)]
+    has_fd = [info.has_descriptor and (info.readable or not readable_only) for info in infos]
+    if sum(has_fd) != len(fds):
+        raise ProtocolError(f"received {len(fds)} region descriptors", why=f"the peer advertised {sum(has_fd)}")
+    fd_iter = iter(fds)
+    return [_convert_region(info, next(fd_iter) if has else _NO_DESCRIPTOR, pid) for info, has in zip(infos, has_fd, strict=True)]
 
 
-def _memory(info: RegionInfo, fd: int, pid: int) -> Memory:
+def _convert_region(info: RegionInfo, fd: int, pid: int) -> Memory:
     if fd == _NO_DESCRIPTOR:
-        known = info.size > 0 and info.kind is RegionKind.PROCESS
+        in_process = info.size > 0 and info.kind is RegionKind.PROCESS
         return (
             RegionKind.PROCESS.value,
             fd,
-            pid if known else 0,
-            info.address if known else 0,
+            pid if in_process else 0,
+            info.address if in_process else 0,
             info.size,
-            info.readable and known,
+            info.readable and in_process,
         )
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode):
-        raise ProtocolError("a descriptor was passed that is no file")
+        raise ProtocolError("a region descriptor from the peer is not a regular file")
     if status.st_size < info.size:
-        raise ProtocolError(f"a region's file of {status.st_size} bytes", why=f"{info.size} were told")
-    # A page of the file that was never written would be taken from the machine when it is read through a mapping, for us to pay.
-    whole = status.st_blocks * _BLOCK_BYTES >= status.st_size
-    kind = RegionKind.MEMFD if _cannot_shrink(fd) and whole else RegionKind.FILE
+        raise ProtocolError(f"a region's backing file has only {status.st_size} bytes", why=f"the peer advertised {info.size}")
+    # Do not map a sparse file: reading a hole through the mapping would allocate memory charged to this process.
+    fully_allocated = status.st_blocks * _BLOCK_BYTES >= status.st_size
+    kind = RegionKind.MEMFD if _is_shrink_sealed(fd) and fully_allocated else RegionKind.FILE
     return (kind.value, fd, 0, 0, info.size, info.readable)
 
 
-def _cannot_shrink(fd: int) -> bool:
+def _is_shrink_sealed(fd: int) -> bool:
     try:
         return bool(fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK)
-    except OSError:  # a file that cannot be sealed at all
+    except OSError:  # The file does not support seals.
         return False

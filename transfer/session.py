@@ -1,8 +1,8 @@
-"""One outgoing hand-off: what is announced, on its way and arrived, and how it ends. Pure: ``now`` is an argument.
+"""State machine for one outgoing hand-off. Pure module: ``now`` is an argument.
 
-A session is OPEN while pages are announced, CLOSING when all were, FAILING when it will fail but frames of it are still on
-their way (our pages may be being read), and then DONE or FAILED, once. Before it is DONE, the target is told the checksums that
-it asked for. What leads from where to where stands in :data:`TRANSITIONS`.
+A session is OPEN while the engine announces pages, and CLOSING after the last announcement. It becomes DONE when all pages have
+arrived and the required checksums have been sent. After an error it stays FAILING while frames are in flight, because the source
+pages may still be read, and then becomes FAILED. :data:`TRANSITIONS` lists all transitions.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from kvferry.types import NodeAddress, Path
 __all__ = ["BACKGROUND_FRAME_BYTES", "FRAME_BYTES", "MAX_WAITING_FRAMES", "TRANSITIONS", "Session", "SessionState"]
 
 FRAME_BYTES = 4 << 20
-"""Most payload of one frame, which is one batch: a turn of its hand-off. With 1 MiB, what a frame costs in Python shows."""
+"""Maximum payload of a frame, the unit of scheduling. At 1 MiB the per-frame Python overhead becomes noticeable."""
 
 BACKGROUND_FRAME_BYTES = 1 << 20
-"""The same for what nobody waits for: one slice of the native core, which is what a more urgent frame waits for."""
+"""Maximum payload of a background frame. It equals one native slice, which bounds the delay of higher-priority frames."""
 
 MAX_WAITING_FRAMES = 1024
-"""Frames of one hand-off that wait to be sent, at most; more are not taken."""
+"""Maximum number of queued frames per hand-off before backpressure applies."""
 
 
 class SessionState(Enum):
@@ -46,11 +46,11 @@ class SessionState(Enum):
 class Event(Enum):
     ANNOUNCED_ALL = auto()
     ALL_ARRIVED = auto()
-    """pages, and checksums where some are owed"""
+    """All pages have arrived and any required checksums have been sent."""
     BROKE = auto()
-    """it will fail, and frames are on their way"""
+    """The hand-off failed with frames still in flight."""
     BROKE_QUIET = auto()
-    """it fails, and nothing is on its way"""
+    """The hand-off failed and no frame is in flight."""
 
 
 _S = SessionState
@@ -67,9 +67,12 @@ TRANSITIONS: dict[tuple[SessionState, Event], SessionState] = {
 
 
 class Session:
-    """``layout`` is that of the source pool, ``detail`` what slows the path, ``frame_bytes`` the most payload of a frame.
+    """Tracks the queued, in-flight and acknowledged pages of one hand-off. Times are seconds on a monotonic clock.
 
-    ``now`` is seconds of one monotonic clock.
+    Args:
+        layout: Layout of the source pool.
+        detail: The reason why the path is slow, if any. It is copied into the report.
+        frame_bytes: Maximum payload of a frame.
     """
 
     def __init__(
@@ -88,15 +91,15 @@ class Session:
         self._detail = detail
         self._frame_bytes = frame_bytes
         self._cell_bytes = layout.tensors * layout.token_bytes
-        self._claimed = Coverage(layout.layers)
-        self._owes_checksums = bool(checked_blocks(ticket.layout, ticket.grant))
-        self._waiting: deque[PagesReady] = deque()
+        self._announced = Coverage(layout.layers)
+        self._checksums_pending = bool(checked_blocks(ticket.layout, ticket.grant))
+        self._queued: deque[PagesReady] = deque()
         self._next: tuple[PagesReady, int] | None = None
-        self._on_way: dict[int, PagesReady] = {}
+        self._in_flight: dict[int, PagesReady] = {}
         self._error: KvferryError | None = None
         self._state = SessionState.OPEN
-        self._bytes = self._pages = self._arrived_cells = 0
-        self._moving_since = self._moving_seconds = 0.0
+        self._bytes = self._num_pages = self._arrived_cells = 0
+        self._busy_since = self._transfer_seconds = 0.0
         self._last_ready: float | None = None
         self._last_ack: float | None = None
 
@@ -106,128 +109,132 @@ class Session:
 
     @property
     def error(self) -> KvferryError | None:
-        """Why it fails or failed."""
+        """The first error that the session encountered, or None."""
         return self._error
 
     def late(self, where: Where) -> DeadlineExceededError:
-        """The error of a session that has not ended in time: it says what is missing."""
-        if self._on_way or self._waiting:
-            why = f"{len(self._on_way)} frames were on their way to the peer and {len(self._waiting)} waited behind them"
-            hint = "Look whether the peer is stopped or overloaded, or allow more time."
+        """Build a timeout error that explains what the session was waiting for."""
+        if self._in_flight or self._queued:
+            why = f"{len(self._in_flight)} frames were in flight and {len(self._queued)} were queued"
+            hint = "Check whether the peer is stalled or overloaded, or increase the timeout."
         else:
-            missing = self._owed() - self._claimed.cells
-            why = f"{missing} of {self._owed()} pages' tokens were not computed yet" if missing else "its end was never announced"
+            num_missing = self._count_expected_cells() - self._announced.cells
+            why = (
+                f"{num_missing} of {self._count_expected_cells()} (layer, token) pairs were not computed yet"
+                if num_missing
+                else "the worker never marked the hand-off as finished"
+            )
             if self.needs_checksums:
                 why = "the checksums of its blocks were not computed yet"
-            hint = "Look at the worker that computes them, or allow more time."
-        return DeadlineExceededError("the hand-off did not end in time", where=where, why=why, hint=hint)
+            hint = "Check the prefill worker, or increase the timeout."
+        return DeadlineExceededError("the hand-off timed out", where=where, why=why, hint=hint)
 
     @property
     def has_frames(self) -> bool:
-        """Whether :meth:`take` has something."""
-        return bool(self._waiting)
+        """Whether a frame is queued for :meth:`take`."""
+        return bool(self._queued)
 
     @property
     def has_room(self) -> bool:
-        """Whether :meth:`ready` takes a small span now."""
-        return len(self._waiting) < MAX_WAITING_FRAMES
+        """Whether :meth:`ready` can accept at least one more frame."""
+        return len(self._queued) < MAX_WAITING_FRAMES
 
     @property
     def on_way(self) -> tuple[int, ...]:
-        """The frames on their way, by the ids they were taken with."""
-        return tuple(self._on_way)
+        """The IDs of the frames in flight."""
+        return tuple(self._in_flight)
 
     def ready(self, span: PagesReady, now: float) -> bool:
-        """Pages are written at the source. False, and nothing taken, where too many wait already.
+        """Queue the written pages of ``span``. Return False, and accept nothing, if the queue is full.
 
-        Raises the error the session fails with, and ProtocolError for pages that are not owed, come twice or come late.
+        Raises:
+            ProtocolError: The span is outside the grant, is a duplicate, or follows :meth:`finish`.
+            KvferryError: The session has already failed with this error.
         """
         if self._error is not None:
             raise self._error
         if self._state is not SessionState.OPEN:
-            raise ProtocolError(
-                "pages are announced after the last ones", why="whoever computes them said that there are no more"
-            )
+            raise ProtocolError("cannot announce more pages", why="the worker has already marked the hand-off as finished")
         grant = self._ticket.grant
         require_span(span, self._layout.layers, grant.cached_tokens, grant.tokens)
         frames = [span] if self._size(span) <= self._frame_bytes else list(split(self._layout, span, self._frame_bytes))
-        # A span of more frames than the bound is taken when nothing else waits: else it never could be.
-        if self._waiting and len(self._waiting) + len(frames) > MAX_WAITING_FRAMES:
+        # An empty queue accepts any span. Otherwise a span larger than the limit could never be sent.
+        if self._queued and len(self._queued) + len(frames) > MAX_WAITING_FRAMES:
             return False
-        self._claimed.claim(span)
-        self._waiting.extend(frames)
+        self._announced.claim(span)
+        self._queued.extend(frames)
         self._next = None
         self._last_ready = now
         return True
 
     @property
     def next_bytes(self) -> int:
-        """Bytes of the frame that :meth:`take` would give."""
+        """The size in bytes of the frame that :meth:`take` would return."""
         return self._size(self._next_frame()[0])
 
     def take(self, frame_id: int, now: float) -> PagesReady:
-        """The next frame, on its way from now on as ``frame_id``. Waiting frames of neighbouring layers go as one."""
+        """Dequeue the next frame and mark it as in flight under ``frame_id``. Queued frames of adjacent layers are merged."""
         frame, count = self._next_frame()
         for _ in range(count):
-            self._waiting.popleft()
+            self._queued.popleft()
         self._next = None
-        if not self._on_way:
-            self._moving_since = now
-        self._on_way[frame_id] = frame
+        if not self._in_flight:
+            self._busy_since = now
+        self._in_flight[frame_id] = frame
         return frame
 
     def landed(self, frame_id: int, error: KvferryError | None, now: float) -> None:
-        """A frame on its way has ended, with ``error`` if it does not count. Raises InternalError for one that is not."""
-        frame = self._on_way.pop(frame_id, None)
+        """Record a frame's completion, with ``error`` if it failed. Raises InternalError if the frame is not in flight."""
+        frame = self._in_flight.pop(frame_id, None)
         if frame is None:
-            raise InternalError(f"frame {frame_id} of a hand-off has ended, and is not on its way")
-        if not self._on_way:
-            self._moving_seconds += now - self._moving_since
+            raise InternalError(f"received a completion for hand-off frame {frame_id}, which is not in flight")
+        if not self._in_flight:
+            self._transfer_seconds += now - self._busy_since
         if error is None:
             self._bytes += self._size(frame)
-            self._pages += self._pages_of(frame)
+            self._num_pages += self._count_pages(frame)
             self._arrived_cells += frame.layers * frame.tokens
             self._last_ack = now
         else:
-            self._break(error)
-        self._settle()
+            self._record_error(error)
+        self._advance()
 
     def finish(self) -> None:
-        """No more pages will be announced. Fails the session with ProtocolError where some are still owed."""
+        """Mark the end of announcements. The session fails with ProtocolError if any expected page was not announced."""
         if self._error is not None:
             return
-        self._move(Event.ANNOUNCED_ALL)
-        if self._claimed.cells != self._owed():
-            missing = self._owed() - self._claimed.cells
-            what = f"{missing} of {self._owed()} pages' tokens were never announced"
-            self._break(ProtocolError(what, why="whoever computes them said that there are no more"))
-        self._settle()
+        self._transition(Event.ANNOUNCED_ALL)
+        if self._announced.cells != self._count_expected_cells():
+            num_missing = self._count_expected_cells() - self._announced.cells
+            what = f"{num_missing} of {self._count_expected_cells()} (layer, token) pairs were never announced"
+            self._record_error(ProtocolError(what, why="the worker has already marked the hand-off as finished"))
+        self._advance()
 
     @property
     def needs_checksums(self) -> bool:
-        """Whether all pages are written, and :meth:`vouched` is waited for."""
-        return self._state is SessionState.CLOSING and self._owes_checksums
+        """Whether all pages have been announced and their checksums still have to be sent."""
+        return self._state is SessionState.CLOSING and self._checksums_pending
 
     def vouched(self) -> None:
-        """The target is told the checksums of what was sent."""
-        self._owes_checksums = False
-        self._settle()
+        """Record that the checksums have been sent to the target."""
+        self._checksums_pending = False
+        self._advance()
 
     def fail(self, error: KvferryError) -> None:
-        """Give up, unless it has ended. What waits is dropped; what is on its way is waited for."""
+        """Fail the session unless it has ended. Queued frames are dropped; in-flight frames must still complete."""
         if not self._state.ended:
-            self._break(error)
-            self._settle()
+            self._record_error(error)
+            self._advance()
 
     def lose(self, error: KvferryError, now: float) -> None:
-        """Give up, and nothing is on its way any more: the link has ended."""
-        if self._on_way:
-            self._moving_seconds += now - self._moving_since
-            self._on_way.clear()
+        """Fail the session after its link has closed, without waiting for in-flight frames."""
+        if self._in_flight:
+            self._transfer_seconds += now - self._busy_since
+            self._in_flight.clear()
         self.fail(error)
 
     def report(self) -> HandoffReport:
-        """What has moved so far."""
+        """Return the transfer statistics so far."""
         tail = 0.0
         if self._last_ready is not None and self._last_ack is not None:
             tail = max(0.0, self._last_ack - self._last_ready)
@@ -239,76 +246,82 @@ class Session:
             path=self._path,
             tokens=grant.tokens,
             bytes=self._bytes,
-            pages=self._pages,
-            transfer_seconds=self._moving_seconds,
+            pages=self._num_pages,
+            transfer_seconds=self._transfer_seconds,
             tail_seconds=tail,
             detail=self._detail,
         )
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where the session contradicts itself."""
-        self._claimed.check_invariants()
-        moving = sum(frame.layers * frame.tokens for frame in self._waiting)
-        moving += sum(frame.layers * frame.tokens for frame in self._on_way.values())
+        """Raise AssertionError if the internal state is inconsistent."""
+        self._announced.check_invariants()
+        pending = sum(frame.layers * frame.tokens for frame in self._queued)
+        pending += sum(frame.layers * frame.tokens for frame in self._in_flight.values())
         failing = self._state in (SessionState.FAILING, SessionState.FAILED)
-        hold_true((self._error is not None) == failing, "an error is known from the first moment of failing")
+        hold_true((self._error is not None) == failing, "an error is set exactly in FAILING and FAILED")
         if failing:
-            hold_true(not self._waiting, "nothing more is sent of what fails")
+            hold_true(not self._queued, "a failed session has no queued frames")
         else:
-            hold_true(self._claimed.cells == self._arrived_cells + moving, "what was announced arrived or is still to")
-        hold_true(bool(self._on_way) or self._state is not SessionState.FAILING, "failing is waiting for quiet")
-        hold_true(not (self._state.ended and moving), "nothing moves after the end")
-        whole = self._arrived_cells == self._owed()
-        done = whole and not self._owes_checksums
-        hold_true(done or self._state is not SessionState.DONE, "done is all pages arrived, and their checksums told")
+            hold_true(self._announced.cells == self._arrived_cells + pending, "announced pages have arrived or are pending")
+        hold_true(bool(self._in_flight) or self._state is not SessionState.FAILING, "FAILING has frames in flight")
+        hold_true(not (self._state.ended and pending), "an ended session has no pending frames")
+        all_arrived = self._arrived_cells == self._count_expected_cells()
+        done = all_arrived and not self._checksums_pending
+        hold_true(done or self._state is not SessionState.DONE, "DONE implies that all pages and checksums were sent")
 
     def _next_frame(self) -> tuple[PagesReady, int]:
-        """What goes next, and how many of the waiting frames that is."""
+        """Return the next frame to send and the number of queued frames merged into it."""
         if self._next is None:
-            first, layers, count = self._waiting[0], 0, 0
-            most = self._frame_bytes // max(1, self._size(first) // first.layers)
-            for frame in self._waiting:
-                same = (frame.first_token, frame.tokens) == (first.first_token, first.tokens)
-                if count and not (same and frame.first_layer == first.first_layer + layers and layers + frame.layers <= most):
+            first, layers, count = self._queued[0], 0, 0
+            max_layers = self._frame_bytes // max(1, self._size(first) // first.layers)
+            for frame in self._queued:
+                same_tokens = (frame.first_token, frame.tokens) == (first.first_token, first.tokens)
+                if count and not (
+                    same_tokens and frame.first_layer == first.first_layer + layers and layers + frame.layers <= max_layers
+                ):
                     break
                 layers, count = layers + frame.layers, count + 1
-            whole = first if count == 1 else PagesReady(first.first_layer, layers, first.first_token, first.tokens)
-            self._next = (whole, count)
+            merged = first if count == 1 else PagesReady(first.first_layer, layers, first.first_token, first.tokens)
+            self._next = (merged, count)
         return self._next
 
     def _size(self, span: PagesReady) -> int:
-        """Bytes of a span. Only with windows do they depend on more than its size."""
+        """Return the size of ``span`` in bytes. Its position matters only if the layout has sliding windows."""
         if self._layout.windows:
             return span_bytes(self._layout, span)
         return span.layers * span.tokens * self._cell_bytes
 
-    def _owed(self) -> int:
+    def _count_expected_cells(self) -> int:
         grant = self._ticket.grant
         return self._layout.layers * (grant.tokens - grant.cached_tokens)
 
-    def _pages_of(self, frame: PagesReady) -> int:
-        """Pages of the target that ``frame`` is the first to write to, so that each is counted once."""
+    def _count_pages(self, frame: PagesReady) -> int:
+        """Count the target pages whose first uncached token is in ``frame``, so that each page is counted once."""
         size, cached = self._ticket.layout.block_tokens, self._ticket.grant.cached_tokens
         end = frame.first_token + frame.tokens
-        blocks = -(-end // size) - -(-frame.first_token // size)
-        blocks += frame.first_token == cached and cached % size != 0
-        return blocks * frame.layers * self._layout.tensors
+        num_blocks = -(-end // size) - -(-frame.first_token // size)
+        num_blocks += frame.first_token == cached and cached % size != 0
+        return num_blocks * frame.layers * self._layout.tensors
 
-    def _break(self, error: KvferryError) -> None:
+    def _record_error(self, error: KvferryError) -> None:
         if self._error is None:
             self._error = error
-        self._waiting.clear()
+        self._queued.clear()
         self._next = None
 
-    def _settle(self) -> None:
-        """Take the step that what is on its way allows."""
+    def _advance(self) -> None:
+        """Move to FAILING, FAILED or DONE if the recorded error and the outstanding work call for it."""
         if self._error is not None:
-            self._move(Event.BROKE if self._on_way else Event.BROKE_QUIET)
-        elif self._state is SessionState.CLOSING and self._arrived_cells == self._owed() and not self._owes_checksums:
-            self._move(Event.ALL_ARRIVED)
+            self._transition(Event.BROKE if self._in_flight else Event.BROKE_QUIET)
+        elif (
+            self._state is SessionState.CLOSING
+            and self._arrived_cells == self._count_expected_cells()
+            and not self._checksums_pending
+        ):
+            self._transition(Event.ALL_ARRIVED)
 
-    def _move(self, event: Event) -> None:
+    def _transition(self, event: Event) -> None:
         target = TRANSITIONS.get((self._state, event))
         if target is None:
-            raise InternalError(f"a hand-off cannot take {event.name} while it is {self._state.name}")
+            raise InternalError(f"hand-off cannot handle event {event.name} in state {self._state.name}")
         self._state = target

@@ -1,7 +1,7 @@
-"""Whole messages over stream sockets: all of it, in a bounded time, with no copy on the way.
+"""Send and receive complete messages on stream sockets, with timeouts and without intermediate copies.
 
-Sockets stay in blocking mode and time out in the kernel (SO_RCVTIMEO), so that a whole payload is one system call. All
-functions raise OSError: TimeoutError where the time is over, ConnectionError where the other side has closed.
+Sockets stay in blocking mode and use kernel timeouts (SO_RCVTIMEO), so a payload needs only one system call. I/O functions raise
+OSError: TimeoutError on a timeout, and ConnectionError if the peer closed the connection.
 """
 
 from __future__ import annotations
@@ -31,87 +31,86 @@ __all__ = [
 ]
 
 FRAME_SECONDS = 10.0
-"""A frame that has begun is here within this, or its connection is given up."""
+"""Time allowed for the rest of a frame to arrive after its first byte. The connection is dropped on a timeout."""
 
 _IOV_MAX = os.sysconf("SC_IOV_MAX")
 _SCRATCH_BYTES = 256 << 10
 _TIMEVAL = struct.Struct("@ll")
 
-# A machine that is gone is noticed after about ten seconds, on a connection that is idle as on one that is sending.
-_IDLE_SECONDS = 4
-_PROBE_SECONDS = 2
-_PROBES = 3
+# These settings detect a dead host in about 10 seconds, on both idle and sending connections.
+_KEEPALIVE_IDLE_SECONDS = 4
+_KEEPALIVE_INTERVAL_SECONDS = 2
+_KEEPALIVE_PROBES = 3
 _UNACKED_MILLISECONDS = 10_000
 
-# Between two sockets of one machine a long queue only drives bytes out of the cache before they are read. Two streams, 1 MiB
-# pages, GB/s read/write beside bare sockets in the same run: 3.4/3.6 (3.3/3.2) without it, 4.0/5.5 (3.6/3.4) with it. Over a
-# network the kernel's own choice follows the round trip and stays.
+# On the same host, a large send buffer only evicts data from the CPU cache before it is read, which lowers throughput. Remote
+# connections keep the kernel's autotuning, which follows the round-trip time.
 _LOCAL_SEND_BYTES = 256 << 10
 
 
 def set_options(sock: socket.socket) -> None:
-    """Bound what a send waits for; on TCP also send at once and notice a machine that is gone."""
+    """Set the send timeout. For TCP, also disable Nagle's algorithm and enable dead-peer detection."""
     limit_sends(sock, FRAME_SECONDS)
     if sock.family == socket.AF_UNIX:
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if _stays_on_machine(sock):
+    if _is_same_host(sock):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _LOCAL_SEND_BYTES)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_SECONDS)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_SECONDS)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_SECONDS)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_INTERVAL_SECONDS)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_PROBES)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKED_MILLISECONDS)
 
 
-def _stays_on_machine(sock: socket.socket) -> bool:
+def _is_same_host(sock: socket.socket) -> bool:
     try:
         return bool(sock.getpeername()[0] == sock.getsockname()[0])
-    except OSError:  # gone again already, as the first use will tell
+    except OSError:  # Already disconnected; the first I/O call will report it.
         return False
 
 
 def limit_sends(sock: socket.socket, seconds: float) -> None:
-    """Let a send, or a connect, wait for at most ``seconds``."""
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(seconds))
+    """Set the timeout for send and connect calls on ``sock``."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _pack_timeval(seconds))
 
 
 def parse_host_port(address: str) -> tuple[str, int]:
-    """("::1", 80) from "[::1]:80". Raises ValueError on what is no HOST:PORT."""
+    """Parse HOST:PORT, for example "[::1]:80" into ("::1", 80). Raises ValueError if the address is malformed."""
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdecimal() or int(port) > 65535:
-        raise ValueError(f"not HOST:PORT: {address!r}")
+        raise ValueError(f"expected HOST:PORT, got {address!r}")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 def send_all(sock: socket.socket, views: list[memoryview]) -> None:
-    """Send every byte of ``views``, which is used up."""
+    """Send all buffers in ``views``. The list is modified in place and must not be reused."""
     first = 0
     while first < len(views):
         try:
             sent = sock.sendmsg(views[first : first + _IOV_MAX])
         except BlockingIOError:
-            raise TimeoutError(f"the peer took no bytes for {FRAME_SECONDS:g} s") from None
+            raise TimeoutError(f"send timed out: the peer accepted no data for {FRAME_SECONDS:g} s") from None
         first = _advance(views, first, sent)
 
 
 def receive_into(sock: socket.socket, views: list[memoryview], seconds: float) -> None:
-    """Fill every byte of ``views``, which is used up, within ``seconds``."""
+    """Fill all buffers in ``views`` within ``seconds``. The list is modified in place and must not be reused."""
     deadline = time.monotonic() + seconds
     first = 0
     while first < len(views):
-        _limit(sock, deadline - time.monotonic())
+        _set_receive_timeout(sock, deadline - time.monotonic())
         try:
             received = sock.recvmsg_into(views[first : first + _IOV_MAX], 0, socket.MSG_WAITALL)[0]
         except BlockingIOError:
-            raise TimeoutError("the rest of a frame did not come in time") from None
+            raise TimeoutError("timed out waiting for the rest of a frame") from None
         if received == 0:
-            raise ConnectionResetError("the connection was closed within a frame")
+            raise ConnectionResetError("the connection was closed in the middle of a frame")
         first = _advance(views, first, received)
 
 
 def discard(sock: socket.socket, nbytes: int, seconds: float) -> None:
-    """Read ``nbytes`` bytes within ``seconds`` and forget them."""
+    """Read and discard ``nbytes`` bytes within ``seconds``."""
     scratch = memoryview(bytearray(min(nbytes, _SCRATCH_BYTES)))
     deadline = time.monotonic() + seconds
     while nbytes:
@@ -121,59 +120,65 @@ def discard(sock: socket.socket, nbytes: int, seconds: float) -> None:
 
 
 def read_frame(sock: socket.socket, first_bytes: bytes = b"", first_seconds: float | None = None) -> Frame | None:
-    """The next frame, or None where the other side closed before one began.
+    """Read the next frame, or return None if the peer closed the connection between frames.
 
-    ``first_bytes`` of it are read already. The frame may take ``first_seconds`` (None: for ever) to begin, and FRAME_SECONDS
-    from then on. Raises ProtocolError where the bytes make no frame.
+    Args:
+        sock: Blocking stream socket.
+        first_bytes: Leading bytes of the frame that the caller has already read.
+        first_seconds: Timeout for the first byte, or None to wait indefinitely. The rest must arrive within FRAME_SECONDS.
+
+    Raises:
+        ProtocolError: The frame is malformed.
     """
-    head = bytearray(HEAD_BYTES)
-    begun = len(first_bytes)
-    head[:begun] = first_bytes
-    if not begun:
-        _limit(sock, first_seconds)
+    header = bytearray(HEAD_BYTES)
+    num_read = len(first_bytes)
+    header[:num_read] = first_bytes
+    if not num_read:
+        _set_receive_timeout(sock, first_seconds)
         try:
-            begun = sock.recv_into(head)
+            num_read = sock.recv_into(header)
         except BlockingIOError:
-            raise TimeoutError(f"no frame came within {first_seconds:g} s") from None
-        if not begun:
+            raise TimeoutError(f"no frame received within {first_seconds:g} s") from None
+        if not num_read:
             return None
     deadline = time.monotonic() + FRAME_SECONDS
-    receive_into(sock, [memoryview(head)[begun:]] if begun < HEAD_BYTES else [], FRAME_SECONDS)
-    number, length = decode_head(head)
+    receive_into(sock, [memoryview(header)[num_read:]] if num_read < HEAD_BYTES else [], FRAME_SECONDS)
+    frame_type, length = decode_head(header)
     body = bytearray(length)
     receive_into(sock, [memoryview(body)] if length else [], deadline - time.monotonic())
-    return decode(number, body)
+    return decode(frame_type, body)
 
 
 def read_frame_with_descriptors(sock: socket.socket, seconds: float, most: int) -> tuple[Frame | None, list[int]]:
-    """The next frame, as :func:`read_frame`, and the file descriptors that came with its first byte: the caller's to close.
+    """Read a frame like :func:`read_frame`, and also return its attached file descriptors, which the caller must close.
 
-    Raises ProtocolError where there are more than ``most``; none stays open then.
+    Raises:
+        ProtocolError: More than ``most`` descriptors were attached. All of them are closed on any error.
     """
-    _limit(sock, seconds)
+    _set_receive_timeout(sock, seconds)
     try:
-        head, fds, flags, _ = socket.recv_fds(sock, HEAD_BYTES, most, socket.MSG_CMSG_CLOEXEC)
+        header, fds, flags, _ = socket.recv_fds(sock, HEAD_BYTES, most, socket.MSG_CMSG_CLOEXEC)
     except BlockingIOError:
-        raise TimeoutError(f"no frame came within {seconds:g} s") from None
+        raise TimeoutError(f"no frame received within {seconds:g} s") from None
     try:
-        # The kernel rounds the room for descriptors up, so that one too many may come without being cut off.
+        # The ancillary buffer size is rounded up, so one extra descriptor can arrive without MSG_CTRUNC.
         if flags & socket.MSG_CTRUNC or len(fds) > most:
-            raise ProtocolError(f"more than {most} descriptors came with a frame")
-        return (read_frame(sock, head) if head else None), fds
+            raise ProtocolError(f"received more than {most} descriptors with a frame")
+        return (read_frame(sock, header) if header else None), fds
     except BaseException:
         close_all(fds)
         raise
 
 
 def send_with_descriptors(sock: socket.socket, data: bytes, fds: Sequence[int]) -> None:
-    """Send all of ``data``, and ``fds`` with its first byte."""
+    """Send all of ``data``, attaching ``fds`` to its first byte."""
     rest = memoryview(data)
     if fds:
         try:
             rest = rest[socket.send_fds(sock, [rest], fds) :]
         except BlockingIOError:
-            raise TimeoutError(f"the peer took no bytes for {FRAME_SECONDS:g} s") from None
-    if rest:  # a send of nothing fails where the peer has read all and left
+            raise TimeoutError(f"send timed out: the peer accepted no data for {FRAME_SECONDS:g} s") from None
+    if rest:  # An empty send fails if the peer has already read everything and disconnected.
         send_all(sock, [rest])
 
 
@@ -184,15 +189,15 @@ def close_all(fds: Iterable[int]) -> None:
 
 
 def hang_up(sock: socket.socket) -> None:
-    """End both directions: whoever waits in a call on ``sock`` returns from it. The descriptor stays open."""
+    """Shut down both directions of ``sock`` to unblock pending calls. The descriptor stays open."""
     try:
         sock.shutdown(socket.SHUT_RDWR)
-    except OSError:  # not connected any more, which is what was wanted
+    except OSError:  # Already disconnected.
         return
 
 
 def _advance(views: list[memoryview], first: int, nbytes: int) -> int:
-    """Index of the first view that has bytes left after ``nbytes`` more are done; shortens that view to them."""
+    """Consume ``nbytes`` starting at ``views[first]``. Trim the first unfinished view and return its index."""
     while first < len(views) and nbytes >= len(views[first]):
         nbytes -= len(views[first])
         first += 1
@@ -201,14 +206,14 @@ def _advance(views: list[memoryview], first: int, nbytes: int) -> int:
     return first
 
 
-def _limit(sock: socket.socket, seconds: float | None) -> None:
-    """Let the next receive wait for at most ``seconds``; None: for ever."""
+def _set_receive_timeout(sock: socket.socket, seconds: float | None) -> None:
+    """Set the receive timeout, or disable it for None. Raises TimeoutError if no time remains."""
     if seconds is not None and seconds <= 0:
-        raise TimeoutError("the rest of a frame did not come in time")
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(seconds or 0.0))
+        raise TimeoutError("timed out waiting for the rest of a frame")
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _pack_timeval(seconds or 0.0))
 
 
-def _timeval(seconds: float) -> bytes:
-    """A struct timeval; zero, which the kernel takes for no limit, only for exactly zero."""
+def _pack_timeval(seconds: float) -> bytes:
+    """Pack a struct timeval. Positive values never round to zero, which the kernel treats as no timeout."""
     microseconds = max(1, round(seconds * 1e6)) if seconds else 0
     return _TIMEVAL.pack(*divmod(microseconds, 1_000_000))

@@ -1,9 +1,10 @@
-"""What every way of moving bytes has in common: batches in, completions out.
+"""The interface shared by all transports: submit batches and poll for completions.
 
-A batch moves many extents of one local region to or from one remote region and ends once, with one completion. After that
-nothing of ours is written for it, and what a peer on this machine may still be copying out of ours counts for nothing. A
-full queue is a value, and so is a batch that was refused: it completes with the status that says why. :func:`error_of` makes
-the typed error of a status.
+A batch transfers many extents between one local and one remote region, and completes exactly once. After completion it no longer
+writes local memory, and any data that a same-host peer is still copying from local memory is treated as invalid.
+
+Submitting reports failures as values. A full queue accepts fewer batches, and a rejected batch completes with an error status,
+which :func:`error_of` converts to an exception.
 """
 
 from __future__ import annotations
@@ -46,24 +47,30 @@ __all__ = [
 ]
 
 TAG_BYTES = 16
-"""What a batch may carry for whoever hears of its arrival."""
+"""Size of the opaque tag that is delivered to the receiver with a batch's arrival event."""
 
 Offsets = npt.NDArray[np.int64] | npt.NDArray[np.uint64]
 
 
 class Scope(NamedTuple):
-    """The grant under which a WRITE may land."""
+    """Identifies the grant that authorizes a WRITE."""
 
     grant: GrantId
     epoch: Epoch
 
 
 class Batch(NamedTuple):
-    """``lengths[i]`` bytes between ``local_offsets[i]`` of one region and ``remote_offsets[i]`` of the peer's (bytes, 64 bit).
+    """A scatter/gather transfer between one local and one remote region.
 
-    With steps, all of these once from each of them: ``local_steps[k]`` and ``remote_steps[k]`` are added to the offsets.
-    ``id``: above 0, and unlike those of all other batches of its link; ``scope``: None for a READ; ``tag``: TAG_BYTES;
-    ``deadline``: seconds of the monotonic clock, infinity for none.
+    Extent i has ``lengths[i]`` bytes at ``local_offsets[i]`` and ``remote_offsets[i]``. All arrays hold 64-bit byte counts.
+
+    Attributes:
+        id: Positive ID, unique within the link.
+        scope: Grant for a WRITE, or None for a READ.
+        tag: TAG_BYTES opaque bytes for the receiver.
+        deadline: Seconds on the monotonic clock, or infinity for no deadline.
+        local_steps: If set, the extents are repeated for each k, with ``local_steps[k]`` added to the local offsets.
+        remote_steps: The corresponding shifts of the remote offsets.
     """
 
     id: int
@@ -82,7 +89,7 @@ class Batch(NamedTuple):
 
 
 class Completion(NamedTuple):
-    """A batch has ended. ``bytes``: those that moved, all of them where ``status`` is OK; ``seconds``: since it was submitted."""
+    """Result of a batch: its ID, its status, the bytes transferred (all, if OK) and the seconds since submission."""
 
     batch: int
     status: Status
@@ -91,44 +98,44 @@ class Completion(NamedTuple):
 
 
 class TransportLink(Protocol):
-    """A connection to one life of a peer. All methods may be called from any thread; :meth:`poll` from one at a time."""
+    """A connection to one incarnation of a peer. Thread-safe, but only one thread at a time may call :meth:`poll`."""
 
     @property
     def detail(self) -> str:
-        """What makes this slower than its path should be; empty where nothing does."""
+        """The reason why this link is slower than normal for its path, or an empty string."""
 
     @property
     def ended(self) -> bool:
-        """Whether the peer is lost or :meth:`end` was called; all batches complete then."""
+        """Whether the peer was lost or :meth:`end` was called. In both cases all outstanding batches complete."""
 
     @property
     def error(self) -> KvferryError | None:
-        """Why it has ended, where more is known than the statuses of its batches say."""
+        """The error that ended the link, if it is more specific than the completion statuses."""
 
     def submit(self, *batches: Batch) -> int:
-        """How many were accepted, from the first on. Fewer than offered: the queue is full, until batches complete."""
+        """Queue batches in order and return how many were accepted. A short count means that the queue is full."""
 
     def poll(self, seconds: float) -> Sequence[Completion]:
-        """What has completed. Waits for the first of them, for :meth:`wake`, or for ``seconds``; moves bytes meanwhile."""
+        """Drive transfers and return their completions. Blocks until the first completion, :meth:`wake` or the timeout."""
 
     def cancel(self, batch: int) -> None:
-        """Give a batch up. It completes soon, whatever the peer does: CANCELLED, or as it had ended before."""
+        """Cancel a batch. It completes promptly even if the peer stalls, as CANCELLED unless it had already finished."""
 
     def note(self, data: bytes) -> bool:
-        """Tell the peer ``data`` (up to 64 KiB), after all that has completed. False, and nothing told, at the bound.
+        """Send a control message of up to 64 KiB, ordered after all completed batches.
 
-        It hears it again where a connection broke on which it may have been lost.
+        Returns False, without sending, if the queue is full. The peer may receive duplicates after a connection failure.
         """
 
     def wake(self) -> None:
-        """Let :meth:`poll` return now."""
+        """Interrupt a blocked :meth:`poll`."""
 
     def end(self) -> None:
-        """Close the connection. All batches complete; nothing of ours is written, and nothing read counts, after this returns."""
+        """Close the link and complete all batches. Afterwards it writes no local memory, and source memory can be reused."""
 
 
 class Transport(Protocol):
-    """One path to peers. Regions are registered once, for as long as the pool lives."""
+    """Creates links to peers over one path. Regions are registered once, for the lifetime of the pool."""
 
     @property
     def path(self) -> Path: ...
@@ -138,91 +145,97 @@ class Transport(Protocol):
     def deregister(self, region: int, seconds: float) -> bool: ...
 
     def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> TransportLink:
-        """Reach ``target``, and no other life of its node, within ``seconds``.
+        """Connect to the exact incarnation ``target`` within ``seconds``.
 
-        Raises PeerUnavailableError; LayoutMismatchError or FingerprintMismatchError; whatever the peer refuses with.
+        Raises:
+            PeerUnavailableError: The peer is unreachable or has restarted.
+            LayoutMismatchError: The KV layouts are incompatible.
+            FingerprintMismatchError: The model fingerprints differ.
+            KvferryError: The peer rejected the handshake for another reason.
         """
 
     def close(self) -> None:
-        """End every link."""
+        """Close all links of this transport."""
 
 
-class _Said(NamedTuple):
+class _ErrorSpec(NamedTuple):
     error: type[KvferryError]
     what: str
     why: str
     hint: str
 
 
-_SAID: dict[Status, _Said] = {
-    Status.BUSY: _Said(
-        OverloadedError, "the link takes no more batches", "its queue is full", "Submit again after a completion."
+_STATUS_ERRORS: dict[Status, _ErrorSpec] = {
+    Status.BUSY: _ErrorSpec(
+        OverloadedError, "the link cannot accept more batches", "its queue is full", "Submit again after a completion."
     ),
-    Status.OUT_OF_RANGE: _Said(
+    Status.OUT_OF_RANGE: _ErrorSpec(
         ProtocolError,
-        "a transfer leaves the memory it is for",
-        "the ticket names bytes that the peer does not have",
-        "Run one version of kvferry on both sides.",
+        "transfer is out of bounds",
+        "the ticket refers to bytes outside the peer's registered memory",
+        "Run the same version of kvferry on both sides.",
     ),
-    Status.NOT_REGISTERED: _Said(
+    Status.NOT_REGISTERED: _ErrorSpec(
         InternalError,
-        "a transfer names memory that is not registered",
-        "its region was never registered, or is not any more",
-        "Register memory before its transfers, and keep it until they have ended.",
+        "transfer refers to unregistered memory",
+        "its region was never registered, or has been deregistered",
+        "Register memory before starting a transfer, and keep it registered until the transfer completes.",
     ),
-    Status.OVERLAP: _Said(
+    Status.OVERLAP: _ErrorSpec(
         ProtocolError,
-        "a transfer writes bytes twice",
-        "the ticket names a block twice",
-        "Run one version of kvferry on both sides.",
+        "transfer has overlapping destination extents",
+        "the ticket lists a block twice",
+        "Run the same version of kvferry on both sides.",
     ),
-    Status.STALE_WINDOW: _Said(
+    Status.STALE_WINDOW: _ErrorSpec(
         StaleGrantError,
-        "the peer takes no pages under this grant",
-        "the grant is not known there, is over or past its deadline, or has another epoch",
-        "Ask for a new grant.",
+        "the peer rejected a write to a stale grant",
+        "the grant is unknown to the peer, has ended or expired, or has a different epoch",
+        "Request a new grant.",
     ),
-    Status.OUTSIDE_WINDOW: _Said(
+    Status.OUTSIDE_WINDOW: _ErrorSpec(
         ProtocolError,
-        "the peer refused pages outside of their grant",
+        "the peer rejected a write outside its grant",
         "an extent is not in the granted blocks",
-        "Run one version of kvferry on both sides.",
+        "Run the same version of kvferry on both sides.",
     ),
-    Status.CANCELLED: _Said(CancelledByCallerError, "the transfer was given up", "its caller cancelled it", "Start it again."),
-    Status.DEADLINE: _Said(
+    Status.CANCELLED: _ErrorSpec(
+        CancelledByCallerError, "the transfer was cancelled", "the caller aborted it", "Retry if it is still needed."
+    ),
+    Status.DEADLINE: _ErrorSpec(
         DeadlineExceededError,
-        "the transfer did not end in time",
+        "the transfer timed out",
         "its deadline has passed",
-        "Look whether the peer is stopped or overloaded, or allow more time.",
+        "Check whether the peer is stalled or overloaded, or increase the timeout.",
     ),
-    Status.PEER_LOST: _Said(
+    Status.PEER_LOST: _ErrorSpec(
         PeerUnavailableError,
         "the peer was lost",
-        "the connection to it broke or was closed",
-        "Try another peer; the log of this one says why it left.",
+        "the connection failed or was closed",
+        "Retry on another peer, and check this peer's log for the cause.",
     ),
-    Status.MALFORMED: _Said(
+    Status.MALFORMED: _ErrorSpec(
         ProtocolError,
-        "the peer broke the protocol",
-        "it sent a message that no correct peer sends",
-        "Run one version of kvferry on both sides.",
+        "the peer violated the transfer protocol",
+        "it sent a malformed or unexpected message",
+        "Run the same version of kvferry on both sides.",
     ),
-    Status.NOT_READABLE: _Said(
+    Status.NOT_READABLE: _ErrorSpec(
         ProtocolError,
-        "the peer does not let its memory be read",
+        "the peer rejected a remote read",
         "the region is not registered for reading",
-        "Register it as readable there.",
+        "Register the region with readable=True on the peer.",
     ),
-    Status.SOURCE_LOST: _Said(
+    Status.SOURCE_LOST: _ErrorSpec(
         MemoryUnavailableError,
-        "the source of a transfer cannot be read across processes",
-        "its file was cut, or the kernel does not permit it",
+        "cannot read the source process's memory",
+        "the backing file was truncated, or the kernel denied access",
         "Keep pages in an arena, permit ptrace between the two processes, or use --path=tcp.",
     ),
 }
 
 
 def error_of(status: Status, where: Where) -> KvferryError:
-    """The typed error of a batch that completed with ``status``, which is not OK."""
-    said = _SAID[status]
-    return said.error(said.what, where=where, why=said.why, hint=said.hint)
+    """Return the exception that describes a failed batch. ``status`` must not be OK."""
+    spec = _STATUS_ERRORS[status]
+    return spec.error(spec.what, where=where, why=spec.why, hint=spec.hint)

@@ -1,10 +1,11 @@
-"""Whose frame goes next over one link, where traffic of several classes and namespaces waits. Pure.
+"""Schedule the frames of one link across traffic classes and namespaces. Pure module.
 
-Hand-offs go first, then reads of stored blocks, and as many frames of both as keep the link busy are on their way at once. Beside
-that many hand-offs it is one frame of a read, and of background traffic never more than one. Of sixteen frames the last may be of
-a lower class even while hand-offs wait, three times a read's and then the background's, so that none is starved; the native core
-does the same with slices of what is on its way. Within a class each namespace has its share, as :mod:`kvferry.transfer.shares`
-says.
+Hand-offs have priority over store reads, and both may keep enough frames in flight to saturate the link. When hand-offs fill the
+in-flight limit, store reads still get one frame. Background traffic never has more than one frame in flight.
+
+To prevent starvation, every 16th frame prefers a lower class: store reads three times out of four, then background traffic. The
+native core applies the same rule to slices of in-flight batches. Within a class, namespaces share bandwidth by weight (see
+:mod:`kvferry.transfer.fair_queue`).
 """
 
 from __future__ import annotations
@@ -23,70 +24,74 @@ __all__ = ["Turns", "frame_bytes"]
 
 T = TypeVar("T")
 
-# What a new hand-off on the link waits for at most. Measured on a busy machine: 8 MiB leave two TCP streams, or a copying
-# thread on the other side, without work now and then (up to a third of the rate), more than 16 MiB gain nothing.
-_MOST_BYTES_ON_WAY = 16 << 20
-_MOST_FRAMES_ON_WAY = 256
-_LOWER_TURN = 16
-_LOWEST_TURN = 4 * _LOWER_TURN
-_URGENT_FIRST = (TrafficClass.HANDOFF, TrafficClass.STORE, TrafficClass.BACKGROUND)
-_LOWER_FIRST = (TrafficClass.STORE, TrafficClass.BACKGROUND, TrafficClass.HANDOFF)
-_LOWEST_FIRST = (TrafficClass.BACKGROUND, TrafficClass.STORE, TrafficClass.HANDOFF)
+# Bounds the backlog that a new hand-off waits behind. Under CPU load, 8 MiB lets the TCP streams or the peer's copy thread run
+# dry and costs up to a third of the throughput; more than 16 MiB gains nothing.
+_MAX_BYTES_IN_FLIGHT = 16 << 20
+_MAX_FRAMES_IN_FLIGHT = 256
+_LOW_PRIORITY_INTERVAL = 16
+_BACKGROUND_INTERVAL = 4 * _LOW_PRIORITY_INTERVAL
+_HANDOFF_FIRST = (TrafficClass.HANDOFF, TrafficClass.STORE, TrafficClass.BACKGROUND)
+_STORE_FIRST = (TrafficClass.STORE, TrafficClass.BACKGROUND, TrafficClass.HANDOFF)
+_BACKGROUND_FIRST = (TrafficClass.BACKGROUND, TrafficClass.STORE, TrafficClass.HANDOFF)
 
 
 def frame_bytes(traffic: TrafficClass) -> int:
-    """Most payload of one frame."""
+    """Return the maximum frame payload for a traffic class, in bytes."""
     return BACKGROUND_FRAME_BYTES if traffic is TrafficClass.BACKGROUND else FRAME_BYTES
 
 
 class Turns(Generic[T]):
-    """Those who wait to send a frame, in turn; and how much of each class is on its way. ``weights``: of namespaces, else 1."""
+    """Traffic-class scheduler that queues senders and accounts for in-flight frames.
+
+    ``weights`` sets the relative bandwidth of namespaces. Unlisted namespaces have weight 1.
+    """
 
     def __init__(self, weights: Mapping[Namespace, float] = MappingProxyType({})) -> None:
-        self._waiting: dict[TrafficClass, Shares[T]] = {
-            traffic: Shares(weights, frame_bytes(traffic)) for traffic in TrafficClass
-        }
+        self._queues: dict[TrafficClass, Shares[T]] = {traffic: Shares(weights, frame_bytes(traffic)) for traffic in TrafficClass}
         self._bytes: Counter[TrafficClass] = Counter()
         self._frames: Counter[TrafficClass] = Counter()
-        self._sent = 0
+        self._num_sent = 0
 
     def wait(self, traffic: TrafficClass, namespace: Namespace, who: T) -> None:
-        """``who`` has a frame to send; behind all others of its class and namespace."""
-        self._waiting[traffic].wait(namespace, who)
+        """Append the sender ``who`` to the queue for its traffic class and namespace."""
+        self._queues[traffic].wait(namespace, who)
 
     def leave(self, traffic: TrafficClass, namespace: Namespace, who: T) -> None:
-        """``who`` sends nothing more; one that does not wait is fine."""
-        self._waiting[traffic].leave(namespace, who)
+        """Remove the sender ``who`` from its queue, if it is queued."""
+        self._queues[traffic].leave(namespace, who)
 
     def next(self) -> T | None:
-        """Who is to send a frame now; None where nobody waits, or too much is on its way."""
-        for traffic in _order(self._sent + 1):
-            if self._waiting[traffic] and self._has_room(traffic):
-                return self._waiting[traffic].first()
+        """Return the next sender without dequeuing it, or None if every class is empty or at its in-flight limit."""
+        for traffic in _order_classes(self._num_sent + 1):
+            if self._queues[traffic] and self._has_capacity(traffic):
+                return self._queues[traffic].first()
         return None
 
     def sent(self, traffic: TrafficClass, namespace: Namespace, nbytes: int) -> None:
-        """Who was :meth:`next`, of ``traffic`` and ``namespace``, has sent a frame. Who has more to send waits again already."""
-        self._waiting[traffic].sent(namespace, nbytes)
+        """Dequeue the sender returned by :meth:`next` and count its frame as in flight.
+
+        If the sender has more frames, queue it again with :meth:`wait` before this call.
+        """
+        self._queues[traffic].sent(namespace, nbytes)
         self._bytes[traffic] += nbytes
         self._frames[traffic] += 1
-        self._sent += 1
+        self._num_sent += 1
 
     def landed(self, traffic: TrafficClass, nbytes: int) -> None:
-        """A frame is not on its way any more."""
+        """Record that a frame of ``nbytes`` bytes is no longer in flight."""
         self._bytes[traffic] -= nbytes
         self._frames[traffic] -= 1
 
-    def _has_room(self, traffic: TrafficClass) -> bool:
+    def _has_capacity(self, traffic: TrafficClass) -> bool:
         if traffic is TrafficClass.BACKGROUND or not self._frames[traffic]:
             return not self._frames[traffic]
-        urgent = _URGENT_FIRST[: _URGENT_FIRST.index(traffic) + 1]
-        nbytes, frames = sum(self._bytes[each] for each in urgent), sum(self._frames[each] for each in urgent)
-        return nbytes < _MOST_BYTES_ON_WAY and frames < _MOST_FRAMES_ON_WAY
+        urgent = _HANDOFF_FIRST[: _HANDOFF_FIRST.index(traffic) + 1]
+        nbytes, num_frames = sum(self._bytes[each] for each in urgent), sum(self._frames[each] for each in urgent)
+        return nbytes < _MAX_BYTES_IN_FLIGHT and num_frames < _MAX_FRAMES_IN_FLIGHT
 
 
-def _order(turn: int) -> tuple[TrafficClass, ...]:
-    """Which classes are asked for the frame of this turn; the first is 1."""
-    if turn % _LOWER_TURN:
-        return _URGENT_FIRST
-    return _LOWER_FIRST if turn % _LOWEST_TURN else _LOWEST_FIRST
+def _order_classes(frame_number: int) -> tuple[TrafficClass, ...]:
+    """Return the traffic classes in priority order for the given frame, counting frames from 1."""
+    if frame_number % _LOW_PRIORITY_INTERVAL:
+        return _HANDOFF_FIRST
+    return _STORE_FIRST if frame_number % _BACKGROUND_INTERVAL else _BACKGROUND_FIRST

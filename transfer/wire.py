@@ -1,22 +1,24 @@
-"""The frames of a data connection's handshake, to and from bytes. Pure.
+"""Encode and decode the handshake and control frames of a data connection. Pure module.
 
-A connection is one stream of a link, from an initiator to one daemon. Every frame is a 12-byte head (magic, type, length of
-the body) and a body; integers are little-endian::
+A connection is one stream of a link from an initiator to a daemon. Each frame has a 12-byte header (magic, type, body length) and
+a body. Integers are little-endian. The handshake is::
 
-    initiator                               owner of the memory
-    HELLO    who I am, which link       →
-                                        ←   WELCOME who I am   or   REFUSE who I am and why; then it closes
+    initiator                               target
+    HELLO    identity, link ID          →
+                                        ←   WELCOME identity, or REFUSE identity and error, then close
 
-After WELCOME the connection belongs to the native endpoints, and speaks their frames. Two more of ours travel within them,
-as the data of a note::
+After WELCOME, the native endpoints take over the connection and use their own framing. Two more frame types are sent as payloads
+of native control messages (*notes*)::
 
-    FAIL        grant, epoch, why       →   the initiator gives this grant up
-    CHECKSUMS   grant, epoch, numbers   →   of the next blocks whose checksums the grant asks for
+    FAIL        grant, epoch, error     →   the initiator aborts its writes to the grant
+    CHECKSUMS   grant, epoch, values    →   checksums of the grant's next checked blocks
 
-The last digits of the magic are the version; another version is refused, and the refusal names both. All sizes are bounded, so
-a reader never has to trust a length. Bodies are JSON, but for that of CHECKSUMS. Within a version a body may gain fields, which
-older readers pass over, and a greeting may say that its sender knows another type of frame, as of CHECKSUMS. All else that has
-to be understood makes a new version: fields of a layout or fingerprint, native frames.
+Bodies are JSON, except for the grant and epoch prefix and the checksum values. Every body has a size limit.
+
+The last two digits of the magic are the protocol version, and a mismatch is rejected with an error that names both versions.
+Within a version, a body may gain fields that older readers ignore, and HELLO may advertise a new frame type, as it does for
+CHECKSUMS. Any change that the peer must understand, such as to layout fields, fingerprint fields or native frames, needs a new
+version.
 """
 
 from __future__ import annotations
@@ -59,16 +61,16 @@ __all__ = [
 ]
 
 MAX_REGIONS = 64
-"""Regions one side may tell of: their descriptors, and three more, fit in one message (SCM_MAX_FD is 253)."""
+"""Maximum regions per endpoint. Their descriptors and the ring's three must fit in one message (SCM_MAX_FD is 253)."""
 
 _MAGIC = b"KVFY02"
-_HEAD = struct.Struct("<6sHI")
-HEAD_BYTES = _HEAD.size
+_HEADER = struct.Struct("<6sHI")
+HEAD_BYTES = _HEADER.size
 _SCOPE = struct.Struct("<QI")  # grant, epoch
 _MAX_JSON_BYTES = 64 << 10
-_MAX_TEXT = 1024  # characters of one field of an error: all of them, escaped, fit in _MAX_JSON_BYTES
+_MAX_TEXT = 1024  # Characters per error field. All fields together fit in _MAX_JSON_BYTES, even when escaped.
 _MAX_SLOTS = 1 << 16
-_LINK = re.compile(r"[0-9a-f]{16}")
+_LINK_ID = re.compile(r"[0-9a-f]{16}")
 _GID = re.compile(r"[0-9a-f]{4}(:[0-9a-f]{4}){7}")
 _MTUS = (256, 512, 1024, 2048, 4096)
 _QUEUE_LIMITS = {"qp_number": 1 << 24, "packet_sequence": 1 << 24, "lid": 1 << 16, "mtu": 1 << 16, "reads": 1 << 8}
@@ -78,7 +80,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """One side of a connection: its process life, how its KV lies in memory, which model computed it."""
+    """The node incarnation, KV layout and model fingerprint of one end of a connection."""
 
     address: NodeAddress
     layout: Layout
@@ -86,21 +88,24 @@ class Identity:
 
 
 class RegionKind(IntEnum):
-    """How a peer on the same machine reaches a region. The numbers are those of the native API."""
+    """How a same-host peer accesses a region. The values match the native API."""
 
     MEMFD = 0
-    """by mapping its descriptor, which is sealed against shrinking"""
+    """Map the descriptor, which is sealed against shrinking."""
     FILE = 1
-    """by reading through its descriptor: a mapping could be cut"""
+    """Read from the descriptor, because truncating the file would invalidate a mapping."""
     PROCESS = 2
-    """by reading the memory of the process, at ``address``"""
+    """Read the owning process's memory at ``address``."""
 
 
 @dataclass(frozen=True, slots=True)
 class RegionInfo:
-    """One registered region. ``size``: bytes, 0 for an id that is not in use any more; ``address`` counts for PROCESS only.
+    """A registered region as advertised to a peer.
 
-    ``readable``: whether READs of it are allowed.
+    Attributes:
+        size: Size in bytes, or 0 if the region has been deregistered.
+        address: Virtual address, used only for ``RegionKind.PROCESS``.
+        readable: Whether the peer may READ the region.
     """
 
     size: int
@@ -110,15 +115,17 @@ class RegionInfo:
 
     @property
     def has_descriptor(self) -> bool:
-        """Whether, on shm, a descriptor of it can be passed."""
+        """Whether the region has a file descriptor to pass to a shared-memory peer."""
         return self.size > 0 and self.kind is not RegionKind.PROCESS
 
 
 @dataclass(frozen=True, slots=True)
 class RailInfo:
-    """The answering end of a rail. ``keys``: the device's address and key of each region, by id, zero where it may not be read.
+    """Connection parameters of the target's end of an RDMA rail.
 
-    ``mailbox``: address, key and slots of where the initiator says which writes have ended.
+    Attributes:
+        mailbox: Address, rkey and slot count of the buffer in which the initiator reports finished writes.
+        keys: Device address and rkey of each region, indexed by region ID. They are zero for an unreadable region.
     """
 
     queue: QueueAddress
@@ -128,11 +135,16 @@ class RailInfo:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """First frame of the initiator. ``link``: 16 hex digits, one of all links that it makes; ``stream``: which of its streams.
+    """The handshake request, which is the initiator's first frame.
 
-    ``checksums``: whether it tells those that a grant asks for, which an earlier version does not.
-    ``regions``: the initiator's, by region id. With ``Path.SHM`` descriptors come beside it: ring, sq_event, cq_event, and
-    those of all regions that have one, in order. ``queue``: with ``Path.RDMA``, the queue pair to connect to.
+    With ``Path.SHM``, file descriptors are attached in this order: ring, sq_event, cq_event, then each region that has one.
+
+    Attributes:
+        link: 16 hex digits that identify the link among those of the initiator.
+        stream: Index of this connection within the link.
+        regions: The initiator's regions, indexed by region ID.
+        queue: The queue pair to connect to, for ``Path.RDMA``.
+        checksums: Whether the initiator sends CHECKSUMS frames. Older versions do not.
     """
 
     identity: Identity
@@ -146,9 +158,11 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """``regions``: the answering side's, by region id. On shm the descriptors of those that are readable come beside it.
+    """The response that accepts a handshake.
 
-    ``rail``: with ``Path.RDMA``.
+    Attributes:
+        regions: The target's regions, indexed by region ID. With ``Path.SHM``, descriptors of readable regions are attached.
+        rail: The target's end of the rail, for ``Path.RDMA``.
     """
 
     identity: Identity
@@ -158,13 +172,15 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
+    """The response that rejects a handshake."""
+
     identity: Identity
     error: KvferryError
 
 
 @dataclass(frozen=True, slots=True)
 class Fail:
-    """The initiator gives up what it was to write under this grant."""
+    """Control frame with which the initiator aborts its transfer into a grant."""
 
     grant: GrantId
     epoch: Epoch
@@ -173,7 +189,7 @@ class Fail:
 
 @dataclass(frozen=True, slots=True)
 class Checksums:
-    """Of blocks under this grant, 1 to MAX_CHECKSUMS, in order, after those told before; unsigned, 64 bit."""
+    """Control frame with the next 1 to MAX_CHECKSUMS block checksums of a grant, as unsigned 64-bit values in order."""
 
     grant: GrantId
     epoch: Epoch
@@ -183,7 +199,7 @@ class Checksums:
 Frame = Hello | Welcome | Refuse | Fail | Checksums
 
 
-class _Type(Enum):
+class _FrameType(Enum):
     HELLO = 1
     WELCOME = 2
     REFUSE = 3
@@ -192,74 +208,75 @@ class _Type(Enum):
 
 
 _MAX_BODY = {
-    _Type.HELLO: _MAX_JSON_BYTES,
-    _Type.WELCOME: _MAX_JSON_BYTES,
-    _Type.REFUSE: _MAX_JSON_BYTES,
-    _Type.FAIL: _SCOPE.size + _MAX_JSON_BYTES,
-    _Type.CHECKSUMS: _SCOPE.size + 8 * MAX_CHECKSUMS,
+    _FrameType.HELLO: _MAX_JSON_BYTES,
+    _FrameType.WELCOME: _MAX_JSON_BYTES,
+    _FrameType.REFUSE: _MAX_JSON_BYTES,
+    _FrameType.FAIL: _SCOPE.size + _MAX_JSON_BYTES,
+    _FrameType.CHECKSUMS: _SCOPE.size + 8 * MAX_CHECKSUMS,
 }
 
 
 def encode(frame: Frame) -> bytes:
-    """Head and body. Raises ProtocolError where the body would be larger than its type allows."""
-    kind, body = _body(frame)
+    """Serialize a frame's header and body. Raises ProtocolError if the body exceeds the limit for its type."""
+    kind, body = _encode_body(frame)
     if len(body) > _MAX_BODY[kind]:
-        raise ProtocolError(f"a {kind.name} frame of {len(body)} bytes", why=f"at most {_MAX_BODY[kind]} are allowed")
-    return _HEAD.pack(_MAGIC, kind.value, len(body)) + body
+        raise ProtocolError(f"{kind.name} frame of {len(body)} bytes is too large", why=f"the limit is {_MAX_BODY[kind]} bytes")
+    return _HEADER.pack(_MAGIC, kind.value, len(body)) + body
 
 
 def decode_head(head: bytes | bytearray | memoryview) -> tuple[int, int]:
-    """The type of the frame, as a number for :func:`decode`, and the length of its body.
+    """Parse a frame header and return the type number, for :func:`decode`, and the body length in bytes.
 
-    Raises VersionMismatchError for a frame of another version, ProtocolError for what is none, an unknown type, or a body that
-    is too long.
+    Raises:
+        VersionMismatchError: The frame uses a different protocol version.
+        ProtocolError: The magic or type is invalid, or the body is too large.
     """
-    magic, number, length = _HEAD.unpack(head)
+    magic, number, length = _HEADER.unpack(head)
     if magic[:4] == _MAGIC[:4] and magic != _MAGIC:
         raise VersionMismatchError(
-            "the peer speaks another version of the data port's protocol",
-            why=f"version {magic[4:].decode(errors='replace')} there, {_MAGIC[4:].decode()} here",
-            hint="Run one version of kvferry on both sides.",
+            "the peer uses a different version of the data-plane protocol",
+            why=f"version {magic[4:].decode(errors='replace')} on the peer, {_MAGIC[4:].decode()} locally",
+            hint="Run the same version of kvferry on both sides.",
         )
     if magic != _MAGIC:
-        raise ProtocolError(f"a frame begins with {magic!r}", why=f"{_MAGIC!r} is expected")
+        raise ProtocolError(f"invalid frame magic {magic!r}", why=f"expected {_MAGIC!r}")
     try:
-        kind = _Type(number)
+        kind = _FrameType(number)
     except ValueError:
-        raise ProtocolError(f"a frame has the unknown type {number}") from None
+        raise ProtocolError(f"received a frame of unknown type {number}") from None
     if length > _MAX_BODY[kind]:
-        raise ProtocolError(f"a {kind.name} frame of {length} bytes", why=f"at most {_MAX_BODY[kind]} are allowed")
+        raise ProtocolError(f"{kind.name} frame of {length} bytes is too large", why=f"the limit is {_MAX_BODY[kind]} bytes")
     return kind.value, length
 
 
 def decode(number: int, body: bytes | bytearray | memoryview) -> Frame:
-    """The frame whose head gave ``number`` and whose body is ``body``. Raises ProtocolError where that makes none."""
-    kind = _Type(number)
+    """Parse the body of a frame with type ``number``. Raises ProtocolError if it is malformed."""
+    kind = _FrameType(number)
     try:
         return _READERS[kind](bytes(body))
     except (ValueError, KeyError, TypeError, struct.error, RecursionError) as error:
-        raise ProtocolError(f"a {kind.name} frame cannot be read", why=f"{type(error).__name__}: {error}"[:_MAX_TEXT]) from None
+        raise ProtocolError(f"malformed {kind.name} frame", why=f"{type(error).__name__}: {error}"[:_MAX_TEXT]) from None
 
 
-def _body(frame: Frame) -> tuple[_Type, bytes]:
+def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
     match frame:
         case Hello(identity, path, link, stream, regions, queue, checksums):
-            greeting: dict[str, Any] = {"path": path.value, "link": link, "stream": stream, "regions": _region_fields(regions)}
-            greeting["checksums"] = checksums
+            request: dict[str, Any] = {"path": path.value, "link": link, "stream": stream, "regions": _region_fields(regions)}
+            request["checksums"] = checksums
             if queue is not None:
-                greeting["queue"] = asdict(queue)
-            return _Type.HELLO, checked.dump({**_identity_fields(identity), **greeting})
+                request["queue"] = asdict(queue)
+            return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
         case Welcome(identity, regions, rail):
-            answer: dict[str, Any] = {"regions": _region_fields(regions)}
+            response: dict[str, Any] = {"regions": _region_fields(regions)}
             if rail is not None:
-                answer["rail"] = asdict(rail)
-            return _Type.WELCOME, checked.dump({**_identity_fields(identity), **answer})
+                response["rail"] = asdict(rail)
+            return _FrameType.WELCOME, checked.dump({**_identity_fields(identity), **response})
         case Refuse(identity, error):
-            return _Type.REFUSE, checked.dump({**_identity_fields(identity), "error": error_fields(error)})
+            return _FrameType.REFUSE, checked.dump({**_identity_fields(identity), "error": error_fields(error)})
         case Fail(grant, epoch, error):
-            return _Type.FAIL, _SCOPE.pack(grant, epoch) + checked.dump(error_fields(error))
+            return _FrameType.FAIL, _SCOPE.pack(grant, epoch) + checked.dump(error_fields(error))
         case Checksums(grant, epoch, values):
-            return _Type.CHECKSUMS, _SCOPE.pack(grant, epoch) + struct.pack(f"<{len(values)}Q", *values)
+            return _FrameType.CHECKSUMS, _SCOPE.pack(grant, epoch) + struct.pack(f"<{len(values)}Q", *values)
 
 
 def _read_fail(body: bytes) -> Fail:
@@ -271,7 +288,7 @@ def _read_checksums(body: bytes) -> Checksums:
     grant, epoch = _SCOPE.unpack_from(body)
     values = struct.unpack(f"<{(len(body) - _SCOPE.size) // 8}Q", body[_SCOPE.size :])
     if not values:
-        raise ValueError("no checksum")
+        raise ValueError("expected at least one checksum")
     return Checksums(GrantId(grant), Epoch(epoch), values)
 
 
@@ -283,8 +300,8 @@ def _read_refuse(body: bytes) -> Refuse:
 def _read_hello(body: bytes) -> Hello:
     fields = checked.load(body)
     link = fields["link"]
-    if not isinstance(link, str) or not _LINK.fullmatch(link):
-        raise ValueError("a link is named by 16 hex digits")
+    if not isinstance(link, str) or not _LINK_ID.fullmatch(link):
+        raise ValueError("the link ID must be 16 hex digits")
     stream = checked.number(fields["stream"], 1 << 16)
     queue = read_queue(fields["queue"]) if "queue" in fields else None
     regions, checksums = _read_regions(fields["regions"]), checked.flag(fields.get("checksums", False))
@@ -297,12 +314,12 @@ def _read_welcome(body: bytes) -> Welcome:
     return Welcome(_read_identity(fields), _read_regions(fields["regions"]), rail)
 
 
-_READERS: dict[_Type, Callable[[bytes], Frame]] = {
-    _Type.HELLO: _read_hello,
-    _Type.WELCOME: _read_welcome,
-    _Type.REFUSE: _read_refuse,
-    _Type.FAIL: _read_fail,
-    _Type.CHECKSUMS: _read_checksums,
+_READERS: dict[_FrameType, Callable[[bytes], Frame]] = {
+    _FrameType.HELLO: _read_hello,
+    _FrameType.WELCOME: _read_welcome,
+    _FrameType.REFUSE: _read_refuse,
+    _FrameType.FAIL: _read_fail,
+    _FrameType.CHECKSUMS: _read_checksums,
 }
 
 
@@ -316,11 +333,11 @@ def _identity_fields(identity: Identity) -> dict[str, Any]:
 
 
 def _read_identity(fields: dict[str, Any]) -> Identity:
-    """Where directories leave out what a later release says of a layout, this refuses it: it may be why pages do not fit."""
+    """Parse a peer's identity. Unlike the directory, reject unknown layout or fingerprint fields: they may change the KV."""
     layout = Layout.from_json(json.dumps(checked.mapping(fields["layout"])))
     fingerprint = Fingerprint.from_json(json.dumps(checked.mapping(fields["fingerprint"])))
     if [json.loads(each.to_json()) for each in (layout, fingerprint)] != [fields["layout"], fields["fingerprint"]]:
-        raise ValueError("its layout or fingerprint has other fields than those of this release")
+        raise ValueError("the peer's layout or fingerprint fields differ from those of this release")
     address = NodeAddress(NodeId(checked.name(fields["node"])), Incarnation(checked.name(fields["incarnation"])))
     return Identity(address, layout, fingerprint)
 
@@ -331,25 +348,25 @@ def _region_fields(regions: tuple[RegionInfo, ...]) -> list[list[int | bool]]:
 
 def _read_regions(value: Any) -> tuple[RegionInfo, ...]:
     if not isinstance(value, list) or len(value) > MAX_REGIONS:
-        raise ValueError(f"regions are a list of at most {MAX_REGIONS}")
+        raise ValueError(f"regions must be a list of at most {MAX_REGIONS} entries")
     return tuple(_read_region(each) for each in value)
 
 
 def _read_region(value: Any) -> RegionInfo:
     if not isinstance(value, list) or len(value) != 4 or type(value[3]) is not bool:
-        raise ValueError("a region is its size, kind, address and whether it is readable")
+        raise ValueError("a region must be [size, kind, address, readable]")
     size, kind, address = checked.number(value[0], 1 << 63), checked.number(value[1], 1 << 8), checked.number(value[2], 1 << 63)
     if address + size >= 1 << 63:
-        raise ValueError("a region ends outside of any memory")
+        raise ValueError("a region extends beyond the address space")
     return RegionInfo(size, RegionKind(kind), address, value[3])
 
 
 def read_queue(value: Any) -> QueueAddress:
-    """From the fields of one that a peer sent. Raises ValueError, KeyError or TypeError where they make none."""
+    """Parse a peer's queue pair address from a JSON object. Raises ValueError, KeyError or TypeError if it is invalid."""
     fields = checked.mapping(value)
     numbers = {name: checked.number(fields[name], limit) for name, limit in _QUEUE_LIMITS.items()}
     if not _GID.fullmatch(checked.name(fields["gid"])) or numbers["mtu"] not in _MTUS:
-        raise ValueError(f"a queue pair has a GID of eight groups of four hex digits, and an MTU of {_MTUS}")
+        raise ValueError(f"a queue pair needs a GID of eight groups of four hex digits and an MTU in {_MTUS}")
     return QueueAddress(gid=fields["gid"], **numbers)
 
 
@@ -357,14 +374,14 @@ def _read_rail(value: Any) -> RailInfo:
     fields = checked.mapping(value)
     address, key, slots = checked.numbers(fields["mailbox"], 3)
     if not isinstance(fields["keys"], list) or len(fields["keys"]) > MAX_REGIONS or not 0 < slots <= _MAX_SLOTS:
-        raise ValueError(f"a rail has at most {MAX_REGIONS} keys and 1 to {_MAX_SLOTS} slots")
+        raise ValueError(f"a rail must have at most {MAX_REGIONS} keys and 1 to {_MAX_SLOTS} slots")
     return RailInfo(
         read_queue(fields["queue"]), (address, key, slots), tuple(checked.numbers(each, 2) for each in fields["keys"])
     )
 
 
 def error_fields(error: KvferryError) -> dict[str, Any]:
-    """What :func:`read_error` reads, cut to bounded lengths."""
+    """Convert an error to a JSON object for :func:`read_error`, truncating long text fields."""
     where = error.where
     fields = {
         "reason": error.reason.value,
@@ -381,19 +398,24 @@ def error_fields(error: KvferryError) -> dict[str, Any]:
 
 
 def read_error(value: Any) -> KvferryError:
-    """The error that a peer told of. Raises as :func:`read_queue`."""
+    """Reconstruct a peer's error from a JSON object. Raises ValueError, KeyError or TypeError if it is invalid."""
     fields = checked.mapping(value)
 
-    def text(name: str) -> str:
+    def read_text(name: str) -> str:
         found = fields.get(name, "")
         if not isinstance(found, str) or len(found) > _MAX_TEXT:
-            raise ValueError(f"{name} of an error is at most {_MAX_TEXT} characters")
+            raise ValueError(f"field {name} of an error must be a string of at most {_MAX_TEXT} characters")
         return found.encode(errors="replace").decode()
 
-    def known(name: str, kind: Callable[[Any], T]) -> T | None:
+    def read_optional(name: str, kind: Callable[[Any], T]) -> T | None:
         return kind(fields[name]) if name in fields else None
 
-    where = Where(known("stage", read_stage), text("peer") or None, known("path", Path), known("elapsed", checked.seconds))
+    where = Where(
+        read_optional("stage", read_stage),
+        read_text("peer") or None,
+        read_optional("path", Path),
+        read_optional("elapsed", checked.seconds),
+    )
     return error_class(read_reason(checked.name(fields["reason"])))(
-        text("what"), where=where, why=text("why"), hint=text("hint"), field=text("field") or None
+        read_text("what"), where=where, why=read_text("why"), hint=read_text("hint"), field=read_text("field") or None
     )

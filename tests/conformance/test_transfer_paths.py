@@ -310,10 +310,10 @@ def test_pages_that_are_not_owed_are_refused_and_harm_nothing(rig: Rig, path: Pa
     with pytest.raises(ProtocolError):
         handoff.ready(span)
     send(handoff, spans_by_layer(grant, LAYOUT.layers))
-    with pytest.raises(ProtocolError, match="come twice"):
+    with pytest.raises(ProtocolError, match="duplicate pages"):
         handoff.ready(PagesReady(0, 1, 8, 1))
     handoff.finish().result(PATIENCE)
-    with pytest.raises(ProtocolError, match="after the last"):
+    with pytest.raises(ProtocolError, match="cannot announce more pages"):
         handoff.ready(PagesReady(0, 1, 8, 1))
 
 
@@ -417,8 +417,8 @@ def test_a_peer_that_stands_still_does_not_hold_a_hand_off_past_its_deadline(rig
     error = handoff.future.exception(PATIENCE)
     assert isinstance(error, DeadlineExceededError)
     assert (error.where.stage, error.where.peer, error.where.path) == (Stage.HANDOFF, str(ticket.target), path)
-    assert "on their way to the peer" in error.why
-    assert "stopped" in error.hint
+    assert "frames were in flight" in error.why
+    assert "stalled" in error.hint
     target.go_on()
     assert target.wait(ticket) == "DeadlineExceededError"
     # The link was spared.
@@ -756,7 +756,7 @@ def test_the_native_core_and_its_twin_serve_each_other(rig: Rig, path: Path) -> 
 def test_the_link_that_was_idle_longest_makes_room_for_another_peer(
     rig: Rig, tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvferry.transfer.engine._MOST_LINKS", 2)
+    monkeypatch.setattr("kvferry.transfer.engine._MAX_LINKS", 2)
     folders = [tmp_path / str(number) for number in range(3)]
     targets = []
     for life, folder in enumerate(folders, 1):
@@ -805,7 +805,7 @@ def test_auto_says_so_when_shared_memory_fails_on_one_machine(rig: Rig, caplog: 
     apart = replace(target, endpoint=replace(target.endpoint, unix=str(rig.directory / "not there")))
     grant = target.gate.open(20)
     hand_over(source, apart, grant, spans_by_layer(grant, LAYOUT.layers))
-    assert [record.levelname for record in caplog.records if "TCP instead" in record.message] == ["WARNING"]
+    assert [record.levelname for record in caplog.records if "falling back to TCP" in record.message] == ["WARNING"]
 
 
 def test_behind_a_sockets_name_may_be_another_daemon(rig: Rig, tmp_path: FilePath) -> None:
@@ -865,10 +865,10 @@ def test_a_device_without_room_is_done_without(
     grant = target.gate.open(20)
     report = send_all(source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE), spans_by_layer(grant, LAYOUT.layers))
     assert report.path is Path.TCP
-    assert "not by RDMA" in report.detail
+    assert "RDMA unavailable" in report.detail
     assert "no queue pair for us" in report.detail
     assert ("the peer reports" in report.detail) is (full != "ours")
-    assert len([record for record in caplog.records if "not reached by RDMA, TCP instead" in record.message]) == 1
+    assert len([record for record in caplog.records if "over RDMA, falling back to TCP" in record.message]) == 1
 
 
 # What is left

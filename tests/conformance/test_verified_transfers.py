@@ -77,7 +77,7 @@ def test_a_changed_byte_ends_the_grant_and_names_path_peer_and_block(path: Path,
         assert isinstance(error, ChecksumMismatchError)
         assert error.where == Where(Stage.HANDOFF, "source@00000000", path)
         block = byte // LAYOUT.page_bytes % LAYOUT.blocks
-        assert f"1 of 6 checked blocks have other checksums, the first is block {block}" in error.why
+        assert f"1 of 6 checked blocks differ from the source, starting at block {block}" in error.why
         assert grant.grant not in target.gate.completed
         target.gate.wait_all_free()
 

@@ -126,11 +126,11 @@ async def test_a_byte_that_changes_on_the_way_is_never_decoded(tmp_path: FilePat
             if not changes:
                 assert await decode.await_grant(ticket) == blocks
                 break
-            with pytest.raises(ChecksumMismatchError, match=f"the first is block {blocks[2]}") as caught:
+            with pytest.raises(ChecksumMismatchError, match=f"starting at block {blocks[2]}") as caught:
                 await decode.await_grant(ticket)
             where = caught.value.where
             assert (where.stage, where.peer, where.path) == (Stage.HANDOFF, str(prefill.attached.address), path)
-            assert f"the first is block {blocks[2]}" in pair.target.log.read_text()
+            assert f"starting at block {blocks[2]}" in pair.target.log.read_text()
             assert await all_free(pair.target)
 
 

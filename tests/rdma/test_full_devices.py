@@ -49,7 +49,7 @@ def test_a_link_goes_on_with_the_rails_that_there_is_room_for(small: str, port: 
         handoff = source.engine.open(target.ticket(grant), blocks, PATIENCE)
         send(handoff, spans_by_layer(grant, LAYOUT.layers))
         report = handoff.finish().result(PATIENCE)
-        assert (report.path, report.detail) == (Path.RDMA, "streams: 1, no room for more")
+        assert (report.path, report.detail) == (Path.RDMA, "streams: 1, limited by device resources")
         assert np.array_equal(target.pages(grant), source.pages(blocks, 20))
 
 

@@ -352,8 +352,8 @@ def seams(control: ControlNet, hosts: dict[str, Host], chance: Random) -> Iterat
             (shares_module, "_ANOTHER_SECONDS", 0.0),
             (demand, "_ENOUGH", 1),  # and few
             (idle, "IDLE_SECONDS", 1.0),  # so that copies find something to take the place of
-            (engine_module, "_MOST_BYTES_ON_WAY", MOST_BYTES_ON_WAY),
-            (turns, "_MOST_BYTES_ON_WAY", MOST_BYTES_OF_LINK),
+            (engine_module, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_ON_WAY),
+            (turns, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_OF_LINK),
         ):
             stack.enter_context(mock.patch.object(target, name, replacement))
         stack.enter_context(mock.patch("secrets.token_hex", lambda size: f"{chance.getrandbits(8 * size):0{2 * size}x}"))

@@ -56,7 +56,7 @@ def _epoch_not_compared() -> Iterator[Patch]:
     def find(self: GrantTable, grant: GrantId, epoch: Epoch) -> Any:
         entry = self._entries.get(grant)
         if entry is None:
-            raise grants._stale(grant, "it is not known here, or is over")
+            raise grants._stale(grant, "it is unknown or has ended")
         return entry
 
     yield GrantTable, "_find", find
@@ -107,7 +107,7 @@ def _completion_counted_twice() -> Iterator[Patch]:
             claim(self, entry, span, nbytes)
         except ProtocolError:
             entry.arrived.cells += span.layers * span.tokens
-        entry.arrived.cells = min(entry.arrived.cells, self._owed(entry))
+        entry.arrived.cells = min(entry.arrived.cells, self._count_expected_cells(entry))
 
     def told(self: GrantTable, grant: GrantId, epoch: Epoch, *arguments: Any) -> tuple[grants.Command, ...]:
         """Once all seem to be in, what comes is not looked at."""

@@ -1,7 +1,9 @@
-"""Path ``staged``: pages of an accelerator's memory cross through a ring of pinned host memory.
+"""The ``staged`` path: transfer accelerator memory through a ring of pinned host buffers.
 
-``pages`` is what others use: jobs in, parts handed to a transport, ends out. ``slots`` decides which slot of the ring a part
-takes and when that slot may be taken again, ``parts`` cuts a job into parts; both are pure. ``device`` copies between device and
-ring by torch operations on a stream of its own, ``pinned`` pins the ring. ``dmabuf`` exports an allocation, for a transport
-that can reach the device's memory without staging. torch is imported only where a device is really used.
+- ``pages`` is the entry point. It accepts jobs, submits their parts to a transport and reports completions.
+- ``parts`` splits a job into slot-sized parts, and ``slots`` assigns them to ring slots. Both are pure.
+- ``device`` copies between device and ring with torch on a dedicated stream, and ``pinned`` pins the ring.
+- ``dmabuf`` exports an allocation for transports that can access device memory without staging.
+
+torch is imported only when a device is used.
 """

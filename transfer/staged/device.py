@@ -1,7 +1,7 @@
-"""Copies between device memory and the ring: torch operations, in order, on a stream beside the engine's own.
+"""Copy between device memory and the staging ring with torch, in order, on a stream separate from the engine's.
 
-A gather is two steps on the device's stream: rows of the region into a buffer on the device, then that buffer over the bus in
-one copy; a scatter is the reverse. Scattered pages so cost no bus transfer each.
+A gather first packs the pages into a contiguous device buffer and then copies that buffer to the host. A scatter does the
+reverse. This takes one bus transfer per part instead of one per page.
 """
 
 from __future__ import annotations
@@ -22,56 +22,61 @@ __all__ = ["CopyQueue", "CudaQueue", "DeviceCopier", "Mark"]
 
 
 class Mark(Protocol):
-    """A place in a queue of device work."""
+    """An event recorded in a device queue, such as ``torch.cuda.Event``."""
 
     def query(self) -> bool:
-        """Whether all before it is over. Raises RuntimeError where the device failed."""
+        """Return whether all work before the event has finished. Raises RuntimeError on a device failure."""
 
 
 class CopyQueue(Protocol):
-    """Device work that runs in the order given, while the caller goes on. Both raise RuntimeError where the device fails."""
+    """An asynchronous, in-order queue of device work. Both methods raise RuntimeError on a device failure."""
 
     def run(self, work: Callable[[], None], after: Mark | None) -> Mark:
-        """Queue ``work``, to begin when ``after`` (a mark of any queue) is passed; returns the mark of its end."""
+        """Enqueue ``work`` behind the event ``after``, which may come from any queue, and return its completion event."""
 
     def drain(self) -> None:
-        """Wait until nothing of it runs any more."""
+        """Block until all queued work has finished."""
 
 
 class CudaQueue:
-    """A CUDA stream. Marks are ``torch.cuda.Event``, so one that an engine recorded on its stream is an ``after``."""
+    """A :class:`CopyQueue` backed by a CUDA stream. ``after`` can be a ``torch.cuda.Event`` from the engine's stream."""
 
     def __init__(self, device: torch.device | str | int) -> None:
         import torch
 
-        self._cuda: Any = torch.cuda  # parts of its annotations are missing
+        self._cuda: Any = torch.cuda  # torch.cuda is only partly annotated.
         self._stream = self._cuda.Stream(device)
 
     def run(self, work: Callable[[], None], after: Mark | None) -> Mark:
         if after is not None:
-            assert isinstance(after, self._cuda.Event)  # noqa: S101 - a mark of another device's queue means nothing here
+            assert isinstance(after, self._cuda.Event)  # noqa: S101 - a CUDA stream can only wait for CUDA events
             self._stream.wait_event(after)
         with self._cuda.stream(self._stream):
             work()
-            mark: Mark = self._stream.record_event()
-        return mark
+            event: Mark = self._stream.record_event()
+        return event
 
     def drain(self) -> None:
         self._stream.synchronize()
 
 
 class DeviceCopier:
-    """Copies whole parts between the regions of one device and the slots of a ring.
+    """Copies parts between device regions and ring slots, through a device buffer as large as the ring.
 
-    memory: the regions, contiguous tensors of one device and any dtype; ring: uint8 ``[slots * slot_bytes]``, pinned where the
-    device is a real one. Holds as much memory on the device as the ring. Raises ValueError for tensors that do not fit.
+    Args:
+        memory: The regions, as contiguous tensors of any dtype on one device.
+        ring: uint8 array of shape ``[slots * slot_bytes]``. It must be pinned when used with an accelerator.
+        slot_bytes: Size of one slot.
+
+    Raises:
+        ValueError: ``memory`` is empty, not contiguous, or spread over several devices.
     """
 
     def __init__(self, memory: Sequence[torch.Tensor], ring: npt.NDArray[np.uint8], slot_bytes: int) -> None:
         import torch
 
         if not memory or any(not region.is_contiguous() or region.device != memory[0].device for region in memory):
-            raise ValueError("staged regions are contiguous tensors of one device")
+            raise ValueError("staged regions must be one or more contiguous tensors on the same device")
         self._torch = torch
         self._device = memory[0].device
         self._regions = [region.detach().view(-1).view(torch.uint8) for region in memory]
@@ -79,35 +84,35 @@ class DeviceCopier:
         self._buffers = torch.empty(self._ring.shape, dtype=torch.uint8, device=self._device)
 
     def region_bytes(self, region: int) -> int | None:
-        """Size of a region; None where there is no such region."""
+        """Return the size of a region in bytes, or None if it does not exist."""
         return self._regions[region].numel() if 0 <= region < len(self._regions) else None
 
     def gather(self, part: Part) -> None:
         """Queue the copy of a part's pages into its slot, on the current stream."""
-        source, numbers, buffer = self._rows(part)
-        self._torch.index_select(source, 0, numbers, out=buffer)
+        source, row_indices, buffer = self._view_rows(part)
+        self._torch.index_select(source, 0, row_indices, out=buffer)
         size = part.piece.nbytes
         self._ring[part.slot, :size].copy_(self._buffers[part.slot, :size], non_blocking=True)
 
     def scatter(self, part: Part) -> None:
         """Queue the copy of a slot's bytes into its part's pages, on the current stream."""
-        target, numbers, buffer = self._rows(part)
+        target, row_indices, buffer = self._view_rows(part)
         size = part.piece.nbytes
         self._buffers[part.slot, :size].copy_(self._ring[part.slot, :size], non_blocking=True)
-        target.index_copy_(0, numbers, buffer)
+        target.index_copy_(0, row_indices, buffer)
 
-    def _rows(self, part: Part) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """(the region in rows, the numbers of the part's rows, the slot's buffer on the device in rows)."""
+    def _view_rows(self, part: Part) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Return the region viewed as rows, the part's row indices, and the slot's device buffer viewed as rows."""
         torch = self._torch
         region = self._regions[part.region]
-        row, numbers = rows(part.piece)
-        # The widest element that rows and the region's place allow: copies of 8 bytes an element are the fastest.
-        width = math.gcd(row, region.storage_offset(), 8)
+        row_bytes, row_indices = rows(part.piece)
+        # Use the widest element that the row size and alignment allow; 8-byte elements copy fastest.
+        width = math.gcd(row_bytes, region.storage_offset(), 8)
         dtype = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.uint8}[width]
-        whole = region[: region.numel() // row * row].view(dtype).view(-1, row // width)
-        buffer = self._buffers[part.slot, : part.piece.nbytes].view(dtype).view(-1, row // width)
-        index = torch.from_numpy(numbers)
+        region_rows = region[: region.numel() // row_bytes * row_bytes].view(dtype).view(-1, row_bytes // width)
+        buffer = self._buffers[part.slot, : part.piece.nbytes].view(dtype).view(-1, row_bytes // width)
+        index = torch.from_numpy(row_indices)
         if self._device.type == "cuda":
-            # From pageable memory the copy would wait for the stream. torch keeps the pinned copy until it is read.
+            # A copy from pageable memory would block on the stream. torch keeps the pinned tensor alive until it is read.
             index = index.pin_memory()
-        return whole, index.to(self._device, non_blocking=True), buffer
+        return region_rows, index.to(self._device, non_blocking=True), buffer

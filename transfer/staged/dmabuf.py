@@ -1,7 +1,7 @@
-"""Exporting device memory as a dma-buf, so that a network card can be given it without staging.
+"""Export device memory as a dma-buf, so that a NIC can access it without staging.
 
-The CUDA driver is called through ctypes; names and numbers are those of cuda.h (CUDA 11.7 and newer). The calling thread must
-have the device's context current, which a thread that has used the device through torch has.
+The CUDA driver is called through ctypes, with names and constants from cuda.h (CUDA 11.7 or newer). The device's context must be
+current on the calling thread, which is true once the thread has used the device through torch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _HANDLE_DMA_BUF_FD = 1
 
 _POINTER = ctypes.c_void_p
 _ADDRESS = ctypes.c_uint64
-# The argument types of the driver's functions that are called; each returns a CUresult.
+# Argument types of the driver functions used here. Each returns a CUresult.
 _FUNCTIONS = {
     "cuInit": [ctypes.c_uint],
     "cuPointerGetAttribute": [_POINTER, ctypes.c_int, _ADDRESS],
@@ -35,24 +35,24 @@ _FUNCTIONS = {
 
 
 class WhyNot(Enum):
-    """Why an address was not exported."""
+    """The reason why a dma-buf export failed."""
 
     NO_DRIVER = auto()
-    """no CUDA driver is installed, or it is older than dma-buf"""
+    """The CUDA driver is missing or too old to support dma-buf."""
     NO_DEVICE = auto()
     NO_CONTEXT = auto()
-    """the calling thread has not used the device"""
+    """The calling thread has no current CUDA context."""
     NOT_DEVICE_MEMORY = auto()
     OUT_OF_RANGE = auto()
-    """the bytes asked for are not all of one allocation"""
+    """The requested range is not within a single allocation."""
     UNSUPPORTED = auto()
-    """this device or its kernel module does not share memory by dma-buf"""
+    """The device or its kernel module does not support dma-buf."""
     REFUSED = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class DmaBuf:
-    """``fd``, which is the receiver's to close, stands for ``size`` bytes; the address asked for lies at ``offset`` in them."""
+    """An exported dma-buf of ``size`` bytes, with the requested address at ``offset``. The caller must close ``fd``."""
 
     fd: int
     offset: int
@@ -61,16 +61,22 @@ class DmaBuf:
 
 @dataclass(frozen=True, slots=True)
 class NoDmaBuf:
-    """There is none; ``detail`` is what the driver said."""
+    """The result of a failed dma-buf export. ``detail`` holds the driver's error message."""
 
     reason: WhyNot
     detail: str
 
 
 def export_dma_buf(address: int, nbytes: int, driver: Any = None) -> DmaBuf | NoDmaBuf:
-    """A dma-buf of the device memory at ``address`` (a tensor's ``data_ptr()``), of at least ``nbytes`` bytes from there.
+    """Export the allocation that contains a range of device memory, trimmed to host page boundaries.
 
-    It covers the part of the allocation around them that is whole pages of the host. ``driver``: libcuda, loaded by default.
+    Args:
+        address: Start of the range, such as a tensor's ``data_ptr()``.
+        nbytes: Length of the range.
+        driver: ctypes handle of libcuda. It is loaded if omitted.
+
+    Returns:
+        The dma-buf, or a :class:`NoDmaBuf` that explains the failure.
     """
     if driver is None:
         try:
@@ -85,18 +91,18 @@ def export_dma_buf(address: int, nbytes: int, driver: Any = None) -> DmaBuf | No
         return NoDmaBuf(WhyNot.NO_DRIVER, f"the driver is too old: {error}")
     try:
         return _export(_Driver(driver), address, nbytes)
-    except _RefusedError as refused:
-        return refused.answer
+    except _ExportError as failure:
+        return failure.result
 
 
-class _RefusedError(Exception):
-    def __init__(self, answer: NoDmaBuf) -> None:
-        super().__init__(answer.detail)
-        self.answer = answer
+class _ExportError(Exception):
+    def __init__(self, result: NoDmaBuf) -> None:
+        super().__init__(result.detail)
+        self.result = result
 
 
 class _Driver:
-    """Calls a driver's functions. Raises _RefusedError, with ``reason`` where the code alone does not tell it."""
+    """Calls CUDA driver functions and raises _ExportError on failure, using ``reason`` for unrecognized error codes."""
 
     def __init__(self, library: Any) -> None:
         self._library = library
@@ -108,8 +114,8 @@ class _Driver:
         text = ctypes.c_char_p()
         self._library.cuGetErrorString(code, ctypes.byref(text))
         known = {_NOT_INITIALIZED: WhyNot.NO_DEVICE, _NO_DEVICE: WhyNot.NO_DEVICE, _INVALID_CONTEXT: WhyNot.NO_CONTEXT}
-        said = text.value.decode(errors="replace") if text.value else "no text"
-        raise _RefusedError(NoDmaBuf(known.get(code, reason), f"{name}: {said} ({code})"))
+        message = text.value.decode(errors="replace") if text.value else "unknown error"
+        raise _ExportError(NoDmaBuf(known.get(code, reason), f"{name}: {message} ({code})"))
 
 
 def _export(driver: _Driver, address: int, nbytes: int) -> DmaBuf:
@@ -119,15 +125,15 @@ def _export(driver: _Driver, address: int, nbytes: int) -> DmaBuf:
     driver.call(WhyNot.NO_DEVICE, "cuDeviceGet", ctypes.byref(device), ordinal)
     driver.call(WhyNot.UNSUPPORTED, "cuDeviceGetAttribute", ctypes.byref(supported), _DEVICE_DMA_BUF_SUPPORTED, device)
     if not supported.value:
-        raise _RefusedError(NoDmaBuf(WhyNot.UNSUPPORTED, f"device {ordinal.value} says that it does not share memory by dma-buf"))
+        raise _ExportError(NoDmaBuf(WhyNot.UNSUPPORTED, f"device {ordinal.value} does not support dma-buf"))
     base, size = _ADDRESS(), ctypes.c_size_t()
     driver.call(WhyNot.NOT_DEVICE_MEMORY, "cuMemGetAddressRange_v2", ctypes.byref(base), ctypes.byref(size), address)
-    # The driver takes whole pages of the host only. Allocations begin and end with their own, larger ones.
+    # The driver requires host page alignment. Allocations are aligned to the larger device pages.
     start = -(-base.value // mmap.PAGESIZE) * mmap.PAGESIZE
     end = (base.value + size.value) // mmap.PAGESIZE * mmap.PAGESIZE
     if nbytes < 1 or address < start or address + nbytes > end:
-        detail = f"{nbytes} bytes at {address:#x}, of an allocation of {size.value} at {base.value:#x}"
-        raise _RefusedError(NoDmaBuf(WhyNot.OUT_OF_RANGE, detail))
+        detail = f"{nbytes} bytes at {address:#x} are not within the allocation of {size.value} bytes at {base.value:#x}"
+        raise _ExportError(NoDmaBuf(WhyNot.OUT_OF_RANGE, detail))
     fd = ctypes.c_int(-1)
     driver.call(WhyNot.REFUSED, "cuMemGetHandleForAddressRange", ctypes.byref(fd), start, end - start, _HANDLE_DMA_BUF_FD, 0)
     return DmaBuf(fd.value, address - start, end - start)

@@ -1,8 +1,8 @@
-"""Jobs of one direction through one ring: what the engine calls.
+"""Entry point for staged transfers in one direction through one ring.
 
-Gathering, a part is copied from the device into its slot and then handed to the transport; scattering, its slot is handed to
-the transport first (to read from the peer into it, or to let the peer write there) and then copied to the device. Each
-direction has a ring of its own: with one for both, two nodes that send to each other could wait for each other's slots.
+A gather copies each part from the device into a slot and then submits the slot to the transport. A scatter first has the
+transport fill the slot, by a local READ or a remote WRITE, and then copies it to the device. Each direction needs its own ring:
+with a shared one, two nodes sending to each other could deadlock on slots.
 """
 
 from __future__ import annotations
@@ -25,23 +25,30 @@ if TYPE_CHECKING:
 __all__ = ["SLOT_BYTES", "StagedPages"]
 
 SLOT_BYTES = 4 << 20
-"""A good slot, by estimate: its copy over a bus of 25 GB/s takes 0.2 ms, many times what starting three operations takes."""
+"""Suggested slot size. Copying it takes an estimated 0.2 ms at 25 GB/s, far longer than launching the three operations."""
 
 Integers = npt.NDArray[np.int64] | npt.NDArray[np.uint64]
 
 
 class StagedPages:
-    """Not thread-safe, and no method waits, but for :meth:`close` and after a failure of the device.
+    """Runs transfer jobs between device memory and a transport through a staging ring.
 
-    memory: the device's regions, numbered from 0; ring: uint8, pinned, registered with the transport by the caller, who keeps
-    all three until :meth:`close` has returned. It is cut into ``slots`` (2: one is copied while the other is carried).
+    Not thread-safe. Methods block only in :meth:`close` and after a device failure. The caller must keep the regions, the ring
+    and its registration alive until :meth:`close` returns.
 
-    submit: hands a part to the transport: ``local_offsets`` of the ring, ``remote_offsets``, ``lengths``. OK means that
-    :meth:`carried` is called for it later, once and never from inside ``submit``; BUSY, that it is offered again by a later
-    :meth:`poll`; anything else ends the job with that status. recall: a part that was taken is not wanted any more;
-    :meth:`carried` still has to be called when the transport is quiet.
+    Args:
+        direction: Whether to send (gather) or receive (scatter).
+        memory: Device regions, indexed from 0.
+        ring: Pinned uint8 buffer that the caller has registered with the transport.
+        slots: Number of slots in the ring. At least 2, so that a device copy can overlap a transfer.
+        queue: Runs the device copies.
+        submit: Passes a part to the transport; its ``local_offsets`` refer to the ring. After OK, the caller must call
+            :meth:`carried` exactly once, and never from within ``submit``. After BUSY, a later :meth:`poll` retries the part. Any
+            other status fails the job.
+        recall: Cancels a submitted part. The caller must still call :meth:`carried` once the transport releases the slot.
 
-    Raises ValueError where ring, slots and regions do not fit each other.
+    Raises:
+        ValueError: The ring cannot be divided into ``slots`` slots, or the regions are invalid.
     """
 
     def __init__(
@@ -55,7 +62,9 @@ class StagedPages:
         recall: Callable[[Part], None],
     ) -> None:
         if slots < 2 or ring.ndim != 1 or len(ring) % (slots * 8) or not len(ring):
-            raise ValueError(f"a ring of {len(ring)} bytes does not make {slots} slots: two or more, of a multiple of 8 bytes")
+            raise ValueError(
+                f"cannot split a ring of {len(ring)} bytes into {slots} slots: need 2 or more, each a multiple of 8 bytes"
+            )
         self._slot_bytes = len(ring) // slots
         self._copier = DeviceCopier(memory, ring, self._slot_bytes)
         self._copy = self._copier.gather if direction is Direction.GATHER else self._copier.scatter
@@ -63,14 +72,14 @@ class StagedPages:
         self._slots = Slots(direction, slots, self._slot_bytes)
         self._queue = queue
         self._submit = submit
-        self._recall = recall
+        self._cancel_part = recall
         self._copying: deque[tuple[Part, Mark]] = deque()
-        self._after: dict[int, Mark] = {}
+        self._start_events: dict[int, Mark] = {}
         self._ended: list[Ended] = []
 
     @property
     def jobs(self) -> int:
-        """Jobs that have begun and whose end has not been told."""
+        """The number of started jobs whose completion :meth:`poll` has not returned yet."""
         return self._slots.jobs + len(self._ended)
 
     def start(
@@ -83,13 +92,22 @@ class StagedPages:
         deadline: float = float("inf"),
         after: Mark | None = None,
     ) -> Status:
-        """Take on a job; its number is the caller's and unused. Its end comes through :meth:`poll`, once.
+        """Start a transfer job. If it is accepted, :meth:`poll` reports its completion exactly once.
 
-        Extents are bytes of the region and of the peer's memory, of equal count. The device's copies wait for ``after``, what
-        the engine recorded when it had written (or, scattering, had last read) those pages. After ``deadline`` nothing more of
-        the job begins; its end waits for the copy that the device is at, and for the transport, which knows the deadline from
-        the part. Nothing is taken with NOT_REGISTERED (no such region), OUT_OF_RANGE, OVERLAP (of the destination) or BUSY (at
-        the bounds).
+        Args:
+            job: An unused job ID chosen by the caller.
+            region: Index of the device region.
+            device_offsets: Byte offset of each extent in the device region.
+            remote_offsets: Byte offset of each extent in the peer's memory.
+            lengths: Byte length of each extent.
+            deadline: Time after which no new work starts. Completion still waits for running device copies and for the transport,
+                which receives the deadline with each part.
+            after: Event that the device copies wait for. The engine records it after writing the pages (gather) or after last
+                reading them (scatter).
+
+        Returns:
+            OK if accepted. Otherwise NOT_REGISTERED (unknown region), OUT_OF_RANGE, OVERLAP (of destination extents) or BUSY
+            (queue full).
         """
         size = self._copier.region_bytes(region)
         if size is None:
@@ -104,75 +122,75 @@ class StagedPages:
             return Status.BUSY
         commands = self._slots.begin(job, region, pieces, deadline)
         if after is not None and pieces:
-            self._after[job] = after
-        self._carry_out(commands)
+            self._start_events[job] = after
+        self._execute(commands)
         return Status.OK
 
     def carried(self, number: int, status: Status) -> None:
-        """The transport is through with the part of this number and touches its slot no more; all its bytes are in, if OK."""
-        self._carry_out(self._slots.carried(number, status))
+        """Report that the transport has finished part ``number`` and released its slot. OK means that all bytes arrived."""
+        self._execute(self._slots.carried(number, status))
 
     def cancel(self, job: int) -> None:
-        """Give a job up. Its end still comes through :meth:`poll`, when nothing of it is touched any more."""
-        self._carry_out(self._slots.cancel(job))
+        """Cancel a job. :meth:`poll` reports its completion once the device and the transport have released its slots."""
+        self._execute(self._slots.cancel(job))
 
     def poll(self, now: float) -> list[Ended]:
-        """Go on with all jobs, and tell which have ended. ``now``: seconds of the clock of the deadlines."""
-        self._see_copies()
-        self._carry_out(self._slots.advance(now))
+        """Advance all jobs and return those that have ended. ``now`` is in seconds, on the same clock as the deadlines."""
+        self._poll_copies()
+        self._execute(self._slots.advance(now))
         while (part := self._slots.next_ready()) is not None:
             status = self._submit(part)
             if status == Status.BUSY:
                 break
-            taken = status == Status.OK
-            self._carry_out(self._slots.submitted(part.number) if taken else self._slots.refused(part.number, status))
+            accepted = status == Status.OK
+            self._execute(self._slots.submitted(part.number) if accepted else self._slots.refused(part.number, status))
         ended, self._ended = self._ended, []
         return ended
 
     def close(self) -> None:
-        """Wait until the device touches neither ring nor regions. Parts that the transport carries are the caller's to end."""
+        """Wait until the device stops accessing the ring and regions. The caller must end any parts still in the transport."""
         self._queue.drain()
 
-    def _see_copies(self) -> None:
+    def _poll_copies(self) -> None:
         while self._copying:
-            part, mark = self._copying[0]
+            part, event = self._copying[0]
             try:
-                over = mark.query()
+                finished = event.query()
             except RuntimeError as error:
                 self._copying.popleft()
                 self._fail_copy(part, error)
                 continue
-            if not over:
+            if not finished:
                 return
             self._copying.popleft()
-            self._carry_out(self._slots.copied(part.number))
+            self._execute(self._slots.copied(part.number))
 
-    def _carry_out(self, commands: list[Command]) -> None:
+    def _execute(self, commands: list[Command]) -> None:
         for command in commands:
             match command:
                 case Copy(part):
                     self._start_copy(part)
                 case Recall(part):
-                    self._recall(part)
+                    self._cancel_part(part)
                 case Ended():
-                    self._after.pop(command.job, None)
+                    self._start_events.pop(command.job, None)
                     self._ended.append(command)
 
     def _start_copy(self, part: Part) -> None:
         try:
-            mark = self._queue.run(lambda: self._copy(part), self._after.get(part.job))
+            event = self._queue.run(lambda: self._copy(part), self._start_events.get(part.job))
         except RuntimeError as error:
             self._fail_copy(part, error)
             return
-        self._copying.append((part, mark))
+        self._copying.append((part, event))
 
     def _fail_copy(self, part: Part, error: RuntimeError) -> None:
-        """Fail a copy, once it is sure that nothing of it runs any more; where the device is lost, all of them."""
+        """Drain the device queue and then fail the part's copy. If the device is lost, fail all pending copies."""
         failed = [part]
         try:
             self._queue.drain()
-        except RuntimeError:  # all that ran on the device has ended with it
+        except RuntimeError:  # The device is lost, so none of its work is still running.
             failed += [other for other, _ in self._copying]
             self._copying.clear()
-        for one in failed:
-            self._carry_out(self._slots.copy_failed(one.number, str(error)))
+        for failed_part in failed:
+            self._execute(self._slots.copy_failed(failed_part.number, str(error)))

@@ -1,7 +1,7 @@
-"""Cutting a job into parts of at most one slot, and the rows in which a part's pages are gathered. Pure.
+"""Split a staged job into slot-sized parts and compute the row indices for gathering them. Pure module.
 
-The pages of a part lie back to back in its slot, in the job's order. So a part is one contiguous copy over the bus, and few
-extents for the transport wherever its remote pages are neighbours.
+A part's pages are packed into its slot in job order. The part therefore needs one contiguous copy over the bus, and pages that
+are adjacent on the peer merge into one transport extent.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Offsets = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Piece:
-    """What fits into one slot: extents of the device region, and where each lies at the peer. Arrays of one length."""
+    """The device extents that fit in one slot, with their offsets on the peer. All arrays have the same length."""
 
     device_offsets: Offsets
     remote_offsets: Offsets
@@ -29,11 +29,15 @@ class Piece:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Part:
-    """A piece in its slot.
+    """A :class:`Piece` that has been assigned to a ring slot.
 
-    number: its own, above 0 and never used again; job: the caller's; index of count: its place in the job; region: of the device;
-    local_offsets, remote_offsets, lengths: what the transport carries, extents of the ring and of the peer, neighbours joined;
-    deadline: seconds of the caller's monotonic clock.
+    Attributes:
+        number: Positive part ID, never reused.
+        job: The caller's job ID.
+        index: Position among the job's ``count`` parts.
+        region: Index of the device region.
+        local_offsets: Ring offsets of the coalesced extents to transfer, parallel to ``remote_offsets`` and ``lengths``.
+        deadline: Seconds on the caller's monotonic clock.
     """
 
     number: int
@@ -50,74 +54,75 @@ class Part:
 
 
 def cut(device_offsets: Offsets, remote_offsets: Offsets, lengths: Offsets, slot_bytes: int) -> list[Piece]:
-    """Pieces of at most ``slot_bytes``, in order; an extent is cut only where no slot holds it whole beside its equals.
+    """Group extents, in order, into pieces of at most ``slot_bytes``. The arrays must be int64 and of equal length.
 
-    Extents of no bytes are left out. The three arrays are int64 and of one length.
+    Extents stay whole if they all have the same size and fit in a slot. Otherwise they are split at slot boundaries. Empty
+    extents are dropped.
     """
-    used = lengths > 0
-    device_offsets, remote_offsets, lengths = device_offsets[used], remote_offsets[used], lengths[used]
+    non_empty = lengths > 0
+    device_offsets, remote_offsets, lengths = device_offsets[non_empty], remote_offsets[non_empty], lengths[non_empty]
     if not len(lengths):
         return []
-    page = int(lengths[0])
-    if page <= slot_bytes and (lengths == page).all():
-        step = slot_bytes // page
-        edges = [*range(0, len(lengths), step), len(lengths)]
+    page_bytes = int(lengths[0])
+    if page_bytes <= slot_bytes and (lengths == page_bytes).all():
+        step = slot_bytes // page_bytes
+        boundaries = [*range(0, len(lengths), step), len(lengths)]
     else:
-        device_offsets, remote_offsets, lengths, edges = _cut_at_slots(device_offsets, remote_offsets, lengths, slot_bytes)
+        device_offsets, remote_offsets, lengths, boundaries = _split_at_slots(device_offsets, remote_offsets, lengths, slot_bytes)
     return [
         Piece(device_offsets[a:b], remote_offsets[a:b], lengths[a:b], int(lengths[a:b].sum()))
-        for a, b in itertools.pairwise(edges)
+        for a, b in itertools.pairwise(boundaries)
     ]
 
 
 def carried_extents(piece: Piece, slot_start: int) -> tuple[Offsets, Offsets, Offsets]:
-    """(offsets in the ring, remote offsets, lengths) of ``piece`` in the slot at ``slot_start``, neighbours joined."""
+    """Return the coalesced (ring offsets, remote offsets, lengths) of ``piece`` in the slot at byte ``slot_start``."""
     ends = np.cumsum(piece.lengths)
     local = slot_start + ends - piece.lengths
-    begins = np.ones(len(local), dtype=np.bool_)
-    begins[1:] = piece.remote_offsets[:-1] + piece.lengths[:-1] != piece.remote_offsets[1:]
-    first = np.flatnonzero(begins)
+    starts_run = np.ones(len(local), dtype=np.bool_)
+    starts_run[1:] = piece.remote_offsets[:-1] + piece.lengths[:-1] != piece.remote_offsets[1:]
+    first = np.flatnonzero(starts_run)
     return local[first], piece.remote_offsets[first], np.add.reduceat(piece.lengths, first)
 
 
 def rows(piece: Piece) -> tuple[int, Offsets]:
-    """(bytes a row, row numbers in the device region): the largest rows that make up every extent, in the slot's order."""
-    row = int(np.gcd.reduce(np.concatenate([piece.device_offsets, piece.lengths])))
-    counts = piece.lengths // row
-    first = piece.device_offsets // row
+    """Return the largest row size in bytes that tiles every extent, and the region's row indices in slot order."""
+    row_bytes = int(np.gcd.reduce(np.concatenate([piece.device_offsets, piece.lengths])))
+    counts = piece.lengths // row_bytes
+    first = piece.device_offsets // row_bytes
     if len(counts) == int(counts.sum()):
-        return row, first
+        return row_bytes, first
     ends = np.cumsum(counts)
-    return row, np.repeat(first - (ends - counts), counts) + np.arange(int(ends[-1]))
+    return row_bytes, np.repeat(first - (ends - counts), counts) + np.arange(int(ends[-1]))
 
 
 def inside(offsets: Offsets, lengths: Offsets, size: int) -> bool:
-    """Whether every extent lies in [0, size)."""
+    """Return whether every extent lies within [0, size)."""
     return bool(((offsets >= 0) & (lengths >= 0) & (lengths <= size) & (offsets <= size - lengths)).all())
 
 
 def overlap(offsets: Offsets, lengths: Offsets) -> bool:
-    """Whether two extents share a byte."""
-    used = lengths > 0
-    starts, sizes = offsets[used], lengths[used]
+    """Return whether any two extents overlap."""
+    non_empty = lengths > 0
+    starts, sizes = offsets[non_empty], lengths[non_empty]
     if len(sizes) and (sizes == sizes[0]).all():
-        starts = np.sort(starts)  # several times as fast as what follows
+        starts = np.sort(starts)  # Several times faster than argsort.
     else:
         order = np.argsort(starts, kind="stable")
         starts, sizes = starts[order], sizes[order]
     return bool((starts[:-1] + sizes[:-1] > starts[1:]).any())
 
 
-def _cut_at_slots(
+def _split_at_slots(
     device_offsets: Offsets, remote_offsets: Offsets, lengths: Offsets, slot_bytes: int
 ) -> tuple[Offsets, Offsets, Offsets, list[int]]:
-    """The three arrays with extents cut where a slot is full, and the indices at which each slot begins, and their end."""
+    """Split extents at slot boundaries. Return the three new arrays and each slot's start index, followed by the end index."""
     ends = np.cumsum(lengths)
     slots = np.arange(0, int(ends[-1]), slot_bytes, dtype=np.int64)
-    # Every place at which an extent or a slot begins, in the job's bytes laid back to back.
+    # All positions in the job's packed bytes at which an extent or a slot starts.
     starts = np.union1d(ends - lengths, slots)
-    owner = np.searchsorted(ends, starts, side="right")
-    within = starts - (ends - lengths)[owner]
+    extent_index = np.searchsorted(ends, starts, side="right")
+    within = starts - (ends - lengths)[extent_index]
     sizes = np.diff(starts, append=ends[-1])
-    edges = [*np.searchsorted(starts, slots).tolist(), len(starts)]
-    return device_offsets[owner] + within, remote_offsets[owner] + within, sizes, edges
+    boundaries = [*np.searchsorted(starts, slots).tolist(), len(starts)]
+    return device_offsets[extent_index] + within, remote_offsets[extent_index] + within, sizes, boundaries

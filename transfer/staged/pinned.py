@@ -1,4 +1,4 @@
-"""Pinning a ring: memory that exists already, an arena say, is registered with CUDA so that the bus can reach it by itself."""
+"""Pin existing host memory, such as an arena, with CUDA so that the device can access it by DMA."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ __all__ = ["pinned"]
 
 @contextlib.contextmanager
 def pinned(ring: npt.NDArray[np.uint8], cudart: Any = None) -> Iterator[None]:
-    """Pin ``ring`` inside this context, in which every copy from or to it has to end.
+    """Keep ``ring`` pinned for the duration of the context. All copies that use it must finish before the context exits.
 
-    ``cudart`` is torch's binding of the CUDA runtime by default. Raises MemoryUnavailableError where CUDA refuses.
+    ``cudart`` defaults to torch's CUDA runtime binding. Raises MemoryUnavailableError if CUDA cannot pin the memory.
     """
     if cudart is None:
         import torch
 
-        cuda: Any = torch.cuda  # parts of its annotations are missing
+        cuda: Any = torch.cuda  # torch.cuda is only partly annotated.
         cudart = cuda.cudart()
     address = ring.ctypes.data
     error = cudart.cudaHostRegister(address, ring.nbytes, 0)
@@ -31,7 +31,7 @@ def pinned(ring: npt.NDArray[np.uint8], cudart: Any = None) -> Iterator[None]:
         raise MemoryUnavailableError(
             f"a staging ring of {ring.nbytes} bytes cannot be pinned",
             why=f"CUDA error {int(error)}",
-            hint="Is there memory left, and does `ulimit -l` allow it?",
+            hint="Check free host memory and the locked-memory limit (`ulimit -l`).",
         )
     try:
         yield

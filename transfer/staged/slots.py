@@ -1,8 +1,8 @@
-"""Which slot of the ring a part takes, when it may be taken again, and how a job ends. Pure: ``now`` is an argument.
+"""State machine that assigns staging slots to parts and completes jobs. Pure module: ``now`` is an argument.
 
-A slot is taken again only when nothing touches it any more: the device's copy has been seen to be over and the transport
-has said that it is quiet. Both directions go through the same states in another order; :data:`TRANSITIONS` is the whole table.
-A job ends once, and not before the last of its slots is quiet. Jobs take slots in turns, a part each.
+A slot is reused only after both the device and the transport have finished with it. Gather and scatter pass through the same
+states in a different order (see :data:`TRANSITIONS`). Jobs get slots round-robin, one part at a time. Each job ends exactly once,
+after its last slot is released.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ __all__ = [
 ]
 
 MAX_JOBS = 1024
-"""Jobs that have begun and not ended; one more is refused."""
+"""Maximum number of active jobs."""
 MAX_PIECES = 1 << 16
-"""Parts of those jobs that have no slot yet; a job that would pass it is refused, unless there is no other."""
+"""Maximum number of pieces waiting for a slot. A job that would exceed it is rejected, unless it is the only job."""
 
 
 class Direction(Enum):
-    """GATHER: from the device to the peer. SCATTER: from the peer to the device."""
+    """Direction of a staged transfer: GATHER is from the device to the peer, and SCATTER is from the peer to the device."""
 
     GATHER = "gather"
     SCATTER = "scatter"
@@ -48,15 +48,15 @@ class Direction(Enum):
 class SlotState(Enum):
     FREE = auto()
     COPYING = auto()
-    """the device reads or writes it"""
+    """The device is reading or writing the slot."""
     READY = auto()
-    """waits for the transport to take it"""
+    """The slot is waiting to be submitted to the transport."""
     CARRYING = auto()
-    """the transport reads it, or its peer writes it"""
+    """The transport is sending from the slot or receiving into it."""
     LAST_COPY = auto()
-    """copying, and nobody wants it any more: it is free when the copy is over"""
+    """The job was aborted during a device copy. The slot is freed when the copy finishes."""
     LAST_CARRY = auto()
-    """carrying, and nobody wants it any more: it is free when the transport is quiet"""
+    """The job was aborted during a transfer. The slot is freed when the transport releases it."""
 
 
 class SlotEvent(Enum):
@@ -67,7 +67,7 @@ class SlotEvent(Enum):
     COPY_FAILED = auto()
     REFUSED = auto()
     LOST = auto()
-    """the transport did not carry it, and is quiet"""
+    """The transfer failed, and the transport has released the slot."""
     ABANDONED = auto()
 
 
@@ -101,14 +101,14 @@ TRANSITIONS: dict[tuple[Direction, SlotState, SlotEvent], SlotState] = {
 
 @dataclass(frozen=True, slots=True)
 class DeviceFailure:
-    """The accelerator refused or failed a copy; ``why`` is what it said."""
+    """The result of a job whose device copy failed. ``why`` is the device's error message."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A job is over and nothing of it is touched any more. ``nbytes``: of parts that were done; all of them where OK."""
+    """Notification that a job has ended and its memory is no longer accessed. ``nbytes`` counts its completed parts' bytes."""
 
     job: int
     end: Status | DeviceFailure
@@ -117,14 +117,14 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """Start the device's copy of this part."""
+    """Command to start the device copy of a part."""
 
     part: Part
 
 
 @dataclass(frozen=True, slots=True)
 class Recall:
-    """Tell the transport that this part, which it is carrying, is not wanted any more."""
+    """Command to cancel a part that has been submitted to the transport."""
 
     part: Part
 
@@ -138,21 +138,21 @@ class _Job:
     region: int
     pieces: Sequence[Piece]
     deadline: float
-    taken: int = 0
+    num_assigned: int = 0
     live: set[int] = field(default_factory=set)
     done_bytes: int = 0
     end: Status | DeviceFailure | None = None
-    """why it will not be done, once that is known"""
+    """The reason why the job was aborted, or None."""
 
     @property
     def waiting(self) -> int:
-        return 0 if self.end is not None else len(self.pieces) - self.taken
+        return 0 if self.end is not None else len(self.pieces) - self.num_assigned
 
 
 class Slots:
-    """A ring of ``slots`` slots of ``slot_bytes`` each, for one direction.
+    """Allocates ``slots`` staging slots of ``slot_bytes`` each to the jobs of one direction.
 
-    Methods named for what happened return what is to be done. One that cannot happen raises InternalError and changes nothing.
+    Event methods return the commands to execute. An invalid event raises InternalError and changes nothing.
     """
 
     def __init__(self, direction: Direction, slots: int, slot_bytes: int) -> None:
@@ -162,104 +162,104 @@ class Slots:
         self._free = deque(range(slots))
         self._parts: dict[int, Part] = {}
         self._jobs: dict[int, _Job] = {}
-        self._turns: deque[int] = deque()
-        self._pieces_waiting = 0
+        self._job_queue: deque[int] = deque()
+        self._num_waiting_pieces = 0
         self._last_number = 0
 
     @property
     def jobs(self) -> int:
-        """Jobs that have not ended."""
+        """The number of active jobs."""
         return len(self._jobs)
 
     def has_room(self, pieces: int) -> bool:
-        """Whether a job of so many pieces would be taken on now."""
-        return not self._jobs or (len(self._jobs) < MAX_JOBS and self._pieces_waiting + pieces <= MAX_PIECES)
+        """Return whether a job with the given number of pieces would be accepted now."""
+        return not self._jobs or (len(self._jobs) < MAX_JOBS and self._num_waiting_pieces + pieces <= MAX_PIECES)
 
     def begin(self, job: int, region: int, pieces: Sequence[Piece], deadline: float) -> list[Command]:
-        """Take a job on, for which there must be room."""
+        """Add a job. The caller must check :meth:`has_room` first."""
         if job in self._jobs or not self.has_room(len(pieces)):
-            raise InternalError(f"staged job {job} cannot begin", why="it has begun, or there is no room")
-        begun = self._jobs[job] = _Job(job, region, pieces, deadline)
+            raise InternalError(f"staged job {job} cannot begin", why="its ID is in use or the queue is full")
+        new_job = self._jobs[job] = _Job(job, region, pieces, deadline)
         if not pieces:
-            return self._settled(begun)
-        self._turns.append(job)
-        self._pieces_waiting += len(pieces)
+            return self._finish_if_done(new_job)
+        self._job_queue.append(job)
+        self._num_waiting_pieces += len(pieces)
         return []
 
     def advance(self, now: float) -> list[Command]:
-        """Give up jobs whose deadline is over, and give free slots to those that wait."""
+        """Abort expired jobs and assign free slots to waiting jobs."""
         commands: list[Command] = []
         for job in [job for job in self._jobs.values() if job.deadline <= now and job.end is None]:
-            commands += self._give_up(job, Status.DEADLINE)
-        while self._free and self._turns:
-            part = self._take(self._jobs[self._turns.popleft()])
+            commands += self._abort(job, Status.DEADLINE)
+        while self._free and self._job_queue:
+            part = self._assign_slot(self._jobs[self._job_queue.popleft()])
             if self._direction is Direction.GATHER:
                 commands.append(Copy(part))
         return commands
 
     def next_ready(self) -> Part | None:
-        """The part that the transport shall take next: of those it may take, the one that was first given a slot."""
+        """Return the oldest part that is ready for the transport, or None."""
         return next((part for part in self._parts.values() if self._states[part.slot] is SlotState.READY), None)
 
     def copied(self, number: int) -> list[Command]:
-        """The device's copy of a part is over."""
+        """Record that a part's device copy has finished."""
         return self._step(number, SlotEvent.COPIED)
 
     def copy_failed(self, number: int, why: str) -> list[Command]:
-        """The device did not copy a part, and does not touch its slot any more."""
+        """Record that a part's device copy failed and that the device no longer accesses its slot."""
         return self._fail(number, SlotEvent.COPY_FAILED, DeviceFailure(why))
 
     def submitted(self, number: int) -> list[Command]:
-        """The transport took a part."""
+        """Record that the transport accepted a part."""
         return self._step(number, SlotEvent.SUBMITTED)
 
     def refused(self, number: int, status: Status) -> list[Command]:
-        """The transport did not take a part, for good."""
+        """Record that the transport permanently rejected a part, which fails its job."""
         return self._fail(number, SlotEvent.REFUSED, status)
 
     def carried(self, number: int, status: Status) -> list[Command]:
-        """The transport is through with a part, and quiet."""
+        """Record that the transport has finished a part with ``status`` and released its slot."""
         if status != Status.OK:
             return self._fail(number, SlotEvent.LOST, status)
         commands = self._step(number, SlotEvent.CARRIED)
         part = self._parts.get(number)
-        if part is not None:  # scattering: now it goes on to the device
+        if part is not None:  # A scatter still has to copy the slot to the device.
             commands.append(Copy(part))
         return commands
 
     def cancel(self, job: int) -> list[Command]:
-        """Give a job up. One that has ended, or will, is left alone."""
+        """Cancel a job, unless it has already ended or been aborted."""
         found = self._jobs.get(job)
-        return [] if found is None or found.end is not None else self._give_up(found, Status.CANCELLED)
+        return [] if found is None or found.end is not None else self._abort(found, Status.CANCELLED)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where the books do not agree."""
+        """Raise AssertionError if the internal state is inconsistent."""
         held = [part.slot for part in self._parts.values()]
         free = [slot for slot, state in enumerate(self._states) if state is SlotState.FREE]
-        hold_true(sorted(self._free) == free, "the free list is the free slots")
+        hold_true(sorted(self._free) == free, "the free list matches the slot states")
         hold_true(sorted([*held, *free]) == list(range(len(self._states))), "each slot is free or holds one part")
-        lives = [number for job in self._jobs.values() for number in job.live]
-        hold_true(sorted(lives) == sorted(self._parts), "each part belongs to one job that has not ended")
+        active_parts = [number for job in self._jobs.values() for number in job.live]
+        hold_true(sorted(active_parts) == sorted(self._parts), "each part belongs to one job that has not ended")
         waiting = [job.number for job in self._jobs.values() if job.waiting]
-        hold_true(sorted(self._turns) == sorted(waiting), "each job that waits for slots has one turn")
-        hold_true(self._pieces_waiting == sum(job.waiting for job in self._jobs.values()), "waiting pieces are counted")
-        hold_true(all(job.live or job.waiting for job in self._jobs.values()), "a job that has not ended has something to do")
+        hold_true(sorted(self._job_queue) == sorted(waiting), "each job that waits for slots is queued once")
+        hold_true(self._num_waiting_pieces == sum(job.waiting for job in self._jobs.values()), "waiting pieces are counted")
+        hold_true(all(job.live or job.waiting for job in self._jobs.values()), "every active job has outstanding work")
         for part in self._parts.values():
-            given_up = self._jobs[part.job].end is not None
-            last = self._states[part.slot] in (SlotState.LAST_COPY, SlotState.LAST_CARRY)
-            hold_true(given_up == last, "slots of jobs that were given up wait for quiet, and no others")
+            aborted = self._jobs[part.job].end is not None
+            draining = self._states[part.slot] in (SlotState.LAST_COPY, SlotState.LAST_CARRY)
+            hold_true(aborted == draining, "a slot is draining if and only if its job was aborted")
 
-    def _take(self, job: _Job) -> Part:
+    def _assign_slot(self, job: _Job) -> Part:
         slot = self._free[0]
-        self._move(slot, SlotEvent.TAKEN)
+        self._transition(slot, SlotEvent.TAKEN)
         self._free.popleft()
-        piece = job.pieces[job.taken]
+        piece = job.pieces[job.num_assigned]
         self._last_number += 1
         local, remote, lengths = carried_extents(piece, slot * self._slot_bytes)
         part = Part(
             number=self._last_number,
             job=job.number,
-            index=job.taken,
+            index=job.num_assigned,
             count=len(job.pieces),
             region=job.region,
             slot=slot,
@@ -269,71 +269,72 @@ class Slots:
             lengths=lengths,
             deadline=job.deadline,
         )
-        job.taken += 1
-        self._pieces_waiting -= 1
+        job.num_assigned += 1
+        self._num_waiting_pieces -= 1
         job.live.add(part.number)
         self._parts[part.number] = part
         if job.waiting:
-            self._turns.append(job.number)
+            self._job_queue.append(job.number)
         return part
 
     def _step(self, number: int, event: SlotEvent) -> list[Command]:
-        part = self._part(number)
-        if self._move(part.slot, event) is not SlotState.FREE:
+        part = self._get_part(number)
+        if self._transition(part.slot, event) is not SlotState.FREE:
             return []
         job = self._jobs[part.job]
         if job.end is None:
             job.done_bytes += part.piece.nbytes
-        return self._let_go(part)
+        return self._release(part)
 
     def _fail(self, number: int, event: SlotEvent, why: Status | DeviceFailure) -> list[Command]:
-        part = self._part(number)
-        self._move(part.slot, event)
+        part = self._get_part(number)
+        self._transition(part.slot, event)
         job = self._jobs[part.job]
-        commands = self._let_go(part, job_goes_on=job.end is None)
-        return commands if job.end is not None else self._give_up(job, why)
+        commands = self._release(part, keep_job=job.end is None)
+        return commands if job.end is not None else self._abort(job, why)
 
-    def _give_up(self, job: _Job, why: Status | DeviceFailure) -> list[Command]:
+    def _abort(self, job: _Job, why: Status | DeviceFailure) -> list[Command]:
         if job.waiting:
-            self._turns.remove(job.number)
-            self._pieces_waiting -= job.waiting
+            self._job_queue.remove(job.number)
+            self._num_waiting_pieces -= job.waiting
         job.end = why
         commands: list[Command] = []
         for part in [self._parts[number] for number in sorted(job.live)]:
-            carrying = self._states[part.slot] is SlotState.CARRYING
-            if self._move(part.slot, SlotEvent.ABANDONED) is SlotState.FREE:
-                self._let_go(part, job_goes_on=True)
-            elif carrying:
+            in_flight = self._states[part.slot] is SlotState.CARRYING
+            if self._transition(part.slot, SlotEvent.ABANDONED) is SlotState.FREE:
+                self._release(part, keep_job=True)
+            elif in_flight:
                 commands.append(Recall(part))
-        return commands + self._settled(job)
+        return commands + self._finish_if_done(job)
 
-    def _let_go(self, part: Part, job_goes_on: bool = False) -> list[Command]:
-        """``part``'s slot is free."""
+    def _release(self, part: Part, keep_job: bool = False) -> list[Command]:
+        """Free the slot of ``part``. Unless ``keep_job`` is set, end its job if no work remains."""
         del self._parts[part.number]
         self._free.append(part.slot)
         job = self._jobs[part.job]
         job.live.remove(part.number)
-        return [] if job_goes_on else self._settled(job)
+        return [] if keep_job else self._finish_if_done(job)
 
-    def _settled(self, job: _Job) -> list[Command]:
-        """The job's end, where nothing of it is left."""
+    def _finish_if_done(self, job: _Job) -> list[Command]:
+        """Remove the job and return its :class:`Ended` command if it has no outstanding parts."""
         if job.live or job.waiting:
             return []
         del self._jobs[job.number]
         return [Ended(job.number, Status.OK if job.end is None else job.end, job.done_bytes)]
 
-    def _part(self, number: int) -> Part:
+    def _get_part(self, number: int) -> Part:
         part = self._parts.get(number)
         if part is None:
             raise InternalError(f"no slot holds the staged part {number}")
         return part
 
-    def _move(self, slot: int, event: SlotEvent) -> SlotState:
+    def _transition(self, slot: int, event: SlotEvent) -> SlotState:
         state = self._states[slot]
         after = TRANSITIONS.get((self._direction, state, event))
         if after is None:
             raise InternalError(
-                f"slot {slot} of a {self._direction.value} ring is {state.name}", why=f"{event.name} cannot happen"
+                f"slot {slot} of a {self._direction.value} ring is {state.name}",
+                why=f"event {event.name} is invalid in this state",
             )
         self._states[slot] = after
         return after

@@ -1,1 +1,1 @@
-"""The ways to a peer, one module each, behind the protocol in ``kvferry.transfer.transport``."""
+"""Implementations of the ``kvferry.transfer.transport`` interface, one module per path."""

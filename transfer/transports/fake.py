@@ -1,6 +1,6 @@
-"""A transport in memory, on one thread and in given time, that does to batches what networks and peers do: for simulation.
+"""Single-threaded, in-memory transport with fault injection, for simulation.
 
-Nothing happens but in :meth:`FakeLink.poll`, and nothing in it that depends on anything but the clock and the random generator.
+Data moves only in :meth:`FakeLink.poll`. Results are deterministic for a given clock and random generator.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ __all__ = ["Arrival", "FakeLink", "FakePeer", "FakeTransport", "Faults", "one_by
 
 Bytes = npt.NDArray[np.uint8]
 
-_MOST_BATCHES = 1024
+_MAX_BATCHES = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """What goes wrong, each with a probability of 0 to 1."""
+    """Probabilities, from 0 to 1, of each injected fault."""
 
     drop: float = 0.0
-    """of a batch: it is lost on the way, and ends by being cancelled or by its deadline"""
+    """A batch is lost, and completes only when it is cancelled or reaches its deadline."""
     duplicate: float = 0.0
-    """of a WRITE: it lands once more within ``delay_seconds``, and its arrival is told again, where it may land by then"""
+    """A WRITE is delivered and reported again within ``delay_seconds``, if its window still allows it."""
     reorder: float = 0.0
-    """of a batch: it goes before those that were submitted before it"""
+    """A batch overtakes those submitted earlier."""
     delay: float = 0.0
-    """of a batch: it takes ``delay_seconds``, and those after it too"""
+    """A batch is delayed by ``delay_seconds`` and blocks the batches behind it."""
     delay_seconds: float = 0.1
     partial_accept: float = 0.0
-    """of a call of submit: it takes some of the batches, or none; of a note: it is not taken"""
+    """A submit call accepts only some of its batches, or none, or a control message is rejected."""
     corrupt: float = 0.0
-    """of a batch: a byte of it is another one where it lands, and nobody is told"""
+    """One byte of a batch is silently corrupted at the destination."""
     peer_death: float = 0.0
-    """of a batch: the peer dies before it lands"""
+    """The peer dies before a batch is delivered."""
 
 
 class Arrival(NamedTuple):
-    """A WRITE has landed whole."""
+    """Record of a WRITE that was fully delivered."""
 
     scope: Scope
     tag: bytes
@@ -67,7 +67,7 @@ class _Window:
 
 @dataclass(slots=True)
 class FakePeer:
-    """Another process: its regions, its windows, and what it has heard. ``alive`` may be set to False: it was killed."""
+    """A simulated peer with regions, write windows and a log of what it received. Set ``alive`` to False to kill it."""
 
     regions: list[tuple[Bytes, bool]] = field(default_factory=list)
     arrivals: list[Arrival] = field(default_factory=list)
@@ -86,11 +86,11 @@ class FakePeer:
         self._windows[grant] = _Window(epoch, region, allowed)
 
     def close_window(self, grant: GrantId) -> None:
-        """It is quiet at once."""
+        """Close the grant's write window, which quiesces immediately."""
         del self._windows[grant]
 
     def refusal(self, batch: Batch) -> Status:
-        """Why ``batch`` may not touch this peer's memory; OK where it may."""
+        """Check ``batch`` against this peer's regions and windows, and return OK or the rejection status."""
         if not batch.lengths.any():
             return Status.OK
         if batch.remote_region >= len(self.regions):
@@ -99,18 +99,18 @@ class FakePeer:
         if batch.op is Op.READ:
             if not readable:
                 return Status.NOT_READABLE
-            return Status.OK if _inside(memory, batch.remote_offsets, batch.lengths) else Status.OUT_OF_RANGE
+            return Status.OK if _in_bounds(memory, batch.remote_offsets, batch.lengths) else Status.OUT_OF_RANGE
         window = self._windows.get(batch.scope.grant) if batch.scope else None
         if window is None or batch.scope is None or window.epoch != batch.scope.epoch:
             return Status.STALE_WINDOW
-        if window.region != batch.remote_region or not _inside(memory, batch.remote_offsets, batch.lengths):
+        if window.region != batch.remote_region or not _in_bounds(memory, batch.remote_offsets, batch.lengths):
             return Status.OUTSIDE_WINDOW
         extents = zip(batch.remote_offsets.tolist(), batch.lengths.tolist(), strict=True)
         return Status.OK if all(window.open[at : at + length].all() for at, length in extents) else Status.OUTSIDE_WINDOW
 
 
 class FakeTransport:
-    """Reaches ``peers``. Faults, time and chance may be set anew at any moment."""
+    """Simulated transport that connects to ``peers``. ``faults``, ``clock`` and ``random`` may be replaced at any time."""
 
     path = Path.TCP
 
@@ -124,13 +124,13 @@ class FakeTransport:
         self._next_region = 0
 
     def register(self, memory: Bytes, fd: int | None = None, *, readable: bool = True) -> int:
-        """Peers never reach into us here, so ``fd`` and ``readable`` mean nothing."""
+        """Register ``memory`` and return its ID. ``fd`` and ``readable`` are ignored: fake peers never initiate transfers."""
         self.regions[self._next_region] = memory
         self._next_region += 1
         return self._next_region - 1
 
     def deregister(self, region: int, seconds: float) -> bool:
-        """False while a batch of it is under way; nothing moves while this waits, so it does not."""
+        """Deregister a region, or return False if a batch is using it. Never waits, because only polling makes progress."""
         memory = self.regions.pop(region, None)
         if memory is None:
             return True
@@ -143,7 +143,7 @@ class FakeTransport:
         peer = self._peers.get(target)
         if peer is None or not peer.alive:
             where = Where(stage=Stage.CONNECT, peer=str(target), path=self.path)
-            raise PeerUnavailableError("the peer cannot be reached", where=where, hint="Look whether its daemon runs.")
+            raise PeerUnavailableError("the peer cannot be reached", where=where, hint="Check that its daemon is running.")
         link = FakeLink(self, peer)
         self._links.append(link)
         return link
@@ -154,27 +154,27 @@ class FakeTransport:
 
 
 @dataclass(slots=True)
-class _Moving:
+class _PendingBatch:
     batch: Batch
-    since: float
+    submitted_at: float
     due: float
 
 
 @dataclass(slots=True, eq=False)
-class _Repeated:
+class _DuplicateWrite:
     batch: Batch
     payload: list[Bytes]
     due: float
 
 
 class FakeLink:
-    """Made by :meth:`FakeTransport.connect`."""
+    """Simulated link to a :class:`FakePeer`, created by :meth:`FakeTransport.connect`."""
 
     def __init__(self, transport: FakeTransport, peer: FakePeer) -> None:
         self._transport = transport
         self._peer = peer
-        self._moving: deque[_Moving] = deque()
-        self._repeated: list[_Repeated] = []
+        self._in_flight: deque[_PendingBatch] = deque()
+        self._duplicates: list[_DuplicateWrite] = []
         self._done: list[Completion] = []
         self._ended = False
 
@@ -191,44 +191,44 @@ class FakeLink:
         return None
 
     def uses(self, region: int) -> bool:
-        """Whether a batch under way has ``region`` on our side."""
-        return any(moving.batch.local_region == region for moving in self._moving)
+        """Return whether an in-flight batch uses the local ``region``."""
+        return any(pending.batch.local_region == region for pending in self._in_flight)
 
     def submit(self, *batches: Batch) -> int:
         random, faults, now = self._transport.random, self._transport.faults, self._transport.clock.now()
-        most = min(len(batches), _MOST_BATCHES - len(self._moving))
+        num_accepted = min(len(batches), _MAX_BATCHES - len(self._in_flight))
         if random.random() < faults.partial_accept:
-            most = random.randint(0, most)
-        for batch in map(one_by_one, batches[:most]):
-            status = self._local_refusal(batch)
+            num_accepted = random.randint(0, num_accepted)
+        for batch in map(one_by_one, batches[:num_accepted]):
+            status = self._validate_local(batch)
             if status is not Status.OK:
                 self._done.append(Completion(batch.id, status, 0, 0.0))
                 continue
-            slow = faults.delay_seconds if random.random() < faults.delay else 0.0
-            moving = _Moving(batch, now, now + slow)
+            latency = faults.delay_seconds if random.random() < faults.delay else 0.0
+            pending = _PendingBatch(batch, now, now + latency)
             if random.random() < faults.reorder:
-                self._moving.appendleft(moving)
+                self._in_flight.appendleft(pending)
             else:
-                self._moving.append(moving)
-        return most
+                self._in_flight.append(pending)
+        return num_accepted
 
     def poll(self, seconds: float) -> list[Completion]:
-        """One step: what is due lands. Time does not pass in it, whatever ``seconds`` is."""
+        """Deliver the batches that are due and return completions. ``seconds`` is ignored, and the clock does not advance."""
         now = self._transport.clock.now()
         self._expire(now)
         if not self.ended:
-            self._repeat(now)
-        while self._moving and not self.ended and self._moving[0].due <= now:
-            self._land(self._moving.popleft(), now)
+            self._deliver_duplicates(now)
+        while self._in_flight and not self.ended and self._in_flight[0].due <= now:
+            self._deliver(self._in_flight.popleft(), now)
         if self.ended:
-            self._give_up_all()
+            self._fail_all()
         done, self._done = self._done, []
         return done
 
     def cancel(self, batch: int) -> None:
-        for moving in [moving for moving in self._moving if moving.batch.id == batch]:
-            self._moving.remove(moving)
-            self._complete(moving, Status.CANCELLED, self._transport.clock.now())
+        for pending in [pending for pending in self._in_flight if pending.batch.id == batch]:
+            self._in_flight.remove(pending)
+            self._complete(pending, Status.CANCELLED, self._transport.clock.now())
 
     def note(self, data: bytes) -> bool:
         if self._transport.random.random() < self._transport.faults.partial_accept:
@@ -238,102 +238,104 @@ class FakeLink:
         return True
 
     def wake(self) -> None:
-        """Nobody waits."""
+        """Do nothing, because :meth:`poll` never blocks."""
 
     def end(self) -> None:
         self._ended = True
-        self._give_up_all()
+        self._fail_all()
 
-    def _local_refusal(self, batch: Batch) -> Status:
+    def _validate_local(self, batch: Batch) -> Status:
         if self.ended:
             return Status.PEER_LOST
         memory = self._transport.regions.get(batch.local_region)
         if memory is None:
             return Status.NOT_REGISTERED
-        if not _inside(memory, batch.local_offsets, batch.lengths):
+        if not _in_bounds(memory, batch.local_offsets, batch.lengths):
             return Status.OUT_OF_RANGE
         written = batch.local_offsets if batch.op is Op.READ else batch.remote_offsets
         return Status.OVERLAP if _overlap(written, batch.lengths) else Status.OK
 
     def _expire(self, now: float) -> None:
-        for moving in [moving for moving in self._moving if moving.batch.deadline <= now]:
-            self._moving.remove(moving)
-            self._complete(moving, Status.DEADLINE, now)
+        for pending in [pending for pending in self._in_flight if pending.batch.deadline <= now]:
+            self._in_flight.remove(pending)
+            self._complete(pending, Status.DEADLINE, now)
 
-    def _land(self, moving: _Moving, now: float) -> None:
+    def _deliver(self, pending: _PendingBatch, now: float) -> None:
         random, faults = self._transport.random, self._transport.faults
         if random.random() < faults.peer_death:
             self._peer.alive = False
-            self._complete(moving, Status.PEER_LOST, now)
+            self._complete(pending, Status.PEER_LOST, now)
             return
         if random.random() < faults.drop:
-            moving.due = np.inf
-            self._moving.append(moving)
+            pending.due = np.inf
+            self._in_flight.append(pending)
             return
-        batch = moving.batch
+        batch = pending.batch
         status = self._peer.refusal(batch)
         if status is Status.OK:
             self._copy(batch)
             if random.random() < faults.duplicate and batch.op is Op.WRITE and batch.lengths.any():
-                self._repeated.append(_Repeated(batch, self._landed(batch), now + random.random() * faults.delay_seconds))
+                self._duplicates.append(
+                    _DuplicateWrite(batch, self._snapshot_payload(batch), now + random.random() * faults.delay_seconds)
+                )
             if random.random() < faults.corrupt:
                 self._corrupt(batch)
-            self._tell(batch)
-        self._complete(moving, status, now)
+            self._record_arrival(batch)
+        self._complete(pending, status, now)
 
-    def _tell(self, batch: Batch) -> None:
+    def _record_arrival(self, batch: Batch) -> None:
         if batch.scope is not None:
             self._peer.arrivals.append(Arrival(batch.scope, batch.tag, int(batch.lengths.sum())))
 
-    def _landed(self, batch: Batch) -> list[Bytes]:
-        """What lies where ``batch`` has just been written."""
-        theirs = self._peer.regions[batch.remote_region][0]
+    def _snapshot_payload(self, batch: Batch) -> list[Bytes]:
+        """Return a copy of the remote extents that ``batch`` has just written."""
+        remote_memory = self._peer.regions[batch.remote_region][0]
         rows = zip(batch.remote_offsets.tolist(), batch.lengths.tolist(), strict=True)
-        return [theirs[at : at + length].copy() for at, length in rows]
+        return [remote_memory[at : at + length].copy() for at, length in rows]
 
-    def _repeat(self, now: float) -> None:
-        """What the network has kept lands again, whatever has become of its batch here; our side hears nothing of it."""
-        for repeated in [repeated for repeated in self._repeated if repeated.due <= now]:
-            self._repeated.remove(repeated)
-            batch = repeated.batch
+    def _deliver_duplicates(self, now: float) -> None:
+        """Deliver the duplicate writes that are due, regardless of the original batch's fate and without a completion."""
+        for write in [write for write in self._duplicates if write.due <= now]:
+            self._duplicates.remove(write)
+            batch = write.batch
             if self._peer.refusal(batch) is Status.OK:
-                for at, data in zip(batch.remote_offsets.tolist(), repeated.payload, strict=True):
+                for at, data in zip(batch.remote_offsets.tolist(), write.payload, strict=True):
                     self._peer.regions[batch.remote_region][0][at : at + len(data)] = data
-                self._tell(batch)
+                self._record_arrival(batch)
 
     def _copy(self, batch: Batch) -> None:
         if not batch.lengths.any():
             return
-        ours, theirs = self._transport.regions[batch.local_region], self._peer.regions[batch.remote_region][0]
+        local_memory, remote_memory = self._transport.regions[batch.local_region], self._peer.regions[batch.remote_region][0]
         rows = zip(batch.local_offsets.tolist(), batch.remote_offsets.tolist(), batch.lengths.tolist(), strict=True)
         for local, remote, length in rows:
             if batch.op is Op.READ:
-                ours[local : local + length] = theirs[remote : remote + length]
+                local_memory[local : local + length] = remote_memory[remote : remote + length]
             else:
-                theirs[remote : remote + length] = ours[local : local + length]
+                remote_memory[remote : remote + length] = local_memory[local : local + length]
 
     def _corrupt(self, batch: Batch) -> None:
-        random, filled = self._transport.random, np.flatnonzero(batch.lengths)
-        if not len(filled):
+        random, non_empty = self._transport.random, np.flatnonzero(batch.lengths)
+        if not len(non_empty):
             return
         reads = batch.op is Op.READ
         memory = self._transport.regions[batch.local_region] if reads else self._peer.regions[batch.remote_region][0]
-        which = random.choice(filled.tolist())
-        start = int((batch.local_offsets if reads else batch.remote_offsets)[which])
-        memory[start + random.randrange(int(batch.lengths[which]))] ^= random.randrange(1, 256)
+        index = random.choice(non_empty.tolist())
+        start = int((batch.local_offsets if reads else batch.remote_offsets)[index])
+        memory[start + random.randrange(int(batch.lengths[index]))] ^= random.randrange(1, 256)
 
-    def _give_up_all(self) -> None:
+    def _fail_all(self) -> None:
         now = self._transport.clock.now()
-        while self._moving:
-            self._complete(self._moving.popleft(), Status.PEER_LOST, now)
+        while self._in_flight:
+            self._complete(self._in_flight.popleft(), Status.PEER_LOST, now)
 
-    def _complete(self, moving: _Moving, status: Status, now: float) -> None:
-        nbytes = int(moving.batch.lengths.sum()) if status is Status.OK else 0
-        self._done.append(Completion(moving.batch.id, status, nbytes, now - moving.since))
+    def _complete(self, pending: _PendingBatch, status: Status, now: float) -> None:
+        nbytes = int(pending.batch.lengths.sum()) if status is Status.OK else 0
+        self._done.append(Completion(pending.batch.id, status, nbytes, now - pending.submitted_at))
 
 
 def one_by_one(batch: Batch) -> Batch:
-    """``batch`` with extents for each of its steps."""
+    """Return an equivalent batch with its steps expanded into explicit extents."""
     if batch.local_steps is None or batch.remote_steps is None:
         return batch
     local, remote = (
@@ -344,8 +346,8 @@ def one_by_one(batch: Batch) -> Batch:
     return batch._replace(local_offsets=local, remote_offsets=remote, lengths=lengths, local_steps=None, remote_steps=None)
 
 
-def _inside(memory: Bytes, offsets: Offsets, lengths: Offsets) -> bool:
-    """Whether all extents that are not empty lie in ``memory``."""
+def _in_bounds(memory: Bytes, offsets: Offsets, lengths: Offsets) -> bool:
+    """Return whether all non-empty extents are within ``memory``."""
     rows = zip(offsets.tolist(), lengths.tolist(), strict=True)
     return all(offset >= 0 and length >= 0 and offset + length <= len(memory) for offset, length in rows if length)
 

@@ -1,6 +1,6 @@
-"""A link of several streams over connections of their own: one that breaks is made anew while the others carry on.
+"""A multi-stream link that reconnects failed streams while the others keep transferring.
 
-Nobody answers a note, so one that was on a stream that broke may be lost. All of the last seconds are said again then.
+Control messages (notes) are not acknowledged, so a stream failure can lose them. All recent ones are resent after a failure.
 """
 
 from __future__ import annotations
@@ -25,24 +25,25 @@ __all__ = ["RESUME_SECONDS", "MendedLink", "redial_pause"]
 log = logging.getLogger(__name__)
 
 RESUME_SECONDS = 0.5
-"""A link without any stream is lost after this: the peer waits as long."""
+"""Time that a link survives with no connected stream. The peer uses the same grace period."""
 
-# A stream breaks 10 s after the network has, at the latest: TCP_USER_TIMEOUT in sockets.py, and devices are quicker.
-_UNSURE_SECONDS = 12.0
-_MOST_UNSURE = 4096
-# The peer takes many notes at once for an attack, so they are said again a few at a time.
-_REPEAT_SECONDS = 0.02
-_MOST_REPEATED = 64
+# A network failure is detected within 10 s (TCP_USER_TIMEOUT in sockets.py; RDMA devices are faster).
+_RESEND_WINDOW_SECONDS = 12.0
+_MAX_RECENT_NOTES = 4096
+# Resend in small groups, because the peer treats a burst of control messages as a flood.
+_RESEND_INTERVAL_SECONDS = 0.02
+_MAX_RESENDS_PER_POLL = 64
 _REDIAL_SECONDS = 1.0
-_SHORTEST_DIAL_SECONDS = 0.05
-_FIRST_PAUSE_SECONDS = 0.02
-_LONGEST_PAUSE_SECONDS = 5.0
+_MIN_DIAL_SECONDS = 0.05
+_INITIAL_BACKOFF_SECONDS = 0.02
+_MAX_BACKOFF_SECONDS = 5.0
 
 
 class MendedLink(NativeLink):
-    """``join(stream, seconds)`` makes one more stream of the link, or raises. One thread at a time does it again.
+    """A native link that reconnects failed streams on a single background thread.
 
-    A path says how many streams are ``left``, which ``broke`` since it was asked last, and whether it ``lacks_one``.
+    ``join(stream, seconds)`` must connect one more stream or raise. Subclasses can override :meth:`left`, :meth:`broke` and
+    :meth:`lacks_one` to change how streams are counted.
     """
 
     def __init__(
@@ -57,50 +58,52 @@ class MendedLink(NativeLink):
         self._target = target
         self._path = path
         self._next_stream = 0
-        self._join = join
+        self._connect_stream = join
         self._clock = clock
         self._lock = threading.Lock()
-        self._wanted = 0
+        self._target_streams = 0
         self._redialing = False
         self._stopped = threading.Event()
-        self._why: KvferryError | None = None
-        self._said: deque[tuple[float, bytes]] = deque(maxlen=_MOST_UNSURE)  # notes that a break may still take
-        self._lost: deque[bytes] = deque()  # to be said again
+        self._error: KvferryError | None = None
+        self._recent_notes: deque[tuple[float, bytes]] = deque(maxlen=_MAX_RECENT_NOTES)  # sent, but possibly not delivered
+        self._resend_queue: deque[bytes] = deque()  # possibly lost in a stream failure
 
     @property
     def error(self) -> KvferryError | None:
-        return self._why
+        return self._error
 
     def left(self) -> int:
-        """Streams that carry bytes."""
+        """Return the number of connected streams."""
         return self._link.streams
 
     def broke(self) -> int:
-        """Streams that have broken since the last call."""
+        """Return the number of streams that have failed since the last call."""
         return self._link.broken_streams()
 
     def lacks_one(self) -> bool:
-        """Whether one more stream is to be made."""
-        return self.left() < self._wanted
+        """Return whether another stream should be connected."""
+        return self.left() < self._target_streams
 
     def connect(self, streams: int, seconds: float, spare: int = 0) -> None:
-        """Make the first ``streams`` within ``seconds``, or as many as there is room for, at least one.
+        """Connect the initial streams. On failure, close the link and raise the cause.
 
-        ``spare``: how often another way is tried instead, where a path has several. Ends the link, and raises what stood in the
-        way, where one fails.
+        Args:
+            streams: Desired number of streams. Fewer, but at least one, are accepted if the device runs out of resources.
+            seconds: Timeout for all streams together.
+            spare: Number of retries on alternative routes, for paths that have several.
         """
         deadline = self._clock.now() + seconds
-        self._wanted = streams
+        self._target_streams = streams
         try:
             while self._next_stream < streams:
                 try:
-                    self._join(self._next_stream, max(0.001, deadline - self._clock.now()))
+                    self._connect_stream(self._next_stream, max(0.001, deadline - self._clock.now()))
                 except PeerUnavailableError as error:
-                    # The second half of the time is for another path.
+                    # Reserve the second half of the timeout for a fallback path.
                     if spare and unreached(error) and self._clock.now() < deadline - seconds / 2:
-                        log.warning("a stream takes another way %s", shown(peer=self._target, error=error))
+                        log.warning("retrying stream on another route %s", shown(peer=self._target, error=error))
                         spare -= 1
-                    elif self._does_without(error) or self._is_made_later(error):
+                    elif self._accept_fewer_streams(error) or self._is_made_later(error):
                         return
                     else:
                         raise
@@ -113,26 +116,26 @@ class MendedLink(NativeLink):
     def note(self, data: bytes) -> bool:
         now = self._clock.now()
         with self._lock:
-            while self._said and now - self._said[0][0] > _UNSURE_SECONDS:
-                self._said.popleft()
-            said = super().note(data)
-            if said:
-                self._said.append((now, data))
-        return said
+            while self._recent_notes and now - self._recent_notes[0][0] > _RESEND_WINDOW_SECONDS:
+                self._recent_notes.popleft()
+            accepted = super().note(data)
+            if accepted:
+                self._recent_notes.append((now, data))
+        return accepted
 
     def poll(self, seconds: float) -> list[Completion]:
-        done = super().poll(min(seconds, _REPEAT_SECONDS) if self._lost else seconds)
+        done = super().poll(min(seconds, _RESEND_INTERVAL_SECONDS) if self._resend_queue else seconds)
         broken = self.broke()
         if broken and not self._stopped.is_set():
             with self._lock:
-                self._lost.extend(data for _, data in self._said)
-                self._said.clear()
-            log.warning("streams broke %s", shown(peer=self._target, broken=broken, left=self.left()))
+                self._resend_queue.extend(data for _, data in self._recent_notes)
+                self._recent_notes.clear()
+            log.warning("streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
             self._mend()
-        for _ in range(min(len(self._lost), _MOST_REPEATED)):
-            if not self.note(self._lost[0]):
+        for _ in range(min(len(self._resend_queue), _MAX_RESENDS_PER_POLL)):
+            if not self.note(self._resend_queue[0]):
                 break
-            self._lost.popleft()
+            self._resend_queue.popleft()
         return done
 
     def end(self) -> None:
@@ -140,7 +143,7 @@ class MendedLink(NativeLink):
         super().end()
 
     def _mend(self) -> None:
-        """Have what the link lacks made, by a thread of its own."""
+        """Start the reconnect thread unless it is already running."""
         with self._lock:
             if self._redialing:
                 return
@@ -148,62 +151,62 @@ class MendedLink(NativeLink):
         threading.Thread(target=self._redial, name=f"kvferry-redial-{self._target}", daemon=True).start()
 
     def _redial(self) -> None:
-        """Make streams until none is missing, or the peer is lost."""
+        """Reconnect streams until the link has enough of them or the peer is lost."""
         lost_at: float | None = None
         attempt, random = 0, Random()
-        while self._is_one_missing():
+        while self._continue_redialing():
             if self.left():
                 lost_at = None
             elif lost_at is None:
                 lost_at = self._clock.now() + RESUME_SECONDS
-            patience = _REDIAL_SECONDS if lost_at is None else max(_SHORTEST_DIAL_SECONDS, lost_at - self._clock.now())
+            timeout = _REDIAL_SECONDS if lost_at is None else max(_MIN_DIAL_SECONDS, lost_at - self._clock.now())
             try:
-                self._join(self._next_stream, patience)
+                self._connect_stream(self._next_stream, timeout)
             except PeerUnavailableError as error:
-                if self._does_without(error):
+                if self._accept_fewer_streams(error):
                     continue
                 if lost_at is not None and (self._clock.now() >= lost_at or not unreached(error)):
-                    self._lose(error)
+                    self._fail(error)
                     return
                 attempt += 1
-                pause = redial_pause(attempt, random)
-                self._stopped.wait(pause if lost_at is None else min(pause, RESUME_SECONDS / 5))
-            except (KvferryError, OSError, ValueError) as error:  # refused, or the link has ended meanwhile
-                self._lose(error)
+                delay = redial_pause(attempt, random)
+                self._stopped.wait(delay if lost_at is None else min(delay, RESUME_SECONDS / 5))
+            except (KvferryError, OSError, ValueError) as error:  # The peer rejected the stream, or the link has closed.
+                self._fail(error)
                 return
             else:
-                log.info("a stream is back %s", shown(peer=self._target, streams=self.left()))
+                log.info("stream reconnected %s", shown(peer=self._target, streams=self.left()))
                 attempt = 0
                 self._next_stream += 1
 
-    def _does_without(self, error: BaseException) -> bool:
-        """Whether a device had no room for the stream that failed by ``error``, and others carry on."""
-        left = self.left()
-        if not left or not isinstance(error.__cause__, (MemoryUnavailableError, OverloadedError)):
+    def _accept_fewer_streams(self, error: BaseException) -> bool:
+        """Settle for the connected streams if ``error`` is due to exhausted device resources. Return whether it did so."""
+        num_streams = self.left()
+        if not num_streams or not isinstance(error.__cause__, (MemoryUnavailableError, OverloadedError)):
             return False
-        if left < self._wanted:
-            self._wanted = left
-            self._detail = slowness(f"streams: {left}, no room for more")
-        log.warning("a link has fewer streams than it should %s", shown(peer=self._target, streams=left, error=error))
+        if num_streams < self._target_streams:
+            self._target_streams = num_streams
+            self._detail = slowness(f"streams: {num_streams}, limited by device resources")
+        log.warning("link has fewer streams than configured %s", shown(peer=self._target, streams=num_streams, error=error))
         return True
 
     def _is_made_later(self, error: PeerUnavailableError) -> bool:
-        """Whether a link begins without the stream that failed by ``error``, which somebody goes on trying to make."""
+        """Return whether the link may start without the failed stream. An override that returns True must retry it later."""
         return False
 
-    def _is_one_missing(self) -> bool:
+    def _continue_redialing(self) -> bool:
         with self._lock:
             self._redialing = not self._stopped.is_set() and self.lacks_one()
             return self._redialing
 
-    def _lose(self, error: Exception) -> None:
+    def _fail(self, error: Exception) -> None:
         where = Where(stage=Stage.HANDOFF, peer=str(self._target), path=self._path)
         if not self._stopped.is_set():
-            self._why = PeerUnavailableError("the peer was lost", where=where, why=f"its connections broke, and then: {error}")
+            self._error = PeerUnavailableError("the peer was lost", where=where, why=f"reconnecting failed: {error}")
         self.end()
 
 
 def redial_pause(attempt: int, random: Random) -> float:
-    """Seconds before the ``attempt``-th new try, from 1: twice as long each time, up to a bound, and a little uneven."""
-    longest = min(_LONGEST_PAUSE_SECONDS, _FIRST_PAUSE_SECONDS * float(1 << min(attempt - 1, 16)))
-    return longest * random.uniform(0.5, 1.0)
+    """Return the delay in seconds before retry ``attempt`` (from 1), using capped exponential backoff with jitter."""
+    max_delay = min(_MAX_BACKOFF_SECONDS, _INITIAL_BACKOFF_SECONDS * float(1 << min(attempt - 1, 16)))
+    return max_delay * random.uniform(0.5, 1.0)

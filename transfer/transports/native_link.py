@@ -1,4 +1,4 @@
-"""What shm and tcp have in common: both are links of the native endpoint."""
+"""Base classes that adapt the native endpoint and its links to the transport interface."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _CORE = "native core"
 
 
 def slowness(*others: str) -> str:
-    """What makes a path over the native endpoint slower than it should be, the twin first; empty where nothing does."""
-    twin = "" if native.DETAIL == _CORE else native.DETAIL
-    return ", ".join(each for each in (twin, *others) if each)
+    """Join the reasons why a path is slow: the pure-Python fallback, if in use, then ``others``. Empty if there are none."""
+    fallback = "" if native.DETAIL == _CORE else native.DETAIL
+    return ", ".join(each for each in (fallback, *others) if each)
 
 
 class NativeTransport:
-    """Links that move bytes of ``regions``, borrowed."""
+    """Base class for transports that use the native endpoint of ``regions``. The caller keeps ownership of ``regions``."""
 
     def __init__(self, identity: Identity, regions: Regions) -> None:
         self._identity = identity
@@ -46,12 +46,12 @@ class NativeTransport:
 
 
 class NativeLink:
-    """Owns ``link``."""
+    """Implements ``TransportLink`` on top of a native link, which it owns."""
 
     def __init__(self, link: native.Link, detail: str) -> None:
         self._link = link
         self._detail = detail
-        self._refused: deque[Completion] = deque()
+        self._rejected: deque[Completion] = deque()
 
     @property
     def detail(self) -> str:
@@ -87,15 +87,15 @@ class NativeLink:
             if status == Status.BUSY:
                 return accepted
             if status != Status.OK:
-                self._refused.append(Completion(batch.id, Status(status), 0, 0.0))
+                self._rejected.append(Completion(batch.id, Status(status), 0, 0.0))
                 self._link.wake()
         return len(batches)
 
     def poll(self, seconds: float) -> list[Completion]:
-        ended = self._link.poll(0.0 if self._refused else seconds)
-        done = [Completion(batch, Status(status), nbytes, taken) for batch, status, nbytes, taken in ended]
-        while self._refused:
-            done.append(self._refused.popleft())
+        ended = self._link.poll(0.0 if self._rejected else seconds)
+        done = [Completion(batch, Status(status), nbytes, elapsed) for batch, status, nbytes, elapsed in ended]
+        while self._rejected:
+            done.append(self._rejected.popleft())
         return done
 
     def cancel(self, batch: int) -> None:

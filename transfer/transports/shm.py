@@ -1,7 +1,7 @@
-"""Same machine: commands in a ring in shared memory, bytes copied by the side that owns their destination.
+"""Shared-memory transport for peers on the same host.
 
-The ring and all regions are passed as file descriptors with the greeting. A region without one, private memory of a process,
-is read by process_vm_readv, where the kernel permits it.
+Commands go through a shared ring, and the process that owns the destination copies the data. The handshake passes the ring and
+the regions as file descriptors. A region without a descriptor is read with process_vm_readv, if the kernel permits it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvferry.types import NodeAddress, Path
 __all__ = ["ShmTransport", "peer_process"]
 
 _CREDENTIALS = struct.Struct("3i")
-_SLOWER = {
+_SLOW_PATH_REASONS = {
     RegionKind.MEMFD: "",
     RegionKind.FILE: "pages read through a file",
     RegionKind.PROCESS: "pages read by process_vm_readv",
@@ -34,27 +34,27 @@ class ShmTransport(NativeTransport):
     path = Path.SHM
 
     def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> NativeLink:
-        told = self._regions.told(Path.SHM)
-        hello = Hello(self._identity, Path.SHM, secrets.token_hex(8), 0, told)
+        advertised = self._regions.told(Path.SHM)
+        hello = Hello(self._identity, Path.SHM, secrets.token_hex(8), 0, advertised)
         with dial(endpoint, target, Path.SHM, seconds) as sock:
             ring = native.create_ring()
-            theirs: list[int] = []
+            peer_fds: list[int] = []
             try:
-                passed = [*ring, *self._regions.descriptors(readable_only=False)]
-                welcome, theirs = greet(sock, hello, passed, target, seconds)
-                memories = peer_memories(welcome.regions, theirs, peer_process(sock), readable_only=True)
-                link = self._regions.endpoint.connect_shm(sock.fileno(), *ring, memories)
+                local_fds = [*ring, *self._regions.descriptors(readable_only=False)]
+                welcome, peer_fds = greet(sock, hello, local_fds, target, seconds)
+                memories = peer_memories(welcome.regions, peer_fds, peer_process(sock), readable_only=True)
+                raw_link = self._regions.endpoint.connect_shm(sock.fileno(), *ring, memories)
             except ProtocolError as error:
                 raise placed(error, Where(stage=Stage.CONNECT, peer=str(target), path=Path.SHM)) from None
             finally:
-                close_all([*ring, *theirs])
-        slower = sorted({_SLOWER[region.kind] for region in told if region.size})
-        made = NativeLink(link, slowness(*slower))
-        self._links.add(made)
-        return made
+                close_all([*ring, *peer_fds])
+        reasons = sorted({_SLOW_PATH_REASONS[region.kind] for region in advertised if region.size})
+        link = NativeLink(raw_link, slowness(*reasons))
+        self._links.add(link)
+        return link
 
 
 def peer_process(sock: socket.socket) -> int:
-    """Id of the process at the other end of a unix socket, as the kernel knows it."""
+    """Return the PID of a Unix socket's peer, from SO_PEERCRED."""
     pid, _, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     return int(pid)

@@ -1,4 +1,4 @@
-"""Any machine: one or more TCP connections, the streams of a link; one that breaks is made anew while the others carry on."""
+"""TCP transport. A link has one or more connections (streams), and a failed stream reconnects while the others continue."""
 
 from __future__ import annotations
 
@@ -18,21 +18,28 @@ from kvferry.types import NodeAddress, Path
 
 __all__ = ["TcpOptions", "TcpTransport"]
 
-MOST_STREAMS = 64
+MAX_STREAMS = 64
 
 
 @dataclass(frozen=True, slots=True)
 class TcpOptions:
-    """``streams``: connections to each peer. ``sources``: local addresses they take in turn, one for each NIC; empty: any."""
+    """Settings of the TCP transport.
+
+    Attributes:
+        streams: Number of connections per peer.
+        sources: Local addresses, one per NIC, assigned to streams round-robin. If empty, the kernel chooses.
+    """
 
     streams: int = 2
     sources: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        """Raises ConfigError for a number of streams that cannot be."""
-        if not 1 <= self.streams <= MOST_STREAMS:
+        """Raise ConfigError if the stream count is out of range."""
+        if not 1 <= self.streams <= MAX_STREAMS:
             raise ConfigError(
-                f"{self.streams} streams to a peer", why=f"1 to {MOST_STREAMS} are possible", hint="Change --streams."
+                f"cannot use {self.streams} streams per peer",
+                why=f"the valid range is 1 to {MAX_STREAMS}",
+                hint="Change --streams.",
             )
 
 
@@ -48,18 +55,18 @@ class TcpTransport(NativeTransport):
         token = secrets.token_hex(8)
         native_link = self._regions.endpoint.connect_tcp()
         sources = self._options.sources or ("",)
-        answered: dict[str, DataEndpoint] = {}  # the last time, by source
+        resolved: dict[str, DataEndpoint] = {}  # source address -> last peer address that worked
 
-        def join(stream: int, patience: float) -> None:
+        def connect_stream(stream: int, timeout: float) -> None:
             hello = Hello(self._identity, Path.TCP, token, stream, ())
             source = sources[stream % len(sources)]
-            with dial(answered.pop(source, endpoint), target, Path.TCP, patience, source) as sock:
-                _, stray = greet(sock, hello, [], target, patience)
-                close_all(stray)
-                answered[source] = reached(endpoint, sock)
+            with dial(resolved.pop(source, endpoint), target, Path.TCP, timeout, source) as sock:
+                _, unexpected_fds = greet(sock, hello, [], target, timeout)
+                close_all(unexpected_fds)
+                resolved[source] = reached(endpoint, sock)
                 native_link.add_stream(sock.fileno())
 
-        link = MendedLink(native_link, target, Path.TCP, join, self._clock)
+        link = MendedLink(native_link, target, Path.TCP, connect_stream, self._clock)
         link.connect(self._options.streams, seconds)
         self._links.add(link)
         return link

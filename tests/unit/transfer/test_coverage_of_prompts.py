@@ -19,7 +19,7 @@ def test_a_cell_is_taken_once(offered: list[PagesReady]) -> None:
     coverage, taken = Coverage(4), set[tuple[int, int]]()
     for span in offered:
         if taken & cells(span):
-            with pytest.raises(ProtocolError, match="come twice"):
+            with pytest.raises(ProtocolError, match="duplicate pages"):
                 coverage.claim(span)
         else:
             coverage.claim(span)
@@ -46,4 +46,4 @@ def test_single_tokens_in_any_order_end_as_one_interval(order: list[int]) -> Non
     for token in order:
         coverage.claim(PagesReady(0, 2, token, 1))
     coverage.check_invariants()
-    assert coverage._taken == [(0, 30)]
+    assert coverage._intervals == [(0, 30)]

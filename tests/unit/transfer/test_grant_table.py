@@ -117,7 +117,7 @@ def test_pages_that_all_come_make_a_grant_complete_once_its_window_is_quiet() ->
     it.arrive(replace(WHOLE, layers=1), now=99.9)
     assert it.state() is GrantState.COMPLETING
     assert it.commands == [OpenWindow(it.grant), CloseWindow(it.grant)]
-    with pytest.raises(InternalError, match="ADOPTED while it is COMPLETING"):
+    with pytest.raises(InternalError, match="ADOPTED in state COMPLETING"):
         it.table.adopt(it.grant.grant, EPOCH)
     it.quiet()
     assert it.commands[2:] == [Completed(it.grant)]
@@ -220,7 +220,7 @@ def test_pages_are_checked_once_nobody_can_change_them(first: str) -> None:
     it.quiet()
     assert it.state() is GrantState.CHECKING
     it.peer_failed()  # it has done its part
-    with pytest.raises(InternalError, match="ADOPTED while it is CHECKING"):
+    with pytest.raises(InternalError, match="ADOPTED in state CHECKING"):
         it.table.adopt(it.grant.grant, EPOCH)
     it.check(11, 12)
     assert it.commands[2:] == [CheckPages(it.grant), Completed(it.grant)]
@@ -238,7 +238,7 @@ def test_pages_with_other_checksums_are_never_complete() -> None:
     error = it.commands[3].error
     assert isinstance(error, ChecksumMismatchError)
     assert error.where == WRITER
-    assert "the first is block 7" in error.why
+    assert "starting at block 7" in error.why
     assert it.state() is GrantState.GONE
 
 
@@ -320,7 +320,7 @@ def test_of_a_writer_that_knows_no_checksums_none_more_are_waited_for(told: tupl
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(1e6)])
 def test_quiet_is_for_closed_windows_only(end: Callable[[Opened], None]) -> None:
     it = Opened()
-    with pytest.raises(InternalError, match="QUIET while it is GRANTED"):
+    with pytest.raises(InternalError, match="QUIET in state GRANTED"):
         it.quiet()
     with pytest.raises(StaleGrantError):
         it.table.quiet(it.grant.grant, Epoch(4))

@@ -139,10 +139,10 @@ def test_frames_may_arrive_in_any_order_and_only_those_on_their_way() -> None:
     for layer in (2, 0, 1):  # no two of them join
         session.ready(PagesReady(layer, 1, 0, 4), 0.0)
         session.take(7 + layer, 0.0)
-    with pytest.raises(InternalError, match="not on its way"):
+    with pytest.raises(InternalError, match="not in flight"):
         session.landed(6, None, 0.0)
     session.landed(7, None, 0.0)
-    with pytest.raises(InternalError, match="not on its way"):
+    with pytest.raises(InternalError, match="not in flight"):
         session.landed(7, None, 0.0)
     session.check_invariants()
     session.landed(9, None, 0.0)
@@ -154,21 +154,21 @@ def test_frames_may_arrive_in_any_order_and_only_those_on_their_way() -> None:
 def test_a_late_session_says_what_is_missing() -> None:
     session = session_of(tokens=4, layout=Layout(3, 1, 1, 1, DType.FLOAT32, block_tokens=4, blocks=1))
     where = Where(stage=Stage.HANDOFF, peer="d@1", path=Path.TCP)
-    assert "12 of 12 pages' tokens were not computed" in session.late(where).why
+    assert "12 of 12 (layer, token) pairs were not computed" in session.late(where).why
     for layer in (2, 0):
         session.ready(PagesReady(layer, 1, 0, 4), 0.0)
     session.take(1, 0.0)
     error = session.late(where)
-    assert "1 frames were on their way to the peer and 1 waited" in error.why
+    assert "1 frames were in flight and 1 were queued" in error.why
     assert (error.where, bool(error.hint)) == (where, True)
     session.take(2, 0.0)
     session.landed(1, None, 0.0)
     session.landed(2, None, 0.0)
-    assert "4 of 12 pages' tokens were not computed" in session.late(where).why
+    assert "4 of 12 (layer, token) pairs were not computed" in session.late(where).why
     session.ready(PagesReady(1, 1, 0, 4), 0.0)
     session.take(3, 0.0)
     session.landed(3, None, 0.0)
-    assert "end was never announced" in session.late(where).why
+    assert "never marked the hand-off as finished" in session.late(where).why
 
 
 def test_a_report_says_what_slows_the_path() -> None:

@@ -112,8 +112,8 @@ def test_a_peer_whose_pages_do_not_fit_is_refused_field_by_field(target: Target,
 @pytest.mark.parametrize(
     ("share", "named"),
     [
-        ({"heads": 1, "tp_size": 2, "tp_rank": 1}, "heads [1, 2) there"),
-        ({"layers": 2, "first_layer": 1}, "layers [1, 3), heads [0, 2) there"),
+        ({"heads": 1, "tp_size": 2, "tp_rank": 1}, "heads [1, 2) on the peer"),
+        ({"layers": 2, "first_layer": 1}, "layers [1, 3), heads [0, 2) on the peer"),
     ],
     ids=["heads", "layers"],
 )
@@ -145,7 +145,7 @@ def test_where_some_pages_are_compared_a_peer_without_checksums_is_named_in_the_
     with closing(Target.make(tmp_path, verify=Verify.SAMPLED)) as target, Writer(target, path) as writer:
         writer.say(writer.hello(checksums=False))
         assert isinstance(writer.answer(), Welcome)
-    [told] = [record.message for record in caplog.records if "not compared" in record.message]
+    [told] = [record.message for record in caplog.records if "skipping checksum verification" in record.message]
     assert str(writer.identity.address) in told
 
 
@@ -334,11 +334,11 @@ def is_let_in(writer: Writer) -> bool:
 def test_no_more_connections_are_taken_than_there_may_be(
     target: Target, path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(receiver, "_MOST_CONNECTIONS", 4)
+    monkeypatch.setattr(receiver, "_MAX_CONNECTIONS", 4)
     with ExitStack() as stack, caplog.at_level(logging.WARNING):
         let_in = sum(is_let_in(stack.enter_context(Writer(target, path))) for _ in range(7))
         assert 2 <= let_in <= 4  # a link counts twice while its greeting is ending
-        assert "4 are open" in caplog.text
+        assert "limit of 4 connections" in caplog.text
 
     def another_is_let_in() -> bool:
         with Writer(target, path) as writer:

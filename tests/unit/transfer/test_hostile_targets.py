@@ -151,7 +151,7 @@ def test_a_bad_answer_to_the_greeting_is_an_error_of_connecting(
 
 
 def test_a_peer_that_never_answers_the_greeting_is_given_up(source: Source, impostor: Callable[[Play], Impostor]) -> None:
-    with pytest.raises(PeerUnavailableError, match="did not answer"):
+    with pytest.raises(PeerUnavailableError, match="did not respond"):
         source.engine.open(impostor(until_closed).ticket(), BLOCKS, 0.2)
 
 

@@ -72,7 +72,7 @@ def test_pages_that_come_twice_or_not_whole_break_their_grant(target: Target, pa
     with Writer(target, path).greet() as writer:
         assert writer.write(twice, PagesReady(0, 1, 0, 16)) is Status.OK
         assert writer.write(twice, PagesReady(0, 3, 0, 32)) is Status.OK
-        assert "come twice" in target.gate.wait_failed(twice).what
+        assert "duplicate pages" in target.gate.wait_failed(twice).what
         assert writer.write(less, PagesReady(0, 3, 0, 32), cut=1) is Status.OK
         assert isinstance(target.gate.wait_failed(less), ProtocolError)
     target.gate.wait_all_free()
@@ -227,7 +227,7 @@ def test_a_note_that_says_nothing_ends_its_link(
         writer.note(data)
         assert isinstance(target.gate.wait_failed(grant), PeerUnavailableError)
         assert eventually(writer.is_cut_off)
-    assert "a link is ended peer=" in caplog.text
+    assert "invalid control message peer=" in caplog.text
     works(target, path)
 
 

@@ -339,7 +339,7 @@ def test_blocks_outside_a_pool_are_refused_in_every_order(order: tuple[Axis, ...
     layout = replace(BASE, order=order)
     good, bad = (0, 1), (0, block)
     for src, dst in ((good, bad), (bad, good)):
-        with pytest.raises(ProtocolError, match=f"block {block} of a pool of 6 blocks"):
+        with pytest.raises(ProtocolError, match=f"block {block} is outside the pool of 6 blocks"):
             plan(layout, [BlockId(b) for b in src], layout, [BlockId(b) for b in dst])
     plan(layout, [BlockId(b) for b in good], layout, [BlockId(b) for b in bad], PagesReady(0, 4, 0, 4))  # not needed
 

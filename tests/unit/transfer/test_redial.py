@@ -13,7 +13,7 @@ from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, OverloadedError, PeerUnavailableError
 from kvferry.transfer import native
 from kvferry.transfer.transports.mended_link import MendedLink, redial_pause
-from kvferry.transfer.transports.tcp import MOST_STREAMS, TcpOptions
+from kvferry.transfer.transports.tcp import MAX_STREAMS, TcpOptions
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path
 
 
@@ -26,7 +26,7 @@ def test_pauses_grow_up_to_a_bound() -> None:
     assert 2.5 <= redial_pause(10**9, Random(0)) <= 5.0
 
 
-@pytest.mark.parametrize("streams", [-1, 0, MOST_STREAMS + 1])
+@pytest.mark.parametrize("streams", [-1, 0, MAX_STREAMS + 1])
 def test_a_number_of_streams_that_cannot_be_is_named(streams: int) -> None:
     with pytest.raises(ConfigError, match="streams"):
         TcpOptions(streams)

@@ -117,7 +117,7 @@ def test_a_peer_s_word_about_its_memory_is_checked(arena: SharedArena, file: int
     with pytest.raises(ProtocolError, match="8192 bytes"):
         peer_memories(told(8193), [arena.fd], 1, readable_only=False)
     reading, writing = os.pipe()
-    with pytest.raises(ProtocolError, match="no file"):
+    with pytest.raises(ProtocolError, match="not a regular file"):
         peer_memories(told(1), [reading], 1, readable_only=False)
     os.close(reading)
     os.close(writing)

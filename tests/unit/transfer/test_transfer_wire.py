@@ -152,14 +152,14 @@ def test_damaged_frames_are_a_frame_or_a_protocol_error(frame: Frame, data: st.D
 @pytest.mark.parametrize("number", range(1, 6))
 def test_a_body_has_a_largest_size(number: int) -> None:
     magic = encode(FAIL)[:6]
-    with pytest.raises(ProtocolError, match="at most"):
+    with pytest.raises(ProtocolError, match="too large"):
         decode_head(struct.pack("<6sHI", magic, number, 2**32 - 1))
 
 
 def test_another_version_is_named() -> None:
     head = bytearray(encode(FAIL)[:HEAD_BYTES])
     head[5] += 1
-    with pytest.raises(VersionMismatchError, match=r"version 03 there, 02 here.*one version"):
+    with pytest.raises(VersionMismatchError, match=r"version 03 on the peer, 02 locally.*same version"):
         decode_head(head)
 
 
