@@ -1,4 +1,4 @@
-"""Time as an argument. Shells hold a clock and pass ``now`` down; pure code never asks for it."""
+"""Injectable clocks. I/O code holds a clock and passes ``now`` to pure code, which never reads the time itself."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["Clock", "ManualClock", "SystemClock"]
 
 
 class Clock(Protocol):
-    """Seconds that never go backwards, from an arbitrary start. Never compared between machines."""
+    """A monotonic clock in seconds. Its origin is arbitrary, so readings from different hosts cannot be compared."""
 
     def now(self) -> float: ...
 
@@ -22,7 +22,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """A clock that stands still until it is advanced: for tests and simulation."""
+    """A clock for tests and simulation that moves only when :meth:`advance` is called."""
 
     def __init__(self, start: float = 0.0) -> None:
         self._now = start
@@ -32,5 +32,5 @@ class ManualClock:
 
     def advance(self, seconds: float) -> None:
         if seconds < 0:
-            raise ValueError(f"a clock does not go backwards: {seconds}")
+            raise ValueError(f"cannot move a clock backwards: {seconds} s")
         self._now += seconds

@@ -14,11 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from kvferry import values
+from kvferry import lifeline, logs, values
 from kvferry.errors import ConfigError
 from kvferry.keys import Namespace
 from kvferry.layout import Layout
-from kvferry.logs import LEVELS, parse_level
 from kvferry.options import option, some_of
 from kvferry.redact import redact
 from kvferry.types import DiskWrite, Eviction, Role, Verify
@@ -72,7 +71,7 @@ class PathPolicy:
         found = tuple(dict.fromkeys(path for path in paths if path is not None))
         max_paths = len(known) if verb == "allow" else 1
         if None in paths or not 1 <= len(found) <= max_paths or verb not in ("allow", "prefer", "require" if equals else ""):
-            raise ValueError("expected auto, PATH, require=PATH, prefer=PATH or allow=PATH,PATH, where PATH is shm, rdma or tcp")
+            raise ValueError("expected auto, shm, rdma, tcp, require=PATH, prefer=PATH or allow=PATH,PATH")
         others = tuple(path for path in PathPolicy.AUTO.paths if path not in found) if verb == "prefer" else ()
         return PathPolicy(found + others)
 
@@ -302,8 +301,15 @@ _advertise = partial(
 class Common:
     """Options that every command has."""
 
-    log_level: str = option("info", "Minimum severity of log messages.", parse_level, choices=LEVELS)
+    log_level: str = option("info", "Minimum severity of log messages.", logs.parse_level, choices=logs.LEVELS)
     die_with_parent: bool = option(False, "Exit when the parent process exits. kvferry up sets this for its children.")
+
+    def set_up_tool(self, name: str) -> None:
+        """Apply these options in a short-lived command. At the default log level it prints only warnings and errors."""
+        if self.log_level != "info":
+            logs.set_up(name, self.log_level)
+        if self.die_with_parent:
+            lifeline.die_with_parent()
 
     def warnings(self) -> Iterator[str]:
         """Yield a message for each setting that is accepted but has no effect. ``options.parse`` prints them."""
@@ -392,7 +398,7 @@ class DaemonConfig(Common):
 class WorkerConfig(Common):
     """Run the reference PyTorch engine, attached to a daemon on the same host."""
 
-    role: Role = _cluster(MISSING, "Which phases of a request this worker runs.")
+    role: Role = _cluster(MISSING, "Which phases of a request this worker runs.", metavar="{prefill,decode,both}")
     model: str = _model_name()
     socket_dir: Path = _cluster(MISSING, "The --socket-dir of this worker's daemon.", metavar="DIR")
     listen: str = _network("127.0.0.1:0", "Address of the worker's gRPC API. Port 0 selects a free port.", values.parse_target)
@@ -405,6 +411,8 @@ class WorkerConfig(Common):
     context: int = _context()
 
     def warnings(self) -> Iterator[str]:
+        if self.role is Role.STORE:
+            yield "a worker with --role store serves no requests"
         if self.listen.startswith("unix:"):
             yield from self._ignored("when --listen is a Unix socket", "advertise")
 

@@ -1,4 +1,4 @@
-"""The requests of the control API, as values. What each RPC does stands in ``proto/*.proto``. Pure."""
+"""Request and response types of the control API. ``proto/*.proto`` documents the RPCs that use them."""
 
 from __future__ import annotations
 
@@ -45,14 +45,17 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Empty:
-    """A message that says nothing but that it came."""
+    """A request or response without fields."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenGrant:
-    """``keys``: block keys of the prompt's full blocks in the granting daemon's block size, made for ``namespace``.
+    """Asks a decode daemon to allocate blocks for a prompt of ``tokens`` tokens and let a peer write them.
 
-    ``keeps_checksums``: the writer will learn of which blocks it owes checksums. Routers from before those do not tell it.
+    Attributes:
+        keys: Keys of the prompt's full blocks, computed for ``namespace`` with the granting daemon's block size.
+        keeps_checksums: Whether the router forwards the grant's checksum requirement to the writer. Routers that predate
+            checksums drop it.
     """
 
     request: RequestId
@@ -72,17 +75,20 @@ class RevokeGrant:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """``timeout_seconds``: after this the daemon leaves, whatever still runs."""
+    """Asks a daemon to drain. It exits after ``timeout_seconds`` even if work is still in flight."""
 
     timeout_seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class DrainProgress:
-    """How far a drain is.
+    """A progress report from a draining daemon.
 
-    holders: requests and hand-offs that still hold blocks; handed_over: stored blocks of ours that ``successor`` has by now;
-    successor: None where nobody takes them, and ``why`` says so; done: the daemon ends now.
+    Attributes:
+        holders: Number of requests and hand-offs that still hold blocks.
+        handed_over: Number of cached blocks migrated to ``successor`` so far.
+        successor: The peer that takes the cached blocks. If there is none, ``why`` gives the reason.
+        done: Whether the daemon is about to exit.
     """
 
     holders: int
@@ -94,9 +100,9 @@ class DrainProgress:
 
 @dataclass(frozen=True, slots=True)
 class FindBlocks:
-    """How many of ``keys`` are stored, from the first one on, and have been for ``min_age_seconds``.
+    """Asks how many leading ``keys`` have been cached for at least ``min_age_seconds``.
 
-    ``disk``: those on disk alone count too, where no age is asked for.
+    With ``disk`` and no minimum age, blocks that are only on disk also count.
     """
 
     keys: tuple[BlockKey, ...]
@@ -106,9 +112,12 @@ class FindBlocks:
 
 @dataclass(frozen=True, slots=True)
 class ListPrompts:
-    """The ``most`` prompts used last, of those that have a block whose key begins with the hex digits ``key``.
+    """Asks for the most recently used cached prefixes.
 
-    ``disk``: with what is on disk alone.
+    Attributes:
+        key: Hex digits. Only prefixes that contain a block whose key starts with them are listed.
+        most: Maximum number of results.
+        disk: Whether to include blocks that are only on disk.
     """
 
     key: str
@@ -118,7 +127,7 @@ class ListPrompts:
 
 @dataclass(frozen=True, slots=True)
 class PinPrompt:
-    """``key``: the first hex digits of that of its last block; ``pin`` None takes pins away."""
+    """Pins the cached prefix whose last block key starts with the hex digits ``key``, or unpins it if ``pin`` is None."""
 
     key: str
     pin: Pin | None
@@ -126,7 +135,7 @@ class PinPrompt:
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """Blocks of one prompt that ``source``, which drains, has stored; ``keys`` in its block size, first block first."""
+    """Asks a peer to take over a prefix from the draining node ``source``. ``keys`` are in token order, in its block size."""
 
     request: RequestId
     source: NodeAddress
@@ -136,9 +145,15 @@ class TakeOver:
 
 @dataclass(frozen=True, slots=True)
 class ReadBlocks:
-    """``keys``: the blocks that are wanted, first block first, in the block size of both; ``ticket``: the reader's, for what it
-    lacks of them; ``background``: nobody waits for them; ``saved_seconds``: by which reading a block is faster than computing it,
-    None where that is not known; ``namespace``: for which the keys were made, as far as the reader knows."""
+    """Asks a peer to send cached blocks. Both nodes must use the same block size.
+
+    Attributes:
+        ticket: The reader's ticket for the blocks that it lacks.
+        keys: The requested blocks, in token order.
+        background: True if no request is waiting for the blocks.
+        saved_seconds: Time saved per block by reading instead of recomputing, or None if unknown.
+        namespace: The namespace of the keys, as far as the reader knows.
+    """
 
     ticket: Ticket
     keys: tuple[BlockKey, ...]
@@ -149,7 +164,7 @@ class ReadBlocks:
 
 @dataclass(frozen=True, slots=True)
 class BlocksRead:
-    """``stored``: how many of the wanted blocks are there, from the first on; ``report``: None unless all are, and were sent."""
+    """The response to :class:`ReadBlocks`. ``stored`` counts the leading blocks found; ``report`` is set if all were sent."""
 
     stored: int
     report: HandoffReport | None
@@ -157,7 +172,7 @@ class BlocksRead:
 
 @dataclass(frozen=True, slots=True)
 class CopyPrompt:
-    """``key``: the first hex digits of that of its last block; ``node``: the name of who is to have it too."""
+    """Copies the cached prefix whose last block key starts with the hex digits ``key`` to ``node``."""
 
     key: str
     node: NodeId
@@ -165,7 +180,7 @@ class CopyPrompt:
 
 @dataclass(frozen=True, slots=True)
 class CopyProgress:
-    """The other node has the first ``stored`` of ``blocks`` blocks by now, and did not have ``copied`` of them before."""
+    """Progress of a prefix copy: the target has the first ``stored`` of ``blocks`` blocks, ``copied`` of which are new to it."""
 
     stored: int
     blocks: int
@@ -174,8 +189,10 @@ class CopyProgress:
 
 @dataclass(frozen=True, slots=True)
 class FetchBlocks:
-    """``keys``: blocks that ``source`` has, first block first, in the block size of both; ``spare_only``: nothing is evicted for
-    them but what is idle."""
+    """Asks a node to fetch cached blocks from ``source``, which must use the same block size.
+
+    ``keys`` are in token order. With ``spare_only``, only idle blocks may be evicted to make room.
+    """
 
     source: NodeAddress
     keys: tuple[BlockKey, ...]
@@ -184,9 +201,9 @@ class FetchBlocks:
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """The pool a worker got: ``layout.blocks`` blocks at the start of an arena of ``arena_bytes``.
+    """The pool assigned to an attached worker: ``layout.blocks`` blocks at the start of an arena of ``arena_bytes``.
 
-    ``attachment`` is its number in the daemon's life, which the memory socket repeats.
+    ``attachment`` is the sequence number of the attachment within this daemon incarnation. The memory socket echoes it.
     """
 
     address: NodeAddress
@@ -197,9 +214,9 @@ class Attached:
 
 @dataclass(frozen=True, slots=True)
 class Acquire:
-    """Hold ``blocks`` blocks in all for ``owner``, of which the longest stored prefix of ``keys`` is shared.
+    """Acquires a total of ``blocks`` blocks for ``owner``, reusing the longest cached prefix of ``keys``.
 
-    ``namespace``: for which the keys were made.
+    ``namespace`` is the namespace for which the keys were computed.
     """
 
     owner: OwnerId
@@ -210,7 +227,7 @@ class Acquire:
 
 @dataclass(frozen=True, slots=True)
 class Acquired:
-    """``blocks`` in token order; the first ``cached_blocks`` are written already and must not be written again."""
+    """The acquired ``blocks``, in token order. The first ``cached_blocks`` are cache hits and must not be written."""
 
     blocks: tuple[BlockId, ...]
     cached_blocks: int
@@ -224,7 +241,7 @@ class Extend:
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """Blocks of ``owner`` that are completely written, each with its key."""
+    """Marks blocks of ``owner`` as completely written and caches each under its key."""
 
     owner: OwnerId
     blocks: tuple[BlockId, ...]
@@ -239,10 +256,12 @@ class AwaitGrant:
 
 @dataclass(frozen=True, slots=True)
 class PushOpen:
-    """``push``: the number under which the worker's doorbell announces the pages, its own choice, used once an attachment;
-    ``owner`` holds the source blocks in the sending daemon's pool.
+    """Starts sending a request's KV to the daemon that issued ``ticket``.
 
-    ``blocks``: the source blocks in token order, where the engine gives the pool's blocks out; it keeps them until the end.
+    Attributes:
+        push: ID under which the worker's doorbell announces the pages. The worker chooses it, uniquely per attachment.
+        owner: Owner of the source blocks in the sending daemon's pool.
+        blocks: The source blocks in token order, if the engine manages allocation. It keeps them until the push ends.
     """
 
     push: int
@@ -253,9 +272,9 @@ class PushOpen:
 
 @dataclass(frozen=True, slots=True)
 class Receive:
-    """Let a peer write a request's prompt of ``tokens`` tokens into ``blocks``, which the engine chose and keeps until the end.
+    """Lets a peer write the KV of ``tokens`` prompt tokens into ``blocks``, which the engine holds until the transfer ends.
 
-    ``blocks`` hold the tokens in order; the first ``cached_tokens``, whole blocks, are there already.
+    ``blocks`` are in token order. The first ``cached_tokens``, a whole number of blocks, are already present.
     """
 
     request: RequestId
@@ -267,9 +286,14 @@ class Receive:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """``request``: as kv_transfer_params name it; ``early``: the engine asked may not have begun with its prompt; ``part``: which
-    part of the model's heads is wanted, counted over all ranks; 0 where each rank's are one; ``digest``: of the prompt's tokens,
-    as the engine that asks has them."""
+    """A decode engine's request to a prefill engine to send a prompt's KV.
+
+    Attributes:
+        request: The request ID from ``kv_transfer_params``.
+        early: True if prefill and decode were dispatched concurrently, so the prefill may not have started.
+        part: Index of the requested KV head shard across all ranks. 0 if each rank has a single shard.
+        digest: Digest of the prompt as the decode engine sees it.
+    """
 
     request: RequestId
     ticket: Ticket
@@ -280,9 +304,11 @@ class HandOver:
 
 @dataclass(frozen=True, slots=True)
 class PrefillWork:
-    """``ticket`` None: nobody will decode.
+    """A prefill request to a worker.
 
-    ``fingerprint``: of the model that the tokens are for; None: of whichever is served.
+    Attributes:
+        ticket: Where to send the KV, or None if no decode follows.
+        fingerprint: The model that the tokens are meant for. None accepts whichever model the worker serves.
     """
 
     request: RequestId
@@ -295,7 +321,7 @@ class PrefillWork:
 
 @dataclass(frozen=True, slots=True)
 class PrefillOutput:
-    """First the token, then the report."""
+    """An item of the prefill response stream: the first token, followed by the hand-off report."""
 
     output: Token | HandoffReport
     cached_tokens: int = 0
@@ -303,7 +329,7 @@ class PrefillOutput:
 
 @dataclass(frozen=True, slots=True)
 class DecodeWork:
-    """``token_ids``: the prompt, then what was generated so far (the token from prefill)."""
+    """A decode request to a worker. ``token_ids`` is the prompt followed by the token that prefill generated."""
 
     request: RequestId
     namespace: Namespace
@@ -316,7 +342,7 @@ class DecodeWork:
 
 @dataclass(frozen=True, slots=True)
 class PromptKeys:
-    """Asks for the keys that the prompt of a recent request has, or would have in another namespace, model or block size."""
+    """Asks for the block keys of a recent request's prompt under the given namespace, fingerprint and block size."""
 
     request: RequestId
     namespace: Namespace

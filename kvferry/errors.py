@@ -1,32 +1,32 @@
-"""Every error kvferry raises or sends, in one typed tree::
+"""The hierarchy of errors that kvferry raises and sends between processes::
 
     KvferryError
-    ├── UserError                 the caller's input or set-up; retrying changes nothing
-    │   ├── InvalidRequestError   a field of a request
-    │   ├── ContextLengthError    more tokens than the model, or any pool, has room for
-    │   ├── UnknownModelError     a model nobody serves
-    │   ├── ConfigError           a flag, a variable, an occupied port, a path that cannot be used
-    │   └── ModelFilesError       a model directory or package that is missing or broken
-    ├── PeerError                 what another process did or failed to do
-    │   ├── PeerUnavailableError  gone, unreachable, or another incarnation by now
-    │   ├── WrongRoleError        its worker does not do this part of requests
-    │   ├── VersionMismatchError  speaks another version of the data port's protocol
-    │   ├── LayoutMismatchError   its KV cannot be copied into ours
-    │   ├── FingerprintMismatchError  its KV was computed by another model
-    │   ├── ChecksumMismatchError  its pages did not arrive as they were sent
-    │   └── ProtocolError         a message that no correct peer sends
-    └── LocalError                our own state
-        ├── OutOfBlocksError      the pool is full for now
-        ├── OverloadedError       a queue is at its bound
-        ├── NoWorkersError        nobody is ready to serve
-        ├── MemoryUnavailableError  shared memory that the machine does not have
-        ├── StaleGrantError       a grant that is unknown, revoked, expired or of another epoch
-        ├── DeadlineExceededError the request's time is over
-        ├── CancelledByCallerError  the request was given up by who made it
-        └── InternalError         a defect of ours
+    ├── UserError                     invalid input or set-up; retrying does not help
+    │   ├── InvalidRequestError       invalid request field
+    │   ├── ContextLengthError        more tokens than the model or any pool can hold
+    │   ├── UnknownModelError         no instance serves the model
+    │   ├── ConfigError               unusable flag, variable, port or path
+    │   └── ModelFilesError           missing or corrupt model directory or package
+    ├── PeerError                     caused by another process
+    │   ├── PeerUnavailableError      peer exited, is unreachable, or restarted
+    │   ├── WrongRoleError            peer does not run this phase of a request
+    │   ├── VersionMismatchError      different data-plane protocol version
+    │   ├── LayoutMismatchError       incompatible KV layouts
+    │   ├── FingerprintMismatchError  KV computed by a different model
+    │   ├── ChecksumMismatchError     pages corrupted in transit
+    │   └── ProtocolError             malformed or unexpected message
+    └── LocalError                    caused by this process's state
+        ├── OutOfBlocksError          pool temporarily full
+        ├── OverloadedError           queue full
+        ├── NoWorkersError            no instance is ready
+        ├── MemoryUnavailableError    not enough shared memory
+        ├── StaleGrantError           grant unknown, revoked, expired or from another epoch
+        ├── DeadlineExceededError     deadline passed
+        ├── CancelledByCallerError    caller cancelled the request
+        └── InternalError             bug in kvferry
 
-An error says what failed, where (stage, peer, path, seconds elapsed), why, and what to do. It crosses processes as a
-:class:`Reason` plus those fields; ``kvferry.proto.codec`` holds the table of gRPC codes.
+An error states what failed, where (stage, peer, path, elapsed time), why, and how to fix it. It is sent to other processes as a
+:class:`Reason` plus those fields. ``kvferry.proto.codec`` maps reasons to gRPC status codes.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ __all__ = [
 
 
 class Reason(Enum):
-    """The stable name of an error's kind: what metrics count, messages carry and clients may match on."""
+    """A stable error code. It appears in metric labels and messages, and clients may match on it."""
 
     INVALID_REQUEST = "invalid_request"
     CONTEXT_LENGTH = "context_length_exceeded"
@@ -97,7 +97,7 @@ class Reason(Enum):
 
 
 class Stage(Enum):
-    """The part of a request's life in which something happened."""
+    """The stage of request processing or start-up in which an event occurred."""
 
     START = "start"
     ADMISSION = "admission"
@@ -111,9 +111,9 @@ class Stage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """Place of an error; each part is None where it does not apply.
+    """The context of an error. Fields that do not apply are None.
 
-    ``elapsed``: seconds from the beginning of what failed, a request, a grant or a hand-off, to its end.
+    ``elapsed`` is the time in seconds from the start of the request, grant or hand-off to its failure.
     """
 
     stage: Stage | None = None
@@ -132,7 +132,15 @@ class Where:
 
 
 class KvferryError(Exception):
-    """Base of the tree. ``what`` failed, ``where``, ``why``, and the ``hint`` that mends it; ``field`` names bad input."""
+    """The base class of all kvferry errors.
+
+    Attributes:
+        what: What failed.
+        where: Stage, peer, data path and elapsed time.
+        why: The cause.
+        hint: How to fix the problem.
+        field: The request field that was invalid, if any.
+    """
 
     reason: ClassVar[Reason] = Reason.INTERNAL
 
@@ -145,13 +153,13 @@ class KvferryError(Exception):
         super().__init__(what)
 
     def after(self, seconds: float) -> Self:
-        """The same error of what had taken so long when it ended; itself where it says so already."""
+        """Return a copy with the elapsed time set to ``seconds``, or this error if it already has an elapsed time."""
         if self.where.elapsed is not None:
             return self
         where = replace(self.where, elapsed=seconds)
-        told = type(self)(self.what, where=where, why=self.why, hint=self.hint, field=self.field)
-        told.__cause__ = self.__cause__
-        return told
+        timed = type(self)(self.what, where=where, why=self.why, hint=self.hint, field=self.field)
+        timed.__cause__ = self.__cause__
+        return timed
 
     def __str__(self) -> str:
         place = str(self.where)
@@ -160,17 +168,17 @@ class KvferryError(Exception):
 
 
 class UserError(KvferryError):
-    """The caller's input or set-up."""
+    """The caller's input or set-up is invalid. Retrying does not help."""
 
 
 class InvalidRequestError(UserError):
-    """A field of a request cannot be served; ``field`` names it."""
+    """The request field named by ``field`` is invalid or unsupported."""
 
     reason = Reason.INVALID_REQUEST
 
 
 class ContextLengthError(UserError):
-    """A prompt, or a prompt with the answer asked for, has more tokens than there is room for; ``field`` names which."""
+    """The prompt, alone or with the requested completion, exceeds the context length or pool size. ``field`` says which."""
 
     reason = Reason.CONTEXT_LENGTH
 
@@ -194,53 +202,53 @@ class ModelFilesError(UserError):
 
 
 class PeerError(KvferryError):
-    """Another process did, or failed to do, something."""
+    """A failure caused by another process."""
 
 
 class PeerUnavailableError(PeerError):
-    """The peer is gone, unreachable, or has another incarnation by now. A request may be retried elsewhere."""
+    """The peer has exited, is unreachable, or has restarted. The request may be retried elsewhere."""
 
     reason = Reason.PEER_UNAVAILABLE
 
 
 class WrongRoleError(PeerError):
-    """The peer's worker only prefills, or only decodes, and was asked for the other."""
+    """A prefill-only worker was asked to decode, or a decode-only worker to prefill."""
 
     reason = Reason.WRONG_ROLE
 
 
 class VersionMismatchError(PeerError):
-    """The peer speaks another version of the data port's protocol; ``why`` names both."""
+    """The peer uses a different version of the data-plane protocol. ``why`` gives both versions."""
 
     reason = Reason.VERSION_MISMATCH
 
 
 class LayoutMismatchError(PeerError):
-    """The peer's pages cannot be copied into ours; ``why`` names each field and both values."""
+    """The peer's KV layout is incompatible with the local one. ``why`` lists each differing field with both values."""
 
     reason = Reason.LAYOUT_MISMATCH
 
 
 class FingerprintMismatchError(PeerError):
-    """The peer's KV was computed by another model; ``why`` names each field and both values."""
+    """The peer's KV was computed by a different model. ``why`` lists each differing field with both values."""
 
     reason = Reason.FINGERPRINT_MISMATCH
 
 
 class ChecksumMismatchError(PeerError):
-    """Pages did not arrive as they were sent; nothing is decoded from them. The prompt may be computed again."""
+    """Received pages failed checksum verification and are not used for decoding. The prompt may be recomputed."""
 
     reason = Reason.CHECKSUM_MISMATCH
 
 
 class ProtocolError(PeerError):
-    """The peer sent what no correct peer sends."""
+    """The peer sent a malformed or unexpected message."""
 
     reason = Reason.PROTOCOL
 
 
 class LocalError(KvferryError):
-    """Our own state."""
+    """A failure caused by the state of this process."""
 
 
 class OutOfBlocksError(LocalError):
@@ -250,7 +258,7 @@ class OutOfBlocksError(LocalError):
 
 
 class OverloadedError(LocalError):
-    """A queue is at its bound; retry later."""
+    """A queue is full; retry later."""
 
     reason = Reason.OVERLOADED
 
@@ -262,47 +270,47 @@ class NoWorkersError(LocalError):
 
 
 class MemoryUnavailableError(LocalError):
-    """The machine cannot give the shared memory asked for."""
+    """The host cannot provide the requested amount of shared memory."""
 
     reason = Reason.MEMORY_UNAVAILABLE
 
 
 class StaleGrantError(LocalError):
-    """A grant is unknown, revoked, expired or of another epoch; nothing was written."""
+    """A grant is unknown, revoked, expired or from another epoch. Nothing was written."""
 
     reason = Reason.STALE_GRANT
 
 
 class DeadlineExceededError(LocalError):
-    """The request's time is over."""
+    """The request's deadline has passed."""
 
     reason = Reason.DEADLINE_EXCEEDED
 
 
 class CancelledByCallerError(LocalError):
-    """Who made the request gave it up."""
+    """The caller cancelled the request."""
 
     reason = Reason.CANCELLED
 
 
 class InternalError(LocalError):
-    """A defect of ours: please report it."""
+    """An unexpected failure that indicates a bug in kvferry."""
 
     reason = Reason.INTERNAL
 
 
 def error_class(reason: Reason) -> type[KvferryError]:
-    """The leaf class whose ``reason`` this is."""
+    """Return the error class for ``reason``."""
     return _LEAVES[reason]
 
 
 def read_reason(name: str) -> Reason:
-    """The reason of an error that another process sent. One that only a later version knows is taken for PROTOCOL."""
+    """Parse an error reason received from a peer. An unknown reason, as a newer version may send, becomes PROTOCOL."""
     return Reason(name) if name in _NAMES else Reason.PROTOCOL
 
 
 def read_stage(name: str) -> Stage | None:
-    """The stage that another process named; None for one that only a later version knows."""
+    """Parse a stage received from a peer. An unknown stage, as a newer version may send, becomes None."""
     return next((stage for stage in Stage if stage.value == name), None)
 
 

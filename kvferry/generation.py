@@ -1,4 +1,4 @@
-"""What a client asks of an engine and what the engine gives back, token by token. Pure."""
+"""Sampling parameters and per-token results exchanged between the router and the reference engine."""
 
 from __future__ import annotations
 
@@ -10,11 +10,15 @@ __all__ = ["FinishReason", "SamplingParams", "Token", "TokenLogprob", "WorkerLoa
 
 @dataclass(frozen=True, slots=True)
 class SamplingParams:
-    """How tokens are chosen and when to stop.
+    """Controls token sampling and when generation stops.
 
-    temperature 0 is greedy; top_k 0 and top_p 1 are no limit; seed fixes the draws: the draw at each position depends on
-    (seed, position) only, so it does not matter which worker makes it. max_tokens counts the first token. top_logprobs:
-    alternatives reported with each token, None for no logprobs at all.
+    Attributes:
+        temperature: 0 selects greedy decoding.
+        top_p: 1 disables nucleus sampling.
+        top_k: 0 disables top-k filtering.
+        seed: Each random draw depends only on the seed and the token position, so it is the same on every worker.
+        max_tokens: Maximum completion length, including the token that prefill generates.
+        top_logprobs: Number of alternatives reported with each token. None disables logprobs.
     """
 
     temperature: float = 0.0
@@ -42,7 +46,7 @@ class TokenLogprob:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """One generated token. ``logprob`` and ``top`` (most likely first) where asked for; ``finish`` on the last one."""
+    """A generated token. ``logprob`` and ``top`` (most likely first) are set on request, and ``finish`` on the last token."""
 
     token_id: int
     logprob: float | None = None
@@ -52,7 +56,7 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class WorkerLoad:
-    """Sequences in the engine: being computed, and waiting for a place."""
+    """The number of running and queued sequences in an engine."""
 
     running: int
     waiting: int

@@ -1,6 +1,6 @@
-"""The values that carry one hand-off from the router to both workers and back. Pure.
+"""The records that the router, prefill side and decode side exchange during a KV hand-off.
 
-Durations are seconds that remain, never wall-clock times: clocks of two machines are not compared.
+Times are durations in seconds, never timestamps, because the clocks of different hosts cannot be compared.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ __all__ = ["DataEndpoint", "Grant", "HandoffOutcome", "HandoffRecord", "HandoffR
 
 @dataclass(frozen=True, slots=True)
 class DataEndpoint:
-    """Where a daemon takes pages from its peers.
+    """The addresses at which a daemon accepts data connections.
 
-    host: id of the machine (equal on two daemons that may share memory); unix: socket path on that machine;
-    tcp: "host:port" for everybody else.
+    Attributes:
+        host: Host ID. Daemons with the same ID may be able to share memory.
+        unix: Socket path for peers on the same host.
+        tcp: "host:port" for all other peers.
     """
 
     host: str
@@ -31,10 +33,13 @@ class DataEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """A decode daemon's time-bound right for one peer to write one request's prompt into named blocks.
+    """Time-limited permission from a decode daemon for one peer to write a request's KV into specific blocks.
 
-    blocks hold prompt tokens in order; the first ``cached_tokens`` are there already and must not be written; the writer
-    owes all layers of tokens [cached_tokens, tokens), and a checksum of every ``checksum_every``-th block, 0: of none.
+    Attributes:
+        blocks: The destination blocks, in token order.
+        tokens: Prompt length. The writer must send every layer of tokens [cached_tokens, tokens).
+        cached_tokens: Length of the prefix that is already present and must not be written.
+        checksum_every: The writer sends a checksum for one block in this many. 0 disables checksums.
     """
 
     grant: GrantId
@@ -48,7 +53,7 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """What the router carries from the decode side to the prefill side, so that they find each other."""
+    """A grant with the address and KV format of its issuer. The router passes it from the decode side to the prefill side."""
 
     grant: Grant
     target: NodeAddress
@@ -59,11 +64,12 @@ class Ticket:
 
 @dataclass(frozen=True, slots=True)
 class HandoffReport:
-    """What one finished hand-off was: who to whom, by which path, how much, how fast.
+    """The endpoints, data path, size and timing of a finished hand-off.
 
-    transfer_seconds: time in which bytes were moving; tail_seconds: from the last layer computed to the last ack, which is
-    what decode waited for; detail: what makes this slower than it should be, as why a better path was not taken, empty where
-    nothing does.
+    Attributes:
+        transfer_seconds: Time during which data was in flight.
+        tail_seconds: Time from computing the last layer to the last ACK. This is the latency that decode sees.
+        detail: Why the transfer was slower than it could be, such as a faster path being unavailable. Otherwise empty.
     """
 
     request: RequestId
@@ -79,7 +85,7 @@ class HandoffReport:
 
     @property
     def gigabytes_per_second(self) -> float:
-        """0 when nothing had to move."""
+        """Transfer throughput in GB/s, or 0 if no data was sent."""
         return self.bytes / self.transfer_seconds / 1e9 if self.transfer_seconds > 0 else 0.0
 
 
@@ -90,7 +96,7 @@ class HandoffOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class HandoffRecord:
-    """One ended hand-off as its sending daemon saw it; ``report`` counts what had moved when it ended."""
+    """The sending daemon's record of a completed or failed hand-off. ``report`` covers the data sent until it ended."""
 
     report: HandoffReport
     outcome: HandoffOutcome
@@ -100,7 +106,7 @@ class HandoffRecord:
 
 @dataclass(frozen=True, slots=True)
 class PagesReady:
-    """Layers [first_layer, first_layer + layers) of tokens [first_token, first_token + tokens) are written at the source."""
+    """Signals that a range of layers has been computed for a range of tokens and can be sent."""
 
     first_layer: int
     layers: int

@@ -1,4 +1,4 @@
-"""A process that is not to outlive the one that started it."""
+"""Terminates a child process when its parent exits."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _PR_SET_PDEATHSIG = 1
 
 
 def die_with_parent(by: signal.Signals = signal.SIGTERM) -> None:
-    """From now on the kernel sends this process ``by`` when the thread that started it ends.
+    """Have the kernel send the signal ``by`` to this process when the thread that started it exits.
 
-    Raises PeerUnavailableError where the parent is gone already: its end came before the kernel knew what to do.
+    Raises PeerUnavailableError if the parent has already exited, because the signal would then never arrive.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, int(by), 0, 0, 0) != 0:
@@ -25,15 +25,15 @@ def die_with_parent(by: signal.Signals = signal.SIGTERM) -> None:
         raise OSError(number, os.strerror(number))
     if _is_orphan(os.getppid()):
         raise PeerUnavailableError(
-            "the process that started this one has ended", where=Where(stage=Stage.START), hint="Leave --die-with-parent out."
+            "the parent process has already exited", where=Where(stage=Stage.START), hint="Omit --die-with-parent."
         )
 
 
 def _is_orphan(parent: int) -> bool:
-    """Whether init took this process over. In a container init may be our true parent: then it is a Python as we are."""
+    """Return whether init has adopted this process. In a container, PID 1 is the real parent if it runs the same Python."""
     if parent != 1:
         return False
     try:
         return Path("/proc/1/exe").readlink() != Path("/proc/self/exe").readlink()
-    except OSError:  # init belongs to another user, so it did not start us
+    except OSError:  # PID 1 belongs to another user, so it did not start this process.
         return True

@@ -11,6 +11,7 @@ import dataclasses
 import difflib
 import inspect
 import os
+import re
 import sys
 import textwrap
 import typing
@@ -370,7 +371,9 @@ def _read_arguments(parser: _Parser, options: Sequence[Option], argv: Sequence[s
         # The value of an unknown flag is not quoted, because it may be a secret.
         flag = next((word.partition("=")[0] for word in unknown if word.startswith("-")), "")
         close = difflib.get_close_matches(flag, [name for each in options for name in each.flags], n=1, cutoff=0.7)
-        parser.error(f"unrecognized arguments: {flag or ' '.join(unknown)}" + (f" (did you mean {close[0]}?)" if close else ""))
+        parser.error(
+            f"unrecognized arguments: {flag or _redact_value(unknown[0])}" + (f" (did you mean {close[0]}?)" if close else "")
+        )
     given = {name: text for name, text in vars(namespace).items() if text not in (None, [])}
     return {name: ",".join(text) if isinstance(text, list) else text for name, text in given.items()}
 
@@ -420,7 +423,12 @@ def _parse_switch(variable: str, text: str) -> bool:
 
 
 def _invalid(source: str, text: str, error: ValueError) -> ConfigError:
-    return ConfigError(f"{source} cannot be {redact(text)!r}", why=redact(str(error)))
+    return ConfigError(f"{source} cannot be {_redact_value(text)!r}", why=redact(str(error)))
+
+
+def _redact_value(text: str) -> str:
+    """Redact a rejected value. It may be a list or lack a scheme, so anything before an @ or after a ? counts as secret."""
+    return re.sub(r"(?s)\?.+", "?***", re.sub(r"(?s)^([\w+]+://)?.*@", r"\1***@", redact(text)))
 
 
 def _to_text(value: object) -> str:

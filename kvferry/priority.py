@@ -1,4 +1,4 @@
-"""Who is woken for a moment's work goes before who computes."""
+"""Raises the scheduling priority of latency-sensitive threads above that of compute threads."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _NICE = -10
 
 
 def go_first() -> None:
-    """Let this thread, and those that it starts, have a core at once when they are woken, where the kernel permits.
+    """Lower the nice value of this thread, and of threads it starts later, if the kernel permits.
 
-    A hand-off is a chain of short steps in several processes. On cores that engines keep busy, each would wait for its turn.
-    Whoever started this process with another priority has a reason, and keeps it.
+    A hand-off is a chain of short steps in several processes, and each would otherwise queue behind the engines on busy cores.
+    A nice value that the operator has set is left unchanged.
     """
     if os.getpriority(os.PRIO_PROCESS, 0) == 0:
         with contextlib.suppress(PermissionError):

@@ -1,4 +1,4 @@
-"""How often a process refused what others sent it, and why: a table whose size no peer can change."""
+"""Counts rejected peer messages by port and reason. The keys are enums, so a peer cannot grow the table."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from kvferry.node import Port, Refusal, RefusalCount
 __all__ = ["Refusals", "Refused"]
 
 Refused = Callable[[Reason | Refusal], None]
-"""Is told why something that came by one port was refused, from any thread."""
+"""A callback that records why a message was rejected. It may be called from any thread."""
 
 
 class Refusals:
-    """Thread-safe. A reason is an error's, or where there is no error to say it, a :class:`Refusal`."""
+    """Thread-safe rejection counters, keyed by port and by an error's :class:`Reason` or a :class:`Refusal`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -27,11 +27,11 @@ class Refusals:
             self._counts[port, reason.value] += count
 
     def at(self, port: Port) -> Refused:
-        """What counts the refusals of one port."""
+        """Return a callback that counts rejections on ``port``."""
         return lambda reason: self.add(port, reason)
 
     def counts(self) -> tuple[RefusalCount, ...]:
-        """Those that are not 0, in a stable order."""
+        """Return the non-zero counters in a stable order."""
         with self._lock:
             counts = dict(self._counts)
         return tuple(RefusalCount(port, reason, counts[port, reason]) for port, reason in sorted(counts, key=str))

@@ -1,4 +1,4 @@
-"""What people are told of stored blocks: which prompts there are, and why requests found them or did not. Pure."""
+"""Prefix cache diagnostics for operators: the cached prefixes, and the causes of hits and misses."""
 
 from __future__ import annotations
 
@@ -13,31 +13,33 @@ __all__ = ["Lookup", "LookupPart", "MissCount", "MissReason", "NamespaceUse", "S
 
 
 class MissReason(Enum):
-    """Why a block that was asked for was not found."""
+    """The cause of a cache miss for a block."""
 
     NEVER_STORED = "never_stored"
-    """or forgotten so long ago that nobody remembers it"""
+    """The block was never cached, or was evicted too long ago to be on record."""
     EVICTED = "evicted"
     EXPIRED = "expired"
     NAMESPACE = "namespace"
-    """the same tokens are stored in another namespace"""
+    """The same tokens are cached in another namespace."""
     FINGERPRINT = "fingerprint"
-    """the same tokens are stored, computed by another model"""
+    """The same tokens are cached for another model."""
     LAYOUT = "layout"
-    """the same tokens are stored in blocks of another layout, or were"""
+    """The same tokens are, or were, cached with another layout."""
     STALE_INDEX = "stale_index"
-    """a node was said to have it, and had it no more"""
+    """The directory listed a node that no longer had the block."""
     LEASE_LOST = "lease_lost"
-    """it was gone before it was read to its end"""
+    """The block was dropped while it was being read."""
     PEER_UNREACHABLE = "peer_unreachable"
 
 
 @dataclass(frozen=True, slots=True)
 class LookupPart:
-    """Blocks [first, first + blocks) of a prompt, which had one fate.
+    """Blocks [first, first + blocks) of a prompt, which all had the same lookup result.
 
-    missed: None where they were found; detail: what else is known, for people; seconds_before: how long before the lookup it
-    came so, None where that is not known.
+    Attributes:
+        missed: The cause of the miss, or None for a hit.
+        detail: Further information for the operator.
+        seconds_before: How long before the lookup the cause (an eviction, for example) occurred, or None if unknown.
     """
 
     first: int
@@ -49,7 +51,7 @@ class LookupPart:
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """One time that a request asked a pool for the blocks of its prompt. ``parts`` are those asked for, in order."""
+    """One prefix cache lookup by a request. ``parts`` covers the requested blocks in token order."""
 
     request: RequestId
     stage: Stage
@@ -66,9 +68,14 @@ class MissCount:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceUse:
-    """One namespace in a pool: blocks found and missed since the daemon started, those it has now, and the most it may have.
+    """A namespace's usage of one pool. The counters start when the daemon starts.
 
-    ``sent_bytes``: what the daemon sent to others of its KV, since it started.
+    Attributes:
+        found: Number of block hits.
+        missed: Number of block misses, by cause.
+        blocks: Number of blocks currently used.
+        quota: Maximum number of blocks, or None if unlimited.
+        sent_bytes: KV bytes sent to peers.
     """
 
     namespace: Namespace
@@ -81,10 +88,12 @@ class NamespaceUse:
 
 @dataclass(frozen=True, slots=True)
 class StoredPrompt:
-    """A chain of stored blocks that no other one continues.
+    """A cached prefix that no other cached block extends.
 
-    key: of its last block; idle_seconds: since somebody let go of that, None while it is held; on_disk: that block is on disk
-    alone, which knows neither whose it is nor when it was used.
+    Attributes:
+        key: Key of the last block.
+        idle_seconds: Time since the last block was released, or None while it is held.
+        on_disk: True if the last block is only on disk, where neither its namespace nor its last use is recorded.
     """
 
     key: BlockKey
@@ -97,7 +106,7 @@ class StoredPrompt:
 
 @dataclass(frozen=True, slots=True)
 class StoredPrompts:
-    """``prompts`` are the latest used of ``total``."""
+    """The most recently used cached prefixes, and the ``total`` number that matched."""
 
     prompts: tuple[StoredPrompt, ...]
     total: int

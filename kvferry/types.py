@@ -1,4 +1,4 @@
-"""Identifiers, enums and small values that name things across the cluster. Pure."""
+"""Identifiers, enums and small value types shared by all components."""
 
 from __future__ import annotations
 
@@ -31,44 +31,44 @@ __all__ = [
 ]
 
 NodeId = NewType("NodeId", str)
-"""Name of one daemon and the worker beside it; stable over restarts."""
+"""The name of a daemon and its worker. It is stable across restarts."""
 
 Incarnation = NewType("Incarnation", str)
-"""Random id of one process life (16 hex digits). Everything remote is addressed (node, incarnation)."""
+"""A random ID (16 hex digits) that changes on each process start. Peers are addressed by node and incarnation."""
 
 RequestId = NewType("RequestId", str)
-"""One attempt at one client request. A retry is a new id, so that late messages of the first try match nothing."""
+"""Identifies one attempt at a client request. A retry gets a new ID, so late messages from earlier attempts match nothing."""
 
 OwnerId = NewType("OwnerId", str)
-"""Who holds blocks in a pool: a request and the side (prefill or decode) it is on."""
+"""Identifies a holder of pool blocks: a request ID and a side (prefill or decode)."""
 
 GrantId = NewType("GrantId", int)
-"""Unsigned 64-bit, unique within one incarnation of the granting daemon."""
+"""An unsigned 64-bit grant ID, unique within one incarnation of the granting daemon."""
 
 Epoch = NewType("Epoch", int)
-"""Unsigned 32-bit; raised each time a daemon re-issues a grant, so that writes under the old one are refused."""
+"""An unsigned 32-bit counter that increases when a grant is reissued, so that writes under the old grant are rejected."""
 
 BlockId = NewType("BlockId", int)
 """Index of a block in one pool, 0 ≤ id < blocks."""
 
 
 def prefill_owner(request: RequestId) -> OwnerId:
-    """The owner under which the prefill side of ``request`` holds blocks."""
+    """Return the owner ID under which the prefill side of ``request`` holds blocks."""
     return OwnerId(f"{request}/prefill")
 
 
 def decode_owner(request: RequestId) -> OwnerId:
-    """The owner under which the decode side of ``request`` holds blocks."""
+    """Return the owner ID under which the decode side of ``request`` holds blocks."""
     return OwnerId(f"{request}/decode")
 
 
 def request_of(owner: OwnerId) -> RequestId:
-    """The request of which ``owner`` is one side."""
+    """Return the request ID contained in an owner ID."""
     return RequestId(owner.rpartition("/")[0] or owner)
 
 
 PROBE_PREFIX = "probe-"
-"""Start of the request ids of probes: small requests by which a router tries a pair of nodes, not those of any client."""
+"""The request ID prefix of probes, the small requests with which a router tests a prefill/decode pair."""
 
 
 def is_probe(request: RequestId) -> bool:
@@ -76,28 +76,25 @@ def is_probe(request: RequestId) -> bool:
 
 
 class BlockState(Enum):
-    """The one state that a block of a pool is in; ``kvstore/pool.py`` says what makes it so."""
+    """The state of a pool block. ``kvstore/pool.py`` defines when each state applies."""
 
     FREE = "free"
     OWNED = "owned"
     LEASED = "leased"
     QUARANTINED = "quarantined"
 
-    __hash__ = object.__hash__  # Enum's own is Python, and a pool counts each block that changes its state
+    __hash__ = object.__hash__  # Enum.__hash__ runs in Python, and the pool hashes a state on every block transition.
 
 
 class Pin(Enum):
-    """How firmly a stored block is kept while nobody holds it.
-
-    ``SOFT``: it is evicted when nothing else is left. ``HARD``: it is not evicted.
-    """
+    """Eviction protection for a cached block. ``SOFT`` blocks are evicted last; ``HARD`` blocks are never evicted."""
 
     SOFT = "soft"
     HARD = "hard"
 
 
 class Eviction(Enum):
-    """Which cached blocks go first; ``kvstore/eviction/`` has a policy of each name."""
+    """The name of an eviction policy implemented in ``kvstore/eviction/``."""
 
     S3FIFO = "s3fifo"
     LRU = "lru"
@@ -106,22 +103,22 @@ class Eviction(Enum):
 
 
 class DiskWrite(Enum):
-    """When a stored block is written to the disk below its pool."""
+    """When cached blocks are written to the disk tier."""
 
     THROUGH = "through"
-    """soon after it is stored"""
+    """Write-through: soon after the block is cached."""
     BACK = "back"
-    """when memory gets short"""
+    """Write-back: when memory runs low."""
 
 
 class Role(Enum):
-    """What a worker does for requests."""
+    """The phases of a request that a worker runs."""
 
     PREFILL = "prefill"
     DECODE = "decode"
     BOTH = "both"
     STORE = "store"
-    """Nothing: it keeps blocks for an engine whose KV cache lies elsewhere."""
+    """Runs no requests. The node caches blocks for an engine whose own KV cache is elsewhere."""
 
     @property
     def prefills(self) -> bool:
@@ -133,27 +130,27 @@ class Role(Enum):
 
 
 class Path(Enum):
-    """What really carried the bytes of a transfer. Always reported, never assumed (invariant I7)."""
+    """The transport that actually carried a transfer. It is always reported, so a slow fallback is never silent."""
 
     RDMA = "rdma"
     SHM = "shm"
     TCP = "tcp"
     STAGED = "staged"
-    """Through a ring of pinned host memory, from or to the memory of an accelerator; shm or tcp carries it from there."""
+    """Accelerator memory is staged through a ring of pinned host memory, and shm or tcp carries the data from there."""
 
 
 class Verify(Enum):
-    """Whether pages are compared with what was sent before anything is decoded from them, by a checksum a block."""
+    """Which received blocks are checked against the sender's checksums before they are used for decoding."""
 
     OFF = "off"
     SAMPLED = "sampled"
-    """of some blocks, others each time"""
+    """A subset of the blocks, which varies between transfers."""
     FULL = "full"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAddress:
-    """One life of one node."""
+    """Identifies one incarnation of a node."""
 
     node: NodeId
     incarnation: Incarnation
@@ -164,10 +161,11 @@ class NodeAddress:
 
 @dataclass(frozen=True, slots=True)
 class PoolCounts:
-    """How many blocks of a pool are in each state; the four states partition the pool (invariant I3).
+    """The number of pool blocks in each state. ``free``, ``owned``, ``leased`` and ``quarantined`` sum to the pool size.
 
-    ``cached`` counts those of ``free`` whose content is kept under a block key until the block is needed. ``idle``: of
-    about so many a further copy of what is read often may take the place; 0 where nobody has counted them.
+    Attributes:
+        cached: Free blocks that keep their content under a block key until they are reused.
+        idle: Approximate number of blocks that replicas of hot prefixes may replace. 0 if not computed.
     """
 
     free: int

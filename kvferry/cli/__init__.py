@@ -1,10 +1,13 @@
-"""The command line: ``kvferry COMMAND [--flags]``. One line to standard error and a non-zero status where something is wrong.
+"""The ``kvferry`` command line. A failure prints one line to standard error and exits with a non-zero status.
 
-Exit status: 0 done, 1 failed, 2 the caller can mend it (a flag, a port, a path, memory), 130 interrupted, 141 nobody reads on.
+Exit status: 0 success, 1 failure, 2 invalid usage or configuration, 130 interrupted, 141 standard output closed.
+Each command imports its implementation after parsing its options, so ``--help`` is fast and needs no optional packages.
 """
 
 from __future__ import annotations
 
+import difflib
+import gc
 import logging
 import os
 import sys
@@ -16,26 +19,29 @@ from kvferry.cli.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_s
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
 from kvferry.errors import KvferryError
 from kvferry.options import parse
+from kvferry.redact import redact
 
 __all__ = ["main"]
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """``run`` takes the arguments after the command's name; ``extras``: what it needs besides the base install."""
+    """A subcommand. ``run`` takes the arguments after its name; ``extras`` lists the pip extras that it needs."""
 
     summary: str
     run: Callable[[Sequence[str]], int]
     extras: str = ""
+    config: type | None = None
+    """The command's options, for the generated reference. None if it dispatches to further subcommands."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command; the process's exit status."""
+    """Run one command and return its exit status."""
     try:
         try:
             return _run(argv)
         finally:
-            sys.stdout.flush()  # here, where it may fail, and not when the interpreter ends
+            sys.stdout.flush()  # A closed pipe must fail here, where it is handled, not at interpreter exit.
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_CUT_OFF
@@ -43,25 +49,30 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(argv: Sequence[str] | None) -> int:
     arguments = list(sys.argv[1:] if argv is None else argv)
+    if len(arguments) > 1 and arguments[0] == "help":
+        arguments = [*arguments[1:], "--help"]
     if not arguments or arguments[0] in ("-h", "--help", "help"):
         print(_usage())
         return 0 if arguments else EXIT_USER
-    if arguments[0] in ("-V", "--version"):
+    if arguments[0] in ("-V", "--version", "version"):
         print(f"kvferry {__version__}")
         return 0
     command = _COMMANDS.get(arguments[0])
     if command is None:
-        print(f"kvferry: there is no command {arguments[0]!r}. `kvferry --help` lists them.", file=sys.stderr)
+        name = redact(arguments[0]).partition("=")[0]
+        close = difflib.get_close_matches(name.lower(), _COMMANDS, n=1)
+        hint = f"Did you mean `kvferry {close[0]}`?" if close else "See `kvferry --help`."
+        print(f"kvferry: unknown command {name!r}. {hint}", file=sys.stderr)
         return EXIT_USER
     try:
         return command.run(arguments[1:])
     except KvferryError as error:
-        print(f"kvferry: {error}", file=sys.stderr)
+        print(redact(f"kvferry: {error}"), file=sys.stderr)
         return exit_status(error)
     except ModuleNotFoundError as missing:
         if not command.extras or (missing.name or "").startswith("kvferry"):
             raise
-        extras = "redis" if missing.name == "redis" else command.extras  # only a directory in Redis needs it
+        extras = "redis" if missing.name == "redis" else command.extras  # Only a Redis directory needs it.
         hint = f"Install it: pip install 'kvferry[{extras}]'"
         print(f"kvferry: {arguments[0]} needs the package {missing.name}, which is not installed. {hint}", file=sys.stderr)
         return EXIT_USER
@@ -74,28 +85,31 @@ def _usage() -> str:
     lines = [f"  {name:<{width}}  {command.summary}" for name, command in _COMMANDS.items()]
     return "\n".join(
         [
-            "usage: kvferry COMMAND [--flags]",
+            "usage: kvferry COMMAND [options]",
             "",
+            "KV cache transfer for prefill/decode disaggregation.",
+            "",
+            "commands:",
             *lines,
             "",
-            "`kvferry COMMAND --help` tells each command's flags. Every flag is also a variable: KVFERRY_PORT for --port;",
-            "but KVFERRY_PREFILL_URLS and KVFERRY_DECODE_URLS for those of router, KVFERRY_DOCTOR_LISTEN, KVFERRY_DOCTOR_PEER",
-            "and KVFERRY_DOCTOR_WAIT for those of doctor, KVFERRY_BLOCKS_NODE and KVFERRY_BLOCKS_MODEL for those of blocks.",
-            "(One that begins with tcp:// is Kubernetes', for a Service named kvferry, and is ignored.)",
+            "Run `kvferry COMMAND --help` for a command's options. Each option can also be",
+            "set in the environment, such as KVFERRY_POOL_BYTES for --pool-bytes.",
         ]
     )
 
 
 def _up(arguments: Sequence[str]) -> int:
+    config = parse(UpCommandConfig, arguments, prog="kvferry up", examples=_UP_EXAMPLES)
     from kvferry.cli.up import run
 
-    return run(parse(UpCommandConfig, arguments, prog="kvferry up", examples=_UP_EXAMPLES))
+    return run(config)
 
 
 def _demo(arguments: Sequence[str]) -> int:
+    config = parse(DemoConfig, arguments, prog="kvferry demo", examples=_DEMO_EXAMPLES)
     from kvferry.cli.demo import run
 
-    return run(parse(DemoConfig, arguments, prog="kvferry demo", examples="example: kvferry demo --path tcp"))
+    return run(config)
 
 
 def _bench(arguments: Sequence[str]) -> int:
@@ -105,15 +119,19 @@ def _bench(arguments: Sequence[str]) -> int:
 
 
 def _doctor(arguments: Sequence[str]) -> int:
+    config = parse(DoctorConfig, arguments, prog="kvferry doctor", examples=_DOCTOR_EXAMPLES)
+    config.set_up_tool("doctor")
     from kvferry.cli.doctor import run
 
-    return run(parse(DoctorConfig, arguments, prog="kvferry doctor", examples=_DOCTOR_EXAMPLES))
+    return run(config)
 
 
 def _drain(arguments: Sequence[str]) -> int:
+    config = parse(DrainConfig, arguments, prog="kvferry drain", examples=_DRAIN_EXAMPLES)
+    config.set_up_tool("drain")
     from kvferry.cli.drain import run
 
-    return run(parse(DrainConfig, arguments, prog="kvferry drain", examples=_DRAIN_EXAMPLES))
+    return run(config)
 
 
 def _blocks(arguments: Sequence[str]) -> int:
@@ -123,22 +141,31 @@ def _blocks(arguments: Sequence[str]) -> int:
 
 
 def _router(arguments: Sequence[str]) -> int:
+    config = parse(RouterConfig, arguments, prog="kvferry router", examples=_ROUTER_EXAMPLES)
     from kvferry.router.main import run
 
-    return run(parse(RouterConfig, arguments, prog="kvferry router", examples=_ROUTER_EXAMPLES))
+    return run(config)
 
 
 def _daemon(arguments: Sequence[str]) -> int:
+    config = parse(DaemonConfig, arguments, prog="kvferry daemon", examples=_DAEMON_EXAMPLES)
     from kvferry.kvstore.daemon import run
 
-    return run(parse(DaemonConfig, arguments, prog="kvferry daemon", examples=_DAEMON_EXAMPLES))
+    return run(config)
 
 
 def _worker(arguments: Sequence[str]) -> int:
-    from kvferry.workers.main import run
+    config = parse(WorkerConfig, arguments, prog="kvferry worker", examples=_WORKER_EXAMPLES)
+    # Importing torch creates many permanent objects, and collecting garbage meanwhile costs about a second of CPU time.
+    gc.disable()
+    try:
+        from kvferry.workers.main import run
+    finally:
+        gc.freeze()
+        gc.enable()
 
-    status = run(parse(WorkerConfig, arguments, prog="kvferry worker", examples=_WORKER_EXAMPLES))
-    # Everything is closed. Taking torch apart object by object would cost the interpreter another 1.2 s of a core.
+    status = run(config)
+    # All resources are closed. Skip interpreter teardown, which takes about a second with torch loaded.
     logging.shutdown()
     sys.stdout.flush()
     os._exit(status)
@@ -149,19 +176,22 @@ _UP_EXAMPLES = """examples:
   kvferry up --prefill 2 --decode 1 --port 9000
   kvferry up --model ~/models/my-llama --path tcp --pool-bytes 4GiB
   kvferry up --engine vllm --model ~/models/my-llama"""
+_DEMO_EXAMPLES = """examples:
+  kvferry demo --path tcp
+  kvferry demo --engine vllm"""
 _DOCTOR_EXAMPLES = """examples:
   kvferry doctor
   kvferry doctor --pool-bytes 64GiB --directory redis://redis:6379 --json
-  kvferry doctor --listen 0.0.0.0:7900     (on one host, and on another:)
-  kvferry doctor --peer 10.0.0.7:7900"""
+  kvferry doctor --listen 0.0.0.0:7900  # on the first host
+  kvferry doctor --peer 10.0.0.7:7900   # on the second host"""
 _DRAIN_EXAMPLES = """examples:
   kvferry drain decode-0
-  kvferry drain prefill-0 prefill-1 --timeout 300 --router http://router:8000
+  kvferry drain prefill-0 prefill-1 --timeout 5m --router http://router:8000
   kvferry drain 10.0.0.7:7100"""
 _ROUTER_EXAMPLES = """examples:
   kvferry router --host 0.0.0.0 --directory-listen 0.0.0.0:7000
   kvferry router --directory redis://redis:6379
-  kvferry router --prefill http://127.0.0.1:8100 --decode http://127.0.0.1:8200   (running vLLMs)"""
+  kvferry router --prefill http://127.0.0.1:8100 --decode http://127.0.0.1:8200"""
 _DAEMON_EXAMPLES = """example:
   kvferry daemon --node decode-0 --socket-dir /run/kvferry/decode-0 --directory router:7000 \\
       --listen 0.0.0.0:7100 --advertise decode-0:7100 --data-listen 0.0.0.0:7200 --data-advertise decode-0:7200"""
@@ -169,15 +199,15 @@ _WORKER_EXAMPLES = """example:
   kvferry worker --role decode --socket-dir /run/kvferry/decode-0 --listen 0.0.0.0:7300 --advertise decode-0:7300"""
 
 _COMMANDS = {
-    "up": Command("run router, daemons and workers on this machine until Ctrl-C", _up, "router,worker"),
-    "demo": Command("run a cluster, send it two requests, compare with the undivided model", _demo, "router,worker"),
-    "doctor": Command("tell what this machine can do and what it lacks", _doctor),
-    "blocks": Command("tell what each node has stored, who holds it, and why requests did not find it", _blocks),
-    "bench": Command("measure transfers, directories, disks, eviction, and what stored blocks save", _bench),
-    "drain": Command("take nodes out of service: they finish, hand stored blocks over, and leave", _drain),
-    "router": Command("the HTTP front of a cluster", _router, "router"),
-    "daemon": Command("the sidecar beside one worker: memory, blocks, transfers", _daemon),
-    "worker": Command("the reference torch engine, for prefill, decode or both", _worker, "worker"),
+    "up": Command("Run a complete cluster on this host.", _up, "router,worker", config=UpCommandConfig),
+    "demo": Command("Run two disaggregated requests and verify their tokens.", _demo, "router,worker", config=DemoConfig),
+    "doctor": Command("Check this host's memory, network, RDMA devices and packages.", _doctor, config=DoctorConfig),
+    "blocks": Command("Inspect and manage cached KV blocks, and explain cache misses.", _blocks),
+    "bench": Command("Benchmark transfers, serving, storage and eviction.", _bench),
+    "drain": Command("Take nodes out of service gracefully.", _drain, config=DrainConfig),
+    "router": Command("Serve the OpenAI-compatible API and schedule requests.", _router, "router", config=RouterConfig),
+    "daemon": Command("Run the sidecar that stores and transfers an engine's KV blocks.", _daemon, config=DaemonConfig),
+    "worker": Command("Run the reference PyTorch engine.", _worker, "worker", config=WorkerConfig),
 }
 
 if __name__ == "__main__":

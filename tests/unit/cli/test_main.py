@@ -1,4 +1,4 @@
-"""The command line's edges: help, unknown commands, one line and the right status for a mistake."""
+"""Help output, usage errors and exit statuses of the command line."""
 
 from __future__ import annotations
 
@@ -15,20 +15,57 @@ from kvferry.cli.status import exit_status
 from kvferry.errors import ConfigError, InternalError, MemoryUnavailableError
 
 
-@pytest.mark.parametrize(("arguments", "status"), [(["--help"], 0), ([], 2), (["up", "--help"], 0), (["worker", "--help"], 0)])
-def test_help_names_the_flags_or_commands(arguments: list[str], status: int, capsys: pytest.CaptureFixture[str]) -> None:
-    try:
-        ended: object = main(arguments)
-    except SystemExit as end:  # how argparse leaves after --help
-        ended = end.code
-    assert ended == status
-    shown = capsys.readouterr().out
-    assert "usage: kvferry" in shown
-    assert "--model" in shown or "up" in shown
+@pytest.mark.parametrize(("arguments", "status"), [(["--help"], 0), (["help"], 0), ([], 2)])
+def test_help_lists_every_command(arguments, status, capsys):
+    assert main(arguments) == status
+    listed = re.findall(r"^  (\w+)  +\S", capsys.readouterr().out, re.MULTILINE)
+    assert listed == ["up", "demo", "doctor", "blocks", "bench", "drain", "router", "daemon", "worker"]
 
 
-def test_help_is_written_for_people(capsys: pytest.CaptureFixture[str]) -> None:
-    """Byte counts as one types them, and nothing of the markup that docstrings have."""
+@pytest.mark.parametrize(
+    ("arguments", "fragments"),
+    [
+        ("up --help", ["usage: kvferry up [options]", "model: --model MODEL", "--request-timeout DURATION", "(default: 120s)"]),
+        ("help demo", ["--engine {reference,vllm}", "(default: reference)"]),
+        ("worker -h", ["usage: kvferry worker --role {prefill,decode,both} --socket-dir DIR", "(required)"]),
+        ("router --help", ["--split-prefill", "--share-prompts {idle,never}", "env: KVFERRY_PREFILL_URLS"]),
+    ],
+)
+def test_command_help_shows_groups_metavars_choices_and_defaults(arguments, fragments, capsys):
+    with pytest.raises(SystemExit, match="0"):
+        main(arguments.split())
+    shown = " ".join(capsys.readouterr().out.split())
+    assert [fragment for fragment in fragments if fragment not in shown] == []
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["redis://:hunter2@127.0.0.1:1"],
+        ["--password=hunter2"],
+        ["router", "redis://:hunter2@127.0.0.1:1"],
+        ["router", "--password", "hunter2"],
+        ["router", "--directry=redis://:hunter2@127.0.0.1:1"],
+        ["router", "--directory=user:hunter2@127.0.0.1:1"],
+        ["router", "--directory-listen=redis://:hunter2/x@127.0.0.1:1"],
+        ["router", "--prefill=http://user:hunter2#@127.0.0.1:1"],
+        ["router", "--prefill=127.0.0.1:1", "--prefill=user:hunter2@127.0.0.1:1"],
+        ["router", "--prefill=localhost", "--prefill=user:hunter2@127.0.0.1:1"],
+        ["router", "--prefill= user:hunter2@127.0.0.1:1"],
+        ["router", "--prefill=hunter2@127.0.0.1:1"],
+        ["router", "stray", "user:hunter2@127.0.0.1:1"],
+        ["drain", "node", "--router=http://127.0.0.1:1/?key=hunter2"],
+    ],
+    ids=" ".join,
+)
+def test_usage_errors_do_not_echo_credentials(arguments, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        sys.exit(main(arguments))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "hunter2" not in line
+
+
+def test_help_has_readable_sizes_and_no_markup(capsys: pytest.CaptureFixture[str]) -> None:
     benches = ("transfer", "reuse", "directory", "disk", "eviction")
     for command in ("up", "demo", "doctor", "blocks", "router", "daemon", "worker", *(f"bench {bench}" for bench in benches)):
         with pytest.raises(SystemExit):
@@ -71,7 +108,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     "arguments", [["fly"], ["up", "--prefill=0"], ["daemon"], ["drain"], ["up", "--dtype=int8", "--model=/"]]
 )
-def test_a_mistake_is_one_line_and_status_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_is_one_line_and_status_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
