@@ -1,7 +1,7 @@
-"""The way to Redis: one server, the primary that Sentinels name, or a Cluster. Needs the extra ``kvferry[redis]``.
+"""Connection to a Redis server, a Sentinel-managed primary or a Redis Cluster. Requires the ``kvferry[redis]`` extra.
 
-Everything is asked by small scripts, and all that belongs together in one round trip. A script goes as text each time: a server
-that was flushed, restarted or promoted knows none.
+Every operation is a short Lua script, and related scripts share one pipelined round trip. Scripts are sent in full with EVAL,
+because a server that was flushed, restarted or promoted may have an empty script cache.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 import redis.asyncio
 from redis.asyncio.cluster import ClusterNode, RedisCluster
@@ -20,19 +19,21 @@ from redis.backoff import NoBackoff
 from redis.exceptions import RedisClusterException, RedisError
 
 from kvferry.errors import ConfigError, PeerUnavailableError, Where
+from kvferry.kvstore.redis_url import RedisUrl, parse_redis_url
+from kvferry.redact import redact
 
 __all__ = ["RedisLink", "Script"]
 
 _CALL_SECONDS = 2.0
-_MOST_CONNECTIONS = 4
-_FORMS = "Write redis://HOST:PORT/DB, redis+sentinel://HOST:PORT,HOST:PORT/NAME or redis+cluster://HOST:PORT,HOST:PORT."
+_MAX_CONNECTIONS = 4
+_URL_HINT = "Use redis://HOST:PORT/DB, redis+sentinel://HOST:PORT,HOST:PORT/NAME or redis+cluster://HOST:PORT,HOST:PORT."
 
 Close = Callable[[], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A script in Lua with its ``keys``, which a Cluster has to have in one slot, and its arguments."""
+    """A Lua script with its keys and arguments. On Redis Cluster, all ``keys`` must hash to the same slot."""
 
     text: str
     keys: Sequence[str | bytes]
@@ -40,102 +41,114 @@ class Script:
 
 
 class RedisLink:
-    """Connects at the first call, and again whenever it has to. ``is_cluster``: keys lie on several servers."""
+    """Runs scripts on Redis, connecting on first use and reconnecting as needed.
+
+    Attributes:
+        peer: The server's address without credentials, for logs and errors.
+        is_cluster: Whether keys are sharded across several servers.
+    """
 
     def __init__(self, url: str) -> None:
-        """``url``: of one server redis://, rediss:// or unix://, or with ``+sentinel`` or ``+cluster`` after redis or rediss,
-        and then any number of HOST:PORT. ``?socket_timeout=`` at its end: the seconds that a call may take. Raises ConfigError
-        where it is none."""
-        parts = urlsplit(url)
-        self.peer = f"Redis at {parts._replace(netloc=parts.netloc.rpartition('@')[2], query='').geturl()}"
-        kind = parts.scheme.partition("+")[2]
-        self.is_cluster = kind == "cluster"
+        """Create the client without connecting.
+
+        Args:
+            url: A redis, rediss or unix URL. With ``+sentinel`` or ``+cluster`` after the scheme, it takes a list of hosts.
+                Query parameters are passed to redis-py; ``socket_timeout`` also limits each whole call, in seconds.
+
+        Raises:
+            ConfigError: The URL is invalid.
+        """
+        self.peer = "Redis at " + redact(url.strip()).replace("***@", "").removesuffix("?***")
         try:
-            self._call_seconds = float(dict(parse_qsl(parts.query)).get("socket_timeout", _CALL_SECONDS))
-            options: dict[str, Any] = {
-                "socket_timeout": self._call_seconds,
-                "socket_connect_timeout": self._call_seconds,
-                # At once, and once: a connection that a restarted server has closed. All else is the caller's to try again.
-                "retry": Retry(NoBackoff(), 1),
-            }
-            self._client, self._close = _open(url, parts, options)
+            parsed = parse_redis_url(url)
+            self._call_seconds: float = parsed.options.get("socket_timeout", _CALL_SECONDS)
+            self._client, self._close = _create_client(parsed, self._call_seconds)
+        except TypeError:  # The message names the parameter, which may be the tail of a password.
+            why = "redis-py does not support one of the query parameters with this scheme"
+            hint = "Check the parameter names, and percent-encode ? and & in a password."
+            raise ConfigError(f"{self.peer} cannot be used", why=why, hint=hint) from None
         except (ValueError, RedisError, RedisClusterException) as error:
-            raise ConfigError(f"{self.peer} cannot be used", why=str(error), hint=_FORMS) from error
-        self._free = asyncio.Semaphore(_MOST_CONNECTIONS)
+            raise ConfigError(f"{self.peer} cannot be used", why=str(error), hint=_URL_HINT) from None
+        self.is_cluster = parsed.mode == "cluster"
+        self._connection_limit = asyncio.Semaphore(_MAX_CONNECTIONS)
 
     async def run(self, scripts: Sequence[Script]) -> list[Any]:
-        """What each script answers. One round trip, to all servers at once. Raises PeerUnavailableError."""
+        """Run the scripts in one concurrent round trip per server and return their results. Raises PeerUnavailableError."""
         task = asyncio.current_task()
-        cancelled = task.cancelling() if task is not None else 0
+        num_cancellations = task.cancelling() if task is not None else 0
         try:
-            async with asyncio.timeout(self._call_seconds), self._free:
+            async with asyncio.timeout(self._call_seconds), self._connection_limit:
                 pipeline = self._client.pipeline(transaction=False)
                 for script in scripts:
                     pipeline.execute_command("EVAL", script.text, len(script.keys), *script.keys, *script.arguments)
-                answers: list[Any] = await pipeline.execute()
-        except Exception as error:  # the client's edge: where connections break at the same time, it raises anything
-            raise PeerUnavailableError(
-                "the directory cannot be reached", where=Where(peer=self.peer), why=str(error) or type(error).__name__
-            ) from error
+                results: list[Any] = await pipeline.execute()
+        except Exception as error:  # noqa: BLE001 - redis-py raises arbitrary types when several connections break at once.
+            # A server that lacks AUTH or HELLO echoes their arguments, including the password.
+            why = str(error).partition(", with args beginning with")[0] or type(error).__name__
+            raise PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why) from None
         finally:
-            # The client loses a cancellation that comes while it looks whether a connection is alive.
-            if task is not None and task.cancelling() > cancelled:
+            # redis-py swallows a cancellation that arrives while it checks whether a connection is alive.
+            if task is not None and task.cancelling() > num_cancellations:
                 raise asyncio.CancelledError
-        return answers
+        return results
 
     async def close(self) -> None:
-        """Drop the connections."""
+        """Close all connections."""
         await self._close()
 
 
-def _open(url: str, parts: SplitResult, options: dict[str, Any]) -> tuple[Any, Close]:
-    """The client, and how to close it. Raises ValueError where ``url`` has none of the forms."""
-    scheme, _, kind = parts.scheme.partition("+")
-    if not kind:
-        client = redis.asyncio.Redis.from_url(url, max_connections=_MOST_CONNECTIONS, **options)
-        return client, client.aclose
-    if scheme not in ("redis", "rediss"):
-        raise ValueError(f"{parts.scheme} is none of its schemes")
-    options |= {"ssl": scheme == "rediss"}
-    options |= {name: unquote(value) for name, value in (("username", parts.username), ("password", parts.password)) if value}
-    hosts = [_host(each) for each in parts.netloc.rpartition("@")[2].split(",")]
-    path = parts.path.strip("/").split("/")
-    match kind, path:
-        case "cluster", [""]:
-            # The client has to find out by itself, by two tries, that a server is silent: then it asks who has its place.
-            quick = options["socket_timeout"] / 3
-            options |= {"socket_timeout": quick, "socket_connect_timeout": quick}
-            nodes = [ClusterNode(host, port) for host, port in hosts]
-            # Names stay names: servers that have all moved are found by them again.
-            cluster = RedisCluster(startup_nodes=nodes, dynamic_startup_nodes=False, max_connections=_MOST_CONNECTIONS, **options)
-            cluster.commands_parser = _NoCommands()  # type: ignore[assignment]
-            return cluster, cluster.aclose
-        case "sentinel", [name, *database] if name and len(database) < 2:
-            # All of them but one may be silent, and the call still ends in time.
-            each = options["socket_timeout"] / (len(hosts) + 1)
-            timeouts = {"socket_timeout": each, "socket_connect_timeout": each, "retry": Retry(NoBackoff(), 0)}
-            plain = {**options, **timeouts, "username": None, "password": None}
-            sentinel = Sentinel(hosts, sentinel_kwargs=plain, **options)  # type: ignore[no-untyped-call]
-            primary = sentinel.master_for(name, db=int(*database))
+def _create_client(url: RedisUrl, call_seconds: float) -> tuple[Any, Close]:
+    """Return a redis-py client and the function that closes it. Raises TypeError for an unsupported option."""
+    # One immediate retry replaces a connection that a restarted server has closed. Further retries are up to the caller.
+    options = {**_make_timeouts(call_seconds), "retry": Retry(NoBackoff(), 1), "max_connections": _MAX_CONNECTIONS, **url.options}
+    if url.mode == "cluster":
+        return _create_cluster_client(url, options)
+    if url.mode == "sentinel":
+        return _create_sentinel_client(url, options)
+    if url.mode == "unix":
+        options |= {"connection_class": redis.asyncio.UnixDomainSocketConnection, "path": url.path}
+    else:
+        connection_class = redis.asyncio.SSLConnection if url.tls else redis.asyncio.Connection
+        options |= {"connection_class": connection_class, "host": url.hosts[0][0], "port": url.hosts[0][1]}
+    pool = redis.asyncio.ConnectionPool(**options)
+    pool.connection_class(**pool.connection_kwargs)  # Validates the options without connecting.
+    client = redis.asyncio.Redis.from_pool(pool)
+    return client, client.aclose
 
-            async def close() -> None:
-                for each in (primary, *sentinel.sentinels):
-                    await each.aclose()
 
-            return primary, close
-        case _:
-            raise ValueError(f"{parts.path or 'no path'} does not go with {parts.scheme}")
+def _create_cluster_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any, Close]:
+    # redis-py refreshes the slot map only after two attempts have timed out, and all three steps must fit into one call.
+    options = {"ssl": url.tls, **options, **_make_timeouts(options["socket_timeout"] / 3)}
+    nodes = [ClusterNode(host, port) for host, port in url.hosts]
+    # Keep the configured host names, so that the cluster is found again after all of its addresses have changed.
+    cluster = RedisCluster(startup_nodes=nodes, dynamic_startup_nodes=False, **options)
+    cluster.commands_parser = _NoCommands()  # type: ignore[assignment]
+    return cluster, cluster.aclose
+
+
+def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any, Close]:
+    options = {"ssl": url.tls, **options}
+    # A call must finish in time even if only the last Sentinel responds. Credentials and database apply to the primary only.
+    discovery = {**_make_timeouts(options["socket_timeout"] / (len(url.hosts) + 1)), "retry": Retry(NoBackoff(), 0)}
+    discovery |= {name: value for name, value in options.items() if name.startswith("ssl")}
+    sentinel = Sentinel(url.hosts, sentinel_kwargs=discovery, **options)  # type: ignore[no-untyped-call]
+    primary = sentinel.master_for(url.path)
+    pool = primary.connection_pool
+    pool.connection_class(**pool.connection_kwargs)  # Validates the options without connecting.
+
+    async def close() -> None:
+        for client in (primary, *sentinel.sentinels):
+            await client.aclose()
+
+    return primary, close
+
+
+def _make_timeouts(seconds: float) -> dict[str, Any]:
+    return {"socket_timeout": seconds, "socket_connect_timeout": seconds}
 
 
 class _NoCommands:
-    """In place of what asks the first server for its commands, and fails with it: EVAL says itself which keys it has."""
+    """Replaces redis-py's command parser, which fails when the first node is down. EVAL lists its keys, so none is needed."""
 
     async def initialize(self, node: object = None) -> None:
         pass
-
-
-def _host(text: str) -> tuple[str, int]:
-    host, _, port = text.rpartition(":")
-    if not host or not port.isdecimal():
-        raise ValueError(f"{text!r} is no HOST:PORT")
-    return host.strip("[]"), int(port)

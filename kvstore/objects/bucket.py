@@ -1,6 +1,6 @@
-"""An object store: S3 and what speaks as it does, Google's, Azure's, or a folder. Needs the extra ``kvferry[object]``.
+"""Client for S3-compatible stores, Google Cloud Storage, Azure or a local directory. Requires the ``kvferry[object]`` extra.
 
-What fails there, or is not answered in time, is left alone for a while, so that the next ones do not wait for the same.
+An operation that fails or times out enters a cooldown, so that later requests do not wait for the same failure.
 """
 
 from __future__ import annotations
@@ -10,17 +10,20 @@ import logging
 from collections.abc import Awaitable, Sequence
 from datetime import timedelta
 from enum import Enum
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import urlsplit
 
 import numpy as np
 import numpy.typing as npt
 import obstore
 from obstore.exceptions import BaseError, PermissionDeniedError
-from obstore.store import from_url
+from obstore.store import HTTPStore, from_url
 
 from kvferry.clock import Clock
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError, Where
 from kvferry.logs import shown
+from kvferry.redact import redact
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -32,13 +35,13 @@ log = logging.getLogger(__name__)
 Bytes = npt.NDArray[np.uint8]
 T = TypeVar("T")
 
-_ANSWER_SECONDS = 1.0
+_METADATA_SECONDS = 1.0
 _WRITE_SECONDS = 10.0
-_PAUSE_SECONDS = 30.0
+_COOLDOWN_SECONDS = 30.0
 
 
 class Ask(Enum):
-    """What a store is asked for, each with rights of its own."""
+    """An object-store operation. Each needs its own permission, so failures are tracked separately."""
 
     HAS = "has"
     READ = "read"
@@ -47,55 +50,61 @@ class Ask(Enum):
 
 
 class Bucket:
-    """Connects at the first call. Credentials, region and endpoint are the library's to find: AWS_ACCESS_KEY_ID and so on.
+    """An object store that connects on first use.
 
-    Every method raises PeerUnavailableError where the store fails, DeadlineExceededError where it does not answer in time.
+    obstore reads credentials, region and endpoint from the environment, for example AWS_ACCESS_KEY_ID. Every operation raises
+    PeerUnavailableError if the store fails and DeadlineExceededError if it times out. obstore's own exceptions are never
+    chained, because they quote request URLs with their credentials.
     """
 
     def __init__(self, url: str, clock: Clock) -> None:
-        """Raises ConfigError where ``url`` is none of a store's."""
-        self._url = url.partition("?")[0]  # what follows may be a secret
+        """Take a store URL or a directory path. Raises ConfigError if it is invalid."""
+        self._url = redact(url)
         self._clock = clock
-        self._failing: dict[Ask, float] = {}  # what did not work last, and until when it is not tried again
-        self._answered_at = float("-inf")
+        self._failing: dict[Ask, float] = {}  # End of the cooldown for each operation whose last attempt failed.
+        self._last_response_at = float("-inf")
         try:
-            self._store = _open(url)
-        except (BaseError, ValueError) as error:
-            hint = "Write s3://BUCKET/PREFIX, gs://…, az://… or file:///FOLDER."
-            raise ConfigError(f"--object-url cannot be {url!r}", why=_first_line(error), hint=hint) from error
+            self._store = _open(_normalize_url(url))
+        except (BaseError, OSError, ValueError) as error:
+            why = _summarize(error)
+            if "***" in self._url.partition("?")[0]:  # The parser's message may quote a fragment of the password.
+                why = "the URL is malformed, or its credentials contain characters that must be percent-encoded"
+            hint = "Use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///ABSOLUTE/PATH."
+            raise ConfigError(f"--object-url cannot be {self._url!r}", why=why, hint=hint) from None
 
     def works(self, *asks: Ask) -> bool:
-        """Whether all of these are worth a try: they worked last time, or that is long ago."""
+        """Return whether none of these operations is in a cooldown after a failure."""
         return all(self._failing.get(ask, 0.0) <= self._clock.now() for ask in asks)
 
     async def has(self, name: str) -> bool:
-        """Whether there is an object of that name."""
+        """Return whether the object exists."""
         try:
-            await self._answer(Ask.HAS, _unless_denied(obstore.head_async(self._store, name)), _ANSWER_SECONDS)
+            await self._request(Ask.HAS, _treat_denied_as_missing(obstore.head_async(self._store, name)), _METADATA_SECONDS)
         except FileNotFoundError:
             return False
         return True
 
     async def read(self, name: str, seconds: float) -> Bytes | None:
-        """The object, where there is one, within ``seconds``."""
+        """Download an object with a timeout of ``seconds``. Returns None if it does not exist."""
         try:
-            return await self._answer(Ask.READ, _unless_denied(self._get(name)), seconds)
+            return await self._request(Ask.READ, _treat_denied_as_missing(self._get(name)), seconds)
         except FileNotFoundError:
             return None
 
     async def write(self, name: str, parts: Sequence[memoryview | bytes]) -> None:
-        """Make an object of ``parts``, which is seen whole or not at all. They may change once this is over, however it ends."""
+        """Atomically upload ``parts`` as one object. The caller may reuse the buffers once this returns or raises."""
         try:
-            # In one request, for which the library copies them.
+            # For a single-request upload, obstore copies the buffers.
             call = obstore.put_async(self._store, name, list(parts), use_multipart=False)
-            await self._answer(Ask.WRITE, call, _WRITE_SECONDS)
-        except FileNotFoundError as error:  # the bucket itself
-            raise self._failed(Ask.WRITE, PeerUnavailableError(f"{self._url} is not there", why=_first_line(error))) from error
+            await self._request(Ask.WRITE, call, _WRITE_SECONDS)
+        except FileNotFoundError as error:
+            missing = PeerUnavailableError(f"the bucket of {self._url} does not exist", why=_summarize(error))
+            raise self._record_failure(Ask.WRITE, missing) from None
 
     async def remove(self, name: str) -> None:
-        """See to it that there is no object of that name."""
+        """Delete the object if it exists."""
         try:
-            await self._answer(Ask.REMOVE, obstore.delete_async(self._store, name), _ANSWER_SECONDS)
+            await self._request(Ask.REMOVE, obstore.delete_async(self._store, name), _METADATA_SECONDS)
         except FileNotFoundError:
             return
 
@@ -103,55 +112,75 @@ class Bucket:
         found = await obstore.get_async(self._store, name)
         return np.frombuffer(memoryview(await found.bytes_async()), np.uint8)
 
-    async def _answer(self, ask: Ask, call: Awaitable[T], seconds: float) -> T:
-        """What the store says. Raises FileNotFoundError where that is that there is no such thing."""
-        begun = self._clock.now()
+    async def _request(self, ask: Ask, call: Awaitable[T], seconds: float) -> T:
+        """Await a store operation with a timeout and track its health. Raises FileNotFoundError for a missing object."""
+        started_at = self._clock.now()
         try:
             async with asyncio.timeout(seconds):
-                answer = await call
+                result = await call
         except FileNotFoundError:
             if ask is not Ask.WRITE:
-                self._answered(ask)
+                self._record_success(ask)
             raise
-        except TimeoutError as error:
-            late = DeadlineExceededError(f"{self._url} did not answer in time", where=Where(elapsed=seconds))
-            # One that has answered others meanwhile, or had no time to, is slow and not gone.
-            slow = self._answered_at > begun or seconds < _ANSWER_SECONDS
-            raise (late if slow else self._failed(ask, late)) from error
+        except TimeoutError:
+            late = DeadlineExceededError(f"request to object store {self._url} timed out", where=Where(elapsed=seconds))
+            # Start no cooldown if the store has served other requests in the meantime or the timeout was very short.
+            slow = self._last_response_at > started_at or seconds < _METADATA_SECONDS
+            raise (late if slow else self._record_failure(ask, late)) from None
         except (BaseError, OSError, ValueError) as error:
-            raise self._failed(ask, PeerUnavailableError(f"{self._url} cannot be used", why=_first_line(error))) from error
-        self._answered(ask)
-        return answer
+            failure = PeerUnavailableError(f"object store {self._url} cannot be used", why=_summarize(error))
+            raise self._record_failure(ask, failure) from None
+        self._record_success(ask)
+        return result
 
-    def _answered(self, ask: Ask) -> None:
-        self._answered_at = self._clock.now()
+    def _record_success(self, ask: Ask) -> None:
+        self._last_response_at = self._clock.now()
         if self._failing.pop(ask, None) is not None:
-            log.info("the object store works again: %s", shown(url=self._url, ask=ask.value))
+            log.info("the object store has recovered: %s", shown(url=self._url, operation=ask.value))
 
-    def _failed(self, ask: Ask, error: KvferryError) -> KvferryError:
+    def _record_failure(self, ask: Ask, error: KvferryError) -> KvferryError:
         if ask not in self._failing:
-            log.warning("the object store is left alone, and tried again: %s", shown(after_seconds=_PAUSE_SECONDS, error=error))
-        self._failing[ask] = self._clock.now() + _PAUSE_SECONDS
+            log.warning("object store request failed; backing off: %s", shown(retry_seconds=_COOLDOWN_SECONDS, error=error))
+        self._failing[ask] = self._clock.now() + _COOLDOWN_SECONDS
         return error
+
+
+def _normalize_url(url: str) -> str:
+    """Convert directory paths, upper-case schemes and ``gcs:`` to the spellings that obstore accepts."""
+    url = url.strip()
+    if url.startswith(("/", "./", "../", "~/", "file://~/")):
+        return Path(url.removeprefix("file://")).expanduser().resolve().as_uri()
+    scheme, colon, rest = url.partition(":")
+    if not colon:
+        raise ValueError("the URL has no scheme")
+    return f"{'gs' if scheme.lower() == 'gcs' else scheme.lower()}:{rest}"
 
 
 def _open(url: str) -> ObjectStore:
     if url.startswith("file:"):
         return from_url(url, mkdir=True)
-    return from_url(url, retry_config={"max_retries": 2, "backoff": {"init_backoff": timedelta(milliseconds=50)}})
+    store = from_url(url, retry_config={"max_retries": 2, "backoff": {"init_backoff": timedelta(milliseconds=50)}})
+    parts = urlsplit(url)
+    if (parts.password or parts.query) and not isinstance(store, HTTPStore):
+        log.warning(
+            "credentials and query parameters in --object-url are ignored: %s. Set them in the environment, for example in "
+            "AWS_SECRET_ACCESS_KEY, AWS_REGION or AZURE_STORAGE_SAS_KEY.",
+            shown(url=redact(url)),
+        )
+    return store
 
 
-async def _unless_denied(call: Awaitable[T]) -> T:
-    """Raises FileNotFoundError where that is denied: so S3 answers for what is not there, unless we may list the bucket.
+async def _treat_denied_as_missing(call: Awaitable[T]) -> T:
+    """Await a read and turn "permission denied" into FileNotFoundError.
 
-    Who may do nothing at all is told when something is written.
+    S3 returns 403 for a missing object unless the caller may list the bucket. Invalid credentials still surface on upload.
     """
     try:
         return await call
     except PermissionDeniedError as error:
-        raise FileNotFoundError(_first_line(error)) from error
+        raise FileNotFoundError(_summarize(error)) from error
 
 
-def _first_line(error: Exception) -> str:
-    """Without the library's own structures, which follow."""
-    return str(error).partition("\n")[0]
+def _summarize(error: Exception) -> str:
+    """Return an obstore error's message without credentials and without the debug dump that follows the first line."""
+    return redact(str(error).partition("\n")[0])

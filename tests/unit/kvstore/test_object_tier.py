@@ -123,7 +123,7 @@ async def copied(folder: Path, runs: int) -> None:
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """A store that was late once would be left alone for good: the clock stands still."""
-    monkeypatch.setattr(bucket_module, "_ANSWER_SECONDS", 60.0)
+    monkeypatch.setattr(bucket_module, "_METADATA_SECONDS", 60.0)
     monkeypatch.setattr(tier_module, "_READ_SECONDS", 60.0)
 
 
@@ -235,8 +235,8 @@ async def test_what_is_faster_computed_is_not_asked_for(tmp_path: Path, kept: by
 async def test_a_store_that_does_not_answer_is_left_alone_for_a_while(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(bucket_module, "_ANSWER_SECONDS", 0.05)
-    answer, asked = Bucket._answer, list[socket.socket]()
+    monkeypatch.setattr(bucket_module, "_METADATA_SECONDS", 0.05)
+    answer, asked = Bucket._request, list[socket.socket]()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         silent.settimeout(60)
 
@@ -245,7 +245,7 @@ async def test_a_store_that_does_not_answer_is_left_alone_for_a_while(
             asked.append((await asyncio.to_thread(silent.accept))[0])
             return await answer(*call)
 
-        monkeypatch.setattr(Bucket, "_answer", once_connected)
+        monkeypatch.setattr(Bucket, "_request", once_connected)
         for name, value in {"ENDPOINT_URL": f"http://127.0.0.1:{silent.getsockname()[1]}", "ALLOW_HTTP": "true"}.items():
             monkeypatch.setenv(f"AWS_{name}", value)
         monkeypatch.setenv("AWS_SKIP_SIGNATURE", "true")

@@ -1,0 +1,109 @@
+"""Parses the URL of a Redis server, Sentinel group or Cluster. Requires the ``kvferry[redis]`` extra.
+
+``urlsplit`` is unsuitable: it cuts a password at ``/``, ``#`` or ``?``, and its errors then quote the fragment. The errors of
+this module quote no part of the URL.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import unquote
+
+from redis.asyncio.connection import parse_url
+
+__all__ = ["RedisUrl", "parse_redis_url"]
+
+_SCHEME = re.compile(r"unix|(?:redis|valkey)(?P<tls>s)?(?:\+(?P<mode>sentinel|cluster))?")
+_HOST = re.compile(r"\s*(\[[\w:.%]+\]|[\w.-]*)(?::(\d{0,5}))?\s*")
+_DEFAULT_PORT = 6379
+_DEFAULT_SENTINEL_PORT = 26379
+
+
+@dataclass(frozen=True, slots=True)
+class RedisUrl:
+    """A parsed Redis URL.
+
+    Attributes:
+        mode: "single", "unix", "sentinel" or "cluster".
+        tls: Whether connections use TLS.
+        hosts: The server, the Sentinels, or the Cluster's startup nodes. Empty for a unix socket.
+        path: The socket path, or the name under which the Sentinels monitor the primary.
+        options: Keyword arguments for redis-py: credentials, database number and query parameters.
+    """
+
+    mode: str
+    tls: bool
+    hosts: list[tuple[str, int]]
+    path: str
+    options: dict[str, Any] = field(repr=False)
+
+
+def parse_redis_url(url: str) -> RedisUrl:
+    """Parse a URL whose password may be literal or percent-encoded. Raises ValueError with the cause."""
+    name, _, rest = url.strip().partition("://")
+    if (scheme := _SCHEME.fullmatch(name.lower())) is None:
+        raise ValueError("the scheme must be redis, rediss, redis+sentinel, redis+cluster or unix")
+    mode = "unix" if scheme[0] == "unix" else scheme["mode"] or "single"
+    credentials, location, query = _split(rest)
+    options = _parse_query(query)
+    username, _, password = credentials.partition(":")
+    options |= {key: unquote(value) for key, value in (("username", username), ("password", password)) if value}
+    servers, _, path = location.partition("/")
+    if mode == "unix":
+        if not path or servers not in ("", "localhost"):
+            raise ValueError("the socket path must be absolute, as in unix:///run/redis.sock")
+        return RedisUrl(mode, False, [], unquote(f"/{path}"), options)
+    hosts = [_parse_host(each, mode) for each in servers.split(",")]
+    if mode == "single" and len(hosts) > 1:
+        raise ValueError("a list of hosts requires the scheme redis+sentinel or redis+cluster")
+    primary, database = "", path.strip("/")
+    if mode == "sentinel":
+        primary, _, database = database.partition("/")
+        if not primary:
+            raise ValueError("the path must name the primary that the Sentinels monitor")
+    if database and not database.isdecimal():
+        raise ValueError("the database in the path must be a number")
+    options.setdefault("db", int(database or 0))
+    if mode == "cluster" and options.pop("db"):
+        raise ValueError("Redis Cluster has only database 0")
+    return RedisUrl(mode, bool(scheme["tls"]), hosts, primary, options)
+
+
+def _split(url: str) -> tuple[str, str, str]:
+    """Split a URL without its scheme into credentials, hosts with path, and query string.
+
+    Both a password and a query value may contain ``?`` and ``@``. The query starts at the first ``?name=`` that follows a
+    well-formed list of hosts.
+    """
+    if url.startswith("/"):
+        location, _, query = url.partition("?")
+        return "", location, query
+    for mark in re.finditer(r"\?[a-z_]+=", url):
+        credentials, _, location = url[: mark.start()].rpartition("@")
+        if not location.startswith(":") and all(map(_HOST.fullmatch, location.partition("/")[0].split(","))):
+            return credentials, location, url[mark.start() + 1 :]
+    credentials, _, rest = url.rpartition("@")
+    location, _, query = rest.partition("?")
+    return credentials, location, query
+
+
+def _parse_query(query: str) -> dict[str, Any]:
+    if any(pair and "=" not in pair for pair in query.split("&")):
+        raise ValueError("each query parameter must be NAME=VALUE; write a literal & as %26")
+    options: dict[str, Any] = dict(parse_url("redis://?" + query.replace("#", "%23")))
+    if not 0 < options.get("socket_timeout", 1) < math.inf:
+        raise ValueError("socket_timeout must be a positive number of seconds")
+    return options
+
+
+def _parse_host(text: str, mode: str) -> tuple[str, int]:
+    match = _HOST.fullmatch(text)
+    if match is None or not (match[1] or mode == "single"):
+        raise ValueError("each server must be HOST or HOST:PORT, with a numeric port and an IPv6 address in brackets")
+    port = int(match[2] or (_DEFAULT_SENTINEL_PORT if mode == "sentinel" else _DEFAULT_PORT))
+    if not 0 < port < 65536:
+        raise ValueError("the port must be between 1 and 65535")
+    return unquote(match[1].strip("[]")) or "localhost", port
