@@ -1,8 +1,8 @@
-"""Block keys and fingerprints: what makes one block's content reusable for another request. Pure.
+"""Block keys and model fingerprints, which determine when one request may reuse another's KV blocks.
 
-A block key is a hash chain, ``key(i) = H(key(i-1), token ids of block i, extra keys)``, whose root binds namespace,
-fingerprint and block size. A key therefore names the whole prefix up to its block, and a key of one namespace or model
-never equals one of another (invariant I8).
+Block keys form a hash chain: ``key(i) = H(key(i-1), token IDs of block i)``. The root covers the namespace, fingerprint, block
+size and extra keys. A key therefore identifies the whole prefix up to its block and never matches in another namespace or model
+(invariant I8). Keys are stored data; see docs/compatibility.md before changing them.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import hashlib
 import json
 import struct
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from typing import NewType
 
-from kvferry.layout import FieldDifference, known_fields
+from kvferry.layout import FieldDifference, known_fields, select_stored_fields
 
 __all__ = [
     "KEY_BYTES",
@@ -29,24 +29,33 @@ __all__ = [
 ]
 
 Namespace = NewType("Namespace", str)
-"""Tenant salt: who knows it can find what is stored in it."""
+"""A tenant's cache salt. Treat it as a secret: any client that knows it can get hits on the tenant's cached prefixes."""
 
 NO_NAMESPACE = Namespace("")
-"""That of requests that name none."""
+"""The namespace of requests that specify none."""
 
 BlockKey = NewType("BlockKey", bytes)
-"""Of KEY_BYTES. Made by :func:`block_keys` only."""
+"""A hash of KEY_BYTES bytes that identifies a block and its prefix. Only :func:`block_keys` creates one."""
 
 KEY_BYTES = 16
-"""128 bits: a collision among 2^40 stored blocks has odds below 2^-48."""
+"""With 128 bits, the probability of a collision among 2^40 stored blocks is below 2^-48."""
+
+_NUM_V1_FIELDS = 6
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """What must agree for KV computed by one worker to be attended to by another.
+    """The model properties that must match for one worker to use KV computed by another.
 
-    model: architecture name; revision: digest of configuration and weights; dtype: of the computation;
-    quantization: scheme or "none"; rope: canonical JSON of the rotary parameters; adapter: LoRA or "none".
+    Append new fields with a default. They affect keys and stored data only when they differ from it.
+
+    Attributes:
+        model: Architecture name.
+        revision: Digest of the configuration and weights.
+        dtype: Compute dtype, followed by any engine-specific details of the byte format.
+        quantization: Quantization method, or "none".
+        rope: Rotary embedding parameters as canonical JSON.
+        adapter: LoRA adapter, or "none".
     """
 
     model: str
@@ -57,34 +66,43 @@ class Fingerprint:
     adapter: str = "none"
 
     def digest(self) -> str:
-        """16 hex digits over all fields."""
+        """Return a hash of the fingerprint as 16 hex digits."""
         return _digest(self)
 
     def to_json(self) -> str:
+        """Return the canonical JSON that block keys hash."""
         return _json(self)
 
     @staticmethod
     def from_json(text: str) -> Fingerprint:
-        """Parse what :meth:`to_json` wrote, here or in another release: fields that are not known are left out, and those that
-        have a default may lack. Raises ValueError on anything else."""
+        """Parse the output of :meth:`to_json` from any release. Raises ValueError if it is malformed.
+
+        Missing fields take their defaults. Unknown fields are handled by :meth:`with_unknown_fields`.
+        """
         raw = known_fields(Fingerprint, text)
         if not all(isinstance(value, str) for value in raw.values()):
-            raise ValueError("a fingerprint's fields are strings")
-        return Fingerprint(**raw)
+            raise ValueError("fingerprint fields must be strings")
+        fingerprint = Fingerprint(**raw)
+        unknown = {name: value for name, value in json.loads(text).items() if name not in raw}
+        return fingerprint.with_unknown_fields(json.dumps(unknown, sort_keys=True).encode()) if unknown else fingerprint
+
+    def with_unknown_fields(self, encoded: bytes) -> Fingerprint:
+        """Fold a digest of a newer release's fields into ``revision``. Dropping them would make different models match."""
+        return replace(self, revision=f"{self.revision}+unknown-fields:{_hash(encoded).hex()}")
 
 
-@lru_cache(maxsize=64)  # each announcement of a node has it
+@lru_cache(maxsize=64)  # Called for every node announcement.
 def _json(fingerprint: Fingerprint) -> str:
-    return json.dumps(asdict(fingerprint), sort_keys=True)
+    return json.dumps(select_stored_fields(fingerprint, _NUM_V1_FIELDS), sort_keys=True)
 
 
-@lru_cache(maxsize=64)  # each prompt asks for it
+@lru_cache(maxsize=64)  # Called for every request.
 def _digest(fingerprint: Fingerprint) -> str:
     return hashlib.blake2b(fingerprint.to_json().encode(), digest_size=8).hexdigest()
 
 
 def fingerprint_differences(ours: Fingerprint, theirs: Fingerprint) -> list[FieldDifference]:
-    """Field by field, for a human."""
+    """Return the fields in which two fingerprints differ."""
     return [
         FieldDifference(f.name, getattr(ours, f.name), getattr(theirs, f.name))
         for f in fields(Fingerprint)
@@ -93,7 +111,7 @@ def fingerprint_differences(ours: Fingerprint, theirs: Fingerprint) -> list[Fiel
 
 
 def namespace_label(namespace: Namespace) -> str:
-    """What stands for a namespace where tenants may look, as at a router's /metrics: 8 hex digits, or "none"."""
+    """Return a label that does not show the namespace, for public output such as /metrics: 8 hex digits, or "none"."""
     return hashlib.blake2b(namespace.encode(), digest_size=4).hexdigest() if namespace else "none"
 
 
@@ -104,9 +122,9 @@ def block_keys(
     token_ids: Sequence[int],
     extra_keys: Sequence[bytes] = (),
 ) -> list[BlockKey]:
-    """Keys of the full blocks of ``token_ids``, first block first; a trailing part of a block has none.
+    """Return the key of each full block of ``token_ids``, in order. A trailing partial block has no key.
 
-    Every field is length-prefixed before it is hashed, so that no two different inputs give the same bytes.
+    Every field is length-prefixed before hashing, so different inputs never serialize to the same bytes.
     """
     parent = _hash(namespace.encode(), fingerprint.to_json().encode(), struct.pack("<I", block_tokens), *extra_keys)
     keys = []

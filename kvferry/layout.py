@@ -1,18 +1,19 @@
-"""How a worker's KV lies in memory, and which part of the model's KV its rank holds. Pure.
+"""Memory layout of a worker's KV cache, and the shard of the model that its rank holds.
 
-A pool is one run of bytes, an array over the axes layer, tensor (K, V), block, token and head in the layout's order, with
-``head_dim`` elements innermost. In the default order, :data:`NHD`, a page (one layer's K or V of one block) is contiguous and
-all pages of one layer's tensor are neighbours: the shape paged-attention engines use for their per-layer tensors.
+A pool is one contiguous array over the axes layer, tensor (K or V), block, token and head, in the layout's order, with
+``head_dim`` elements innermost. In the default order, :data:`NHD`, each page (one layer's K or V for one block) is contiguous and
+the pages of one layer's tensor are adjacent, as in the per-layer tensors of paged-attention engines.
 
-A rank holds some layers of the model (pipeline parallel) and some heads (tensor parallel). Heads are split evenly over the
-ranks; where ranks outnumber heads, ``head_copies`` neighbouring ranks hold the same ones. A latent (MLA) is one head that
-every rank holds.
+Pipeline parallelism gives a rank a range of layers, and tensor parallelism gives it an equal share of the KV heads. With more
+ranks than heads, ``head_copies`` consecutive ranks hold the same heads. An MLA latent is one head, replicated on every rank.
+
+Field names and enum values are stored data; see docs/compatibility.md before changing them.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import MISSING, asdict, dataclass, fields, replace
+from dataclasses import MISSING, dataclass, fields, replace
 from enum import Enum
 from typing import Any
 
@@ -31,15 +32,17 @@ __all__ = [
     "differences",
     "known_fields",
     "render_differences",
+    "select_stored_fields",
     "shown_order",
 ]
 
-_ADDRESS_LIMIT = 1 << 63  # offsets are int64
+_ADDRESS_LIMIT = 1 << 63  # Offsets are int64.
 _MAX_NUMBER = (1 << 31) - 1
+_NUM_V1_FIELDS = 15
 
 
 class DType(Enum):
-    """Element type of a page; the value is the name torch and numpy give it."""
+    """Element type of the KV cache. The values are torch dtype names."""
 
     FLOAT64 = "float64"
     FLOAT32 = "float32"
@@ -48,26 +51,26 @@ class DType(Enum):
 
     @property
     def itemsize(self) -> int:
-        """Bytes an element."""
+        """Bytes per element."""
         return {"float64": 8, "float32": 4}.get(self.value, 2)
 
 
 class Kind(Enum):
-    """What a page holds."""
+    """The kind of attention state that a page holds."""
 
     HEADS = "heads"
-    """K or V of some heads"""
+    """Keys or values of attention heads."""
     LATENT = "latent"
-    """the latent of multi-head latent attention, from which all heads are made"""
+    """The compressed latent of multi-head latent attention (MLA), from which all heads are derived."""
 
 
 class Axis(Enum):
-    """One index of a pool, but for the innermost (the element within a head)."""
+    """A dimension of the pool array. ``head_dim`` is always innermost and is not listed."""
 
     LAYER = "layer"
     TENSOR = "tensor"
     BLOCK = "block"
-    TOKEN = "token"  # noqa: S105 - no password
+    TOKEN = "token"  # noqa: S105 - not a password
     HEAD = "head"
 
 
@@ -78,15 +81,15 @@ HND = (Axis.LAYER, Axis.TENSOR, Axis.BLOCK, Axis.HEAD, Axis.TOKEN)
 """Head-major pages."""
 
 FUSED = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TOKEN, Axis.TENSOR)
-"""K and V side by side in every head: [blocks, heads, tokens, K‖V] a layer, as vLLM has it on CPUs."""
+"""K and V adjacent within each head: [blocks, heads, tokens, K‖V] per layer, as in vLLM on CPU."""
 
 CROSS_LAYER = (Axis.BLOCK, Axis.LAYER, Axis.TENSOR, Axis.TOKEN, Axis.HEAD)
-"""All layers of a block together."""
+"""Block-major order: all layers of a block are contiguous."""
 
 
 @dataclass(frozen=True, slots=True)
 class FieldDifference:
-    """One field in which two sides that should agree do not."""
+    """A layout or fingerprint field whose local and remote values differ."""
 
     field: str
     ours: str
@@ -98,17 +101,27 @@ class FieldDifference:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Shape of one rank's pool.
+    """Shape of one rank's KV pool.
 
-    layers: attention layers; tensors: pages a layer and block (2: K and V, 1: a latent); heads: KV heads; head_dim: elements
-    a head; block_tokens: tokens a block; blocks: blocks in the pool (0 where the pool is not sized yet); order: of the axes
-    in memory, outermost first. Layers and heads are those of this rank.
+    Append new fields with a default. They affect stored data only when they differ from it.
 
-    tp_rank, tp_size: place among the ranks that share the heads; head_copies: neighbouring ranks that hold the same heads;
-    first_layer: layers of the model before this rank's; layers_after: those after.
-    windows: for each of this rank's layers how many of a sequence's last tokens it looks at, 0: all; empty: all everywhere.
+    Attributes:
+        layers: Number of attention layers on this rank.
+        tensors: Pages per layer and block: 2 for K and V, 1 for an MLA latent.
+        heads: Number of KV heads on this rank.
+        head_dim: Elements per head.
+        block_tokens: Tokens per block.
+        blocks: Number of blocks in the pool, or 0 before the pool is sized.
+        order: Order of the axes in memory, outermost first.
+        tp_rank: Tensor-parallel rank.
+        tp_size: Number of tensor-parallel ranks.
+        head_copies: Number of consecutive ranks that hold the same heads.
+        first_layer: Number of model layers in earlier pipeline stages.
+        layers_after: Number of model layers in later pipeline stages.
+        windows: Sliding-window size in tokens for each local layer, with 0 for full attention. Empty if no layer has a window.
 
-    Raises ValueError, naming the field, where these make no pool.
+    Raises:
+        ValueError: A field is invalid. The message names it.
     """
 
     layers: int
@@ -130,25 +143,25 @@ class Layout:
     def __post_init__(self) -> None:
         for name in ("layers", "tensors", "heads", "head_dim", "block_tokens", "tp_size", "head_copies"):
             if getattr(self, name) < 1:
-                raise ValueError(f"layout field {name} must be at least 1, is {getattr(self, name)}")
+                raise ValueError(f"layout field {name} must be at least 1, got {getattr(self, name)}")
         for name in ("blocks", "tp_rank", "first_layer", "layers_after"):
             if getattr(self, name) < 0:
-                raise ValueError(f"layout field {name} must not be negative, is {getattr(self, name)}")
+                raise ValueError(f"layout field {name} must not be negative, got {getattr(self, name)}")
         if set(self.order) != set(Axis) or len(self.order) != len(Axis):
-            raise ValueError(f"layout field order must name each axis once, is {shown_order(self.order)}")
+            raise ValueError(f"layout field order must name each axis once, got {shown_order(self.order)}")
         if self.tp_rank >= self.tp_size:
-            raise ValueError(f"layout field tp_rank must be below tp_size, {self.tp_size}, is {self.tp_rank}")
+            raise ValueError(f"layout field tp_rank must be below tp_size ({self.tp_size}), got {self.tp_rank}")
         if self.tp_size % self.head_copies:
-            raise ValueError(f"layout field head_copies must divide tp_size, {self.tp_size}, is {self.head_copies}")
+            raise ValueError(f"layout field head_copies must divide tp_size ({self.tp_size}), got {self.head_copies}")
         if self.kind is Kind.LATENT and (self.tensors, self.heads, self.head_copies) != (1, 1, self.tp_size):
-            raise ValueError("layout field kind is latent: then tensors and heads are 1, and head_copies is tp_size")
+            raise ValueError("layout field kind is latent, which requires tensors=1, heads=1 and head_copies=tp_size")
         if self.windows and (len(self.windows) != self.layers or min(self.windows) < 0):
-            raise ValueError(f"layout field windows must give each of {self.layers} layers a number of tokens")
+            raise ValueError(f"layout field windows must have a non-negative size for each of the {self.layers} layers")
         if max(1, self.blocks) * self.block_bytes >= _ADDRESS_LIMIT:
-            raise ValueError("layout field blocks makes a pool of more bytes than can be addressed")
+            raise ValueError("layout field blocks is too large: the pool's size must fit in a signed 64-bit offset")
 
     def __hash__(self) -> int:
-        """Of the numbers that differ from pool to pool: every hand-off looks up what is known of its two layouts."""
+        """Hash only the integers that usually differ between pools, because every hand-off uses layouts as cache keys."""
         return hash((self.layers, self.heads, self.head_dim, self.block_tokens, self.blocks, self.tp_rank, self.first_layer))
 
     @property
@@ -158,7 +171,7 @@ class Layout:
 
     @property
     def row_bytes(self) -> int:
-        """Bytes of one token of one head in one page: what is contiguous in every order."""
+        """Bytes of one head's vector for one token. This unit is contiguous in every axis order."""
         return self.head_dim * self.dtype.itemsize
 
     @property
@@ -175,12 +188,12 @@ class Layout:
 
     @property
     def pool_shape(self) -> tuple[int, ...]:
-        """Sizes of the axes in their order, and head_dim. By default (layers, tensors, blocks, block_tokens, heads, head_dim)."""
+        """Shape of the pool array. For NHD it is (layers, tensors, blocks, block_tokens, heads, head_dim)."""
         return (*(self.size(axis) for axis in self.order), self.head_dim)
 
     @property
     def strides(self) -> dict[Axis, int]:
-        """Bytes from one index of an axis to the next."""
+        """Stride of each axis, in bytes."""
         strides, step = {}, self.row_bytes
         for axis in reversed(self.order):
             strides[axis] = step
@@ -189,27 +202,27 @@ class Layout:
 
     @property
     def total_layers(self) -> int:
-        """Layers of the model, over all ranks."""
+        """Number of layers in the whole model."""
         return self.first_layer + self.layers + self.layers_after
 
     @property
     def total_heads(self) -> int:
-        """Heads of the model, over all ranks."""
+        """Number of KV heads in the whole model."""
         return self.heads * (self.tp_size // self.head_copies)
 
     @property
     def held_layers(self) -> range:
-        """Which of the model's layers this rank holds."""
+        """Model-wide indices of this rank's layers."""
         return range(self.first_layer, self.first_layer + self.layers)
 
     @property
     def held_heads(self) -> range:
-        """Which of the model's heads this rank holds."""
+        """Model-wide indices of this rank's KV heads."""
         first = self.tp_rank // self.head_copies * self.heads
         return range(first, first + self.heads)
 
     def size(self, axis: Axis) -> int:
-        """How many indices ``axis`` has in the pool."""
+        """Return the length of the pool array along ``axis``."""
         match axis:
             case Axis.LAYER:
                 return self.layers
@@ -223,52 +236,66 @@ class Layout:
                 return self.heads
 
     def page_offset(self, layer: int, tensor: int, block: BlockId) -> int:
-        """Byte offset of a page's first byte from the pool's start; ``layer`` counts from this rank's first."""
+        """Return a page's byte offset in the pool. ``layer`` is relative to this rank's first layer."""
         strides = self.strides
         return layer * strides[Axis.LAYER] + tensor * strides[Axis.TENSOR] + block * strides[Axis.BLOCK]
 
     def window(self, layer: int) -> int:
-        """How many of a sequence's last tokens the model's layer ``layer``, one of this rank's, looks at; 0: all."""
+        """Return a local layer's sliding-window size in tokens, or 0 for full attention. ``layer`` is a model-wide index."""
         return self.windows[layer - self.first_layer] if self.windows else 0
 
     def blocks_for(self, tokens: int) -> int:
-        """Blocks that hold ``tokens`` tokens."""
+        """Return the number of blocks needed for ``tokens`` tokens."""
         return -(-tokens // self.block_tokens)
 
     def sized(self, pool_bytes: int) -> Layout:
-        """This layout with as many blocks as fit in ``pool_bytes``."""
+        """Return a copy of this layout with as many blocks as fit in ``pool_bytes``."""
         return replace(self, blocks=pool_bytes // self.block_bytes)
 
     def to_json(self) -> str:
-        shown = {"dtype": self.dtype.value, "kind": self.kind.value, "order": [axis.value for axis in self.order]}
-        return json.dumps({**asdict(self), **shown}, sort_keys=True)
+        """Return the canonical JSON used in disk headers, announcements and the handshake."""
+        return json.dumps(select_stored_fields(self, _NUM_V1_FIELDS), sort_keys=True, default=lambda member: member.value)
 
     @staticmethod
     def from_json(text: str) -> Layout:
-        """Parse what :meth:`to_json` wrote, here or in another release: fields that are not known are left out, and those that
-        have a default may lack. Raises ValueError on anything else."""
+        """Parse the output of :meth:`to_json` from any release. Raises ValueError if it is malformed.
+
+        Missing fields take their defaults. Unknown fields are ignored here; the handshake and the disk tier reject them.
+        """
         raw = known_fields(Layout, text)
         dtype, kind = DType(raw.pop("dtype")), Kind(raw.pop("kind", Kind.HEADS))
-        order = tuple(Axis(name) for name in _listed(raw.pop("order", list(NHD))))
-        windows = tuple(_listed(raw.pop("windows", [])))
+        order = tuple(Axis(name) for name in _require_list(raw.pop("order", list(NHD))))
+        windows = tuple(_require_list(raw.pop("windows", [])))
         if not all(type(value) is int and abs(value) <= _MAX_NUMBER for value in (*raw.values(), *windows)):
-            raise ValueError(f"layout fields other than dtype, kind and order are integers of at most {_MAX_NUMBER}")
+            raise ValueError(f"layout fields other than dtype, kind and order must be integers of at most {_MAX_NUMBER}")
         return Layout(dtype=dtype, kind=kind, order=order, windows=windows, **raw)
 
 
+def select_stored_fields(value: Any, num_v1_fields: int) -> dict[str, Any]:
+    """Return the dataclass fields to serialize: the first ``num_v1_fields``, and later ones that differ from their defaults.
+
+    Appending a field therefore leaves existing block keys, disk headers and object names unchanged.
+    """
+    return {
+        field.name: getattr(value, field.name)
+        for index, field in enumerate(fields(value))
+        if index < num_v1_fields or getattr(value, field.name) != field.default
+    }
+
+
 def known_fields(cls: type[Any], text: str) -> dict[str, Any]:
-    """What JSON has of the fields of a dataclass. Raises ValueError where one that has no default lacks."""
+    """Parse a JSON object and keep the fields of the dataclass ``cls``. Raises ValueError if a required field is missing."""
     found, known = json.loads(text), {each.name: each for each in fields(cls)}
     needed = {name for name, each in known.items() if each.default is MISSING}
     if not isinstance(found, dict) or not needed <= set(found):
-        raise ValueError(f"a {cls.__name__.lower()} has the fields {sorted(needed)}")
+        raise ValueError(f"a {cls.__name__.lower()} must be a JSON object with the fields {sorted(needed)}")
     return {name: value for name, value in found.items() if name in known}
 
 
 def differences(ours: Layout, theirs: Layout) -> list[FieldDifference]:
-    """The fields that keep pages of one layout from being copied into the other; empty when they can be.
+    """Return the differences that prevent copying pages between two layouts, or an empty list if they are compatible.
 
-    ``layers`` and ``heads`` are the whole model's. Orders, block sizes and the ranks' shares may differ.
+    Layer and head counts are compared for the whole model. Axis order, block size and sharding may differ.
     """
     compared: dict[str, tuple[object, object]] = {
         "kind": (ours.kind.value, theirs.kind.value),
@@ -283,17 +310,17 @@ def differences(ours: Layout, theirs: Layout) -> list[FieldDifference]:
 
 
 def render_differences(found: list[FieldDifference]) -> str:
-    """One line for a human: every difference, both sides named."""
+    """Format differences as one line that shows both values of each field."""
     return "; ".join(str(difference) for difference in found)
 
 
 def shown_order(order: tuple[Axis, ...]) -> str:
-    """Axes for a human, outermost first."""
+    """Format an axis order for a message, outermost axis first."""
     return ", ".join(axis.value for axis in order)
 
 
 def _windows_of_first_difference(ours: Layout, theirs: Layout) -> tuple[str, str]:
-    """The windows of the first layer that both ranks hold with different ones; two equal texts where there is none."""
+    """Describe both window sizes at the first shared layer where they differ. Returns two empty strings if none does."""
     if not ours.windows and not theirs.windows:
         return "", ""
     first = max(ours.first_layer, theirs.first_layer)
@@ -304,7 +331,7 @@ def _windows_of_first_difference(ours: Layout, theirs: Layout) -> tuple[str, str
     return "", ""
 
 
-def _listed(value: Any) -> list[Any]:
+def _require_list(value: Any) -> list[Any]:
     if not isinstance(value, list):
-        raise ValueError("layout fields order and windows are lists")
+        raise ValueError("layout fields order and windows must be lists")
     return value

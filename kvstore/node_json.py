@@ -1,6 +1,6 @@
-"""NodeInfo ↔ JSON, for directories that keep text. Pure.
+"""JSON encoding of node announcements, as stored in Redis.
 
-Reading checks the shape of what it knows. Fields of a later release are left out, so that nodes of two releases see each other.
+The parser validates known fields and accepts unknown ones, so that nodes of different releases can discover each other.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ def node_to_json(node: NodeInfo) -> str:
                 "layout": worker.layout.to_json(),
                 "fingerprint": worker.fingerprint.to_json(),
             },
-            # Left out where false: a reader of the version before takes exactly the fields above, and so none that drains.
+            # Omitted when false, because the oldest readers accept only the fields above.
             **({"draining": True} if node.draining else {}),
         }
     )
 
 
 def node_from_json(text: str | bytes) -> NodeInfo:
-    """Parse what :func:`node_to_json` wrote. Raises ValueError on anything else."""
+    """Parse the output of :func:`node_to_json`. Raises ValueError if it is malformed."""
     raw = json.loads(text)
     worker, draining = (raw.pop("worker", None), raw.pop("draining", False)) if isinstance(raw, dict) else (None, False)
     _require_shape({"draining": draining}, {"draining": bool})
@@ -84,4 +84,4 @@ def _worker(raw: Any) -> WorkerInfo:
 
 def _require_shape(raw: Any, shape: dict[str, type]) -> None:
     if not isinstance(raw, dict) or any(type(raw.get(name)) is not kind for name, kind in shape.items()):
-        raise ValueError(f"not an object of {', '.join(f'{name}: {kind.__name__}' for name, kind in shape.items())}")
+        raise ValueError(f"not an object with the fields {', '.join(f'{name}: {kind.__name__}' for name, kind in shape.items())}")

@@ -1,8 +1,8 @@
-"""The directory in Redis, shared by several routers. Needs the extra ``kvferry[redis]``.
+"""Redis-backed directory that several routers can share. Requires the ``kvferry[redis]`` extra.
 
-A hash has the announcements as JSON, a sorted set when each expires, another hash the tag of each node's inventory, by which its
-placements are found (:mod:`kvferry.kvstore.redis_placements`). All times are those of the Redis server, read inside its scripts,
-so that clocks of different machines are never compared.
+One hash holds the node announcements as JSON, and a sorted set holds their expiry times. Another hash maps each node to the
+inventory tag that marks its placements (see :mod:`kvferry.kvstore.redis_placements`). The scripts read the time from the Redis
+server, so clocks of different machines are never compared.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Any
 
-from kvferry.errors import OverloadedError
+from kvferry.errors import OverloadedError, VersionMismatchError, Where
 from kvferry.keys import BlockKey
 from kvferry.kvstore.node_json import node_from_json, node_to_json
 from kvferry.kvstore.placements import NOTHING, TAG_BYTES, InventoryDigest, InventoryReport, Replica, leading, replicas
@@ -26,10 +26,20 @@ __all__ = ["RedisDirectory"]
 log = logging.getLogger(__name__)
 
 _MAX_NODE_BYTES = 64 << 10
-# The braces make all keys one slot of a Redis Cluster.
-_KEYS = ("{kvferry}:nodes", "{kvferry}:nodes:expiry", "{kvferry}:inventories", "{kvferry}:inventories:version")
+# The hash tag in braces puts all of these keys in one Redis Cluster slot.
+_KEYS = (
+    "{kvferry}:nodes",
+    "{kvferry}:nodes:expiry",
+    "{kvferry}:inventories",
+    "{kvferry}:inventories:version",
+    "{kvferry}:format",
+)
 
+# Starts every script. If the data has another format version, it returns that version and changes nothing; no script returns an
+# integer otherwise. A missing format key means version 1.
 _PRUNE = """
+local format = redis.call('GET', KEYS[5])
+if format and format ~= '1' then return tonumber(format) or 0 end
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local function tags_changed() redis.call('SET', KEYS[4], time[1] .. ' ' .. time[2]) end
@@ -40,7 +50,7 @@ local function forget(member)
 end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[2], '-inf', now)) do forget(member) end
 """
-# Nodes stay listed where placements fill Redis' memory: it refuses no write after one that frees some.
+# HDEL comes first so that nodes stay listed when Redis is out of memory: it rejects only the first write of a script.
 _ANNOUNCE = (
     _PRUNE
     + """
@@ -82,108 +92,124 @@ return {version, redis.call('HGETALL', KEYS[3])}
 
 
 class RedisDirectory:
-    """A :class:`~kvferry.kvstore.directory.Directory`. Connects at the first call, and again whenever it has to."""
+    """A :class:`~kvferry.kvstore.directory.Directory` in Redis. It connects on first use and reconnects as needed.
+
+    Calls raise VersionMismatchError while Redis holds data in a newer format.
+    """
 
     def __init__(self, url: str) -> None:
-        """``url``: as :class:`~kvferry.kvstore.redis_link.RedisLink` has it. Raises ConfigError where it is none."""
+        """Take a URL as described for :class:`~kvferry.kvstore.redis_link.RedisLink`. Raises ConfigError if it is invalid."""
         self._link = RedisLink(url)
-        self._junk: frozenset[str] = frozenset()
-        # Whose each tag is, as of a version that Redis knows: only what has changed since is asked for.
+        self._invalid_members: frozenset[str] = frozenset()
+        # Cached owner of each inventory tag. Redis sends the table again only when its version has changed.
         self._tags_version = b"unknown"
         self._tags: dict[bytes, NodeAddress] = {}
-        self._perhaps_void: dict[int, frozenset[bytes]] = {}
+        self._cleanup_candidates: dict[int, frozenset[bytes]] = {}
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
-        await self._link.run([Script(_ANNOUNCE, _KEYS, (_member(node.address), node_to_json(node), round(ttl_seconds * 1000)))])
+        await self._run(Script(_ANNOUNCE, _KEYS, (_format_member(node.address), node_to_json(node), round(ttl_seconds * 1000))))
 
     async def withdraw(self, address: NodeAddress) -> None:
-        await self._link.run([Script(_WITHDRAW, _KEYS, (_member(address),))])
+        await self._run(Script(_WITHDRAW, _KEYS, (_format_member(address),)))
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
-        """As the protocol says. What is no announcement is left out, and logged when it is first seen."""
-        answer: list[bytes] = (await self._link.run([Script(_NODES, _KEYS)]))[0]
+        """Return the live nodes. An invalid announcement is skipped and logged once."""
+        entries: list[bytes] = (await self._run(Script(_NODES, _KEYS)))[0]
         found: list[NodeInfo] = []
-        junk: dict[str, str] = {}
-        for member, text in zip(answer[::2], answer[1::2], strict=True):
+        invalid: dict[str, str] = {}
+        for member, text in zip(entries[::2], entries[1::2], strict=True):
             name = member.decode(errors="replace")
             try:
-                found.append(_read(name, text))
+                found.append(_parse_announcement(name, text))
             except ValueError as error:
-                junk[name] = str(error)
-        for name in junk.keys() - self._junk:
-            log.warning("%s lists %r, which is no node: %s", self._link.peer, name, junk[name])
-        self._junk = frozenset(junk)
+                invalid[name] = str(error)
+        for name in invalid.keys() - self._invalid_members:
+            log.warning("ignoring invalid node announcement %r in %s: %s", name, self._link.peer, invalid[name])
+        self._invalid_members = frozenset(invalid)
         return tuple(sorted(found, key=lambda node: (node.address.node, node.address.incarnation)))
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
-        """As the protocol says. Sees to it, too, that what others have left behind is taken out of memory.
+        """Apply a node's inventory changes and return the resulting digest. Also garbage-collects orphaned placements.
 
-        Raises OverloadedError where Redis has none left for placements; what is removed is taken out even so.
+        Raises:
+            OverloadedError: Redis has no memory for new placements. Removals are still applied.
         """
-        if report.anew or self._tag_of(report.address) is None:
-            await self._begin(report.address, anew=report.anew)
-        tag = self._tag_of(report.address)
+        # This also checks the format version. The placement scripts cannot, because they run in other Cluster slots.
+        await self._ensure_inventory(report.address, reset=report.anew)
+        tag = self._find_tag(report.address)
         if tag is None:
             return NOTHING
-        answers = await self._with_tags(reporting(tag, report))
-        digest, used, full = read_reporting(answers)
-        is_ours = self._tag_of(report.address) == tag
-        # What was in use before the tags were read again, and is nobody's, will never be anybody's.
-        void = {partition: tags - self._tags.keys() for partition, tags in self._perhaps_void.items()}
-        self._perhaps_void = used
-        for partition, tags in void.items():
+        results = await self._run_and_refresh_tags(reporting(tag, report))
+        digest, used, full = read_reporting(results)
+        is_current = self._find_tag(report.address) == tag
+        # A tag that was in use before the latest refresh and has no owner now will never get one.
+        orphaned = {partition: tags - self._tags.keys() for partition, tags in self._cleanup_candidates.items()}
+        self._cleanup_candidates = used
+        for partition, tags in orphaned.items():
             for script in cleaning(partition, tags) if tags else ():
                 await self._link.run([script])
-        if full:  # in one part: what others have taken is nobody's either, since the node counts none of it as told
-            await self._with_tags(reporting(tag, InventoryReport(report.address, (), report.stored)))
-            raise OverloadedError(f"{self._link.peer} has no memory for more placements", hint="Give it a larger maxmemory.")
-        return digest if is_ours else NOTHING
+        if full:  # Roll back the partitions that had room, because the node treats the whole report as rejected.
+            await self._run_and_refresh_tags(reporting(tag, InventoryReport(report.address, (), report.stored)))
+            raise OverloadedError(f"{self._link.peer} has no memory for more placements", hint="Increase its maxmemory setting.")
+        return digest if is_current else NOTHING
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         scripts, positions = lookup(keys, one_server=not self._link.is_cluster)
-        answers = await self._with_tags(scripts)
-        found = leading(read_lookup(answers, positions))
+        results = await self._run_and_refresh_tags(scripts)
+        found = leading(read_lookup(results, positions))
         return replicas((self._tags[tag], blocks) for tag, blocks in found.items() if tag in self._tags)
 
     async def close(self) -> None:
-        """Drop the connections."""
+        """Close all connections."""
         await self._link.close()
 
-    async def _begin(self, address: NodeAddress, *, anew: bool) -> None:
-        """Give a listed node an inventory with nothing in it: where it has none, or ``anew``."""
-        await self._with_tags([])
-        if anew or self._tag_of(address) is None:
-            await self._link.run([Script(_BEGIN, _KEYS, (_member(address), secrets.token_bytes(TAG_BYTES)))])
-            await self._with_tags([])
+    async def _ensure_inventory(self, address: NodeAddress, *, reset: bool) -> None:
+        """Give an announced node an empty inventory if it has none or ``reset`` is set."""
+        await self._run_and_refresh_tags([])
+        if reset or self._find_tag(address) is None:
+            await self._run(Script(_BEGIN, _KEYS, (_format_member(address), secrets.token_bytes(TAG_BYTES))))
+            await self._run_and_refresh_tags([])
 
-    def _tag_of(self, address: NodeAddress) -> bytes | None:
+    def _find_tag(self, address: NodeAddress) -> bytes | None:
         return next((tag for tag, owner in self._tags.items() if owner == address), None)
 
-    async def _with_tags(self, scripts: Sequence[Script]) -> list[Any]:
-        """Run ``scripts``, and know whose each tag is at that moment."""
+    async def _run_and_refresh_tags(self, scripts: Sequence[Script]) -> list[Any]:
+        """Run ``scripts`` and refresh the cached tag owners in the same round trip."""
         version, tags = self._tags_version, self._tags
-        news, *answers = await self._link.run([Script(_TAGS, _KEYS, (version,)), *scripts])
-        if news is not None:
-            version, listed = news
-            tags = {tag: _address(member) for member, tag in zip(listed[::2], listed[1::2], strict=True)}
-        # Also where there is no news: another call's answer, from before, may have come meanwhile.
+        update, *results = await self._run(Script(_TAGS, _KEYS, (version,)), *scripts)
+        if update is not None:
+            version, listed = update
+            tags = {tag: _parse_member(member) for member, tag in zip(listed[::2], listed[1::2], strict=True)}
+        # Assign even without an update: a concurrent call may have stored an older table in the meantime.
         self._tags_version, self._tags = version, tags
-        return answers
+        return results
+
+    async def _run(self, *scripts: Script) -> list[Any]:
+        """Run scripts of which the first starts with ``_PRUNE``, and raise if it reports another format version."""
+        results = await self._link.run(scripts)
+        if isinstance(results[0], int):
+            raise VersionMismatchError(
+                "the directory was written by a newer kvferry release",
+                where=Where(peer=self._link.peer),
+                why=f"it has format version {results[0]}, and this release supports version 1",
+                hint="Upgrade kvferry, or point --directory at another Redis database.",
+            )
+        return results
 
 
-def _member(address: NodeAddress) -> str:
+def _format_member(address: NodeAddress) -> str:
     return f"{address.node}:{address.incarnation}"
 
 
-def _address(member: bytes) -> NodeAddress:
+def _parse_member(member: bytes) -> NodeAddress:
     node, _, incarnation = member.decode(errors="replace").rpartition(":")
     return NodeAddress(NodeId(node), Incarnation(incarnation))
 
 
-def _read(member: str, text: bytes) -> NodeInfo:
+def _parse_announcement(member: str, text: bytes) -> NodeInfo:
     if len(text) > _MAX_NODE_BYTES:
-        raise ValueError(f"{len(text)} bytes are more than {_MAX_NODE_BYTES}")
+        raise ValueError(f"its size of {len(text)} bytes exceeds the limit of {_MAX_NODE_BYTES}")
     node = node_from_json(text)
-    if _member(node.address) != member:
-        raise ValueError(f"it is the announcement of {_member(node.address)}")
+    if _format_member(node.address) != member:
+        raise ValueError(f"it describes a different node, {_format_member(node.address)}")
     return node

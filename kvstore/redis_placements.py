@@ -1,10 +1,11 @@
-"""How placements lie in Redis: which scripts change and read them, and what their answers mean.
+"""Storage format of block placements in Redis, with the scripts that read and update them.
 
-Each key is a field of one of 65,536 small hashes, its *bucket*, which Redis packs: 30 bytes a block, where a key of its own would
-take 104. The field's value is the *tags*, 4 random bytes each, of the inventories that have it. Whose a tag is stands elsewhere
-(:mod:`kvferry.kvstore.redis_directory`): to void an inventory is to forget its tag, and :func:`cleaning` gives its memory back.
+Each block key is a field in one of 65,536 small hashes, called buckets. Redis encodes small hashes compactly, so a block costs
+30 bytes instead of the 104 of a top-level key. The field's value concatenates the tags (4 random bytes each) of the inventories
+that contain the block. :mod:`kvferry.kvstore.redis_directory` maps tags to nodes. Deleting a tag there invalidates the whole
+inventory at once, and :func:`cleaning` reclaims the memory later.
 
-Buckets are in 16 *partitions*, of which a Cluster has each whole on one server, with a digest of each inventory's part in it.
+Buckets are grouped into 16 partitions. Each occupies one Redis Cluster slot and keeps its own digest of every inventory.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ __all__ = ["cleaning", "lookup", "read_lookup", "read_reporting", "reporting"]
 
 _PARTITIONS = 16
 _BUCKETS = 4096
-# A script of so many buckets takes 1 ms at 16 blocks each, and nobody else is served meanwhile.
-_CLEANED_AT_ONCE = 128
-# Between two looks for what is void. Any node may look, and one does.
+# Redis serves no other client during a script. Cleaning this many buckets takes 1 ms at 16 blocks each.
+_BUCKETS_PER_CLEANUP = 128
+# Interval between scans for orphaned tags. The first node that reports after the interval does the scan.
 _CLEANING_MS = 5_000
 
-# ARGV[4] has the fields, one after another: of what is removed, then of what is stored.
-# Where its memory is full, Redis refuses a script's first write if that may need more, and nothing after a write that frees some.
-# So the first kind is tried where something is stored, and is followed by one of the second.
+# ARGV[4] concatenates the 14-byte fields: removed blocks first, then stored blocks.
+# When out of memory, Redis rejects a script's first write if it may allocate, but accepts every write after a deletion. The
+# script therefore probes for memory with HSET if it has blocks to store, and then runs HDEL so that it cannot fail halfway.
 _REPORT = """
 local tag, removed, fields = ARGV[1], tonumber(ARGV[2]), ARGV[4]
 local digest = redis.call('HGET', KEYS[1], tag) or '0 0'
@@ -56,7 +57,7 @@ if blocks > 0 then redis.call('HSET', KEYS[1], tag, string.format('%.0f %.0f', b
 local looks = redis.call('SET', KEYS[2], '', 'NX', 'PX', ARGV[3])
 return {blocks, xor, looks and redis.call('HKEYS', KEYS[1]) or {}, full and 1 or 0}
 """
-# Neighbours in a chain mostly lie on the same nodes: the answer says for how many keys the same tags hold, and which.
+# Consecutive blocks are usually on the same nodes, so the result is run-length encoded as (count, tags) pairs.
 _LOOK_UP = """
 local found, before, same = {}, nil, 0
 for i, bucket in ipairs(KEYS) do
@@ -83,7 +84,7 @@ for i = 1, #KEYS do
       if not void[tag] then left[#left + 1] = tag end
     end
     if #left * 4 < #entries[j + 1] then
-      redis.call('HDEL', KEYS[i], entries[j])  -- first, as in a report
+      redis.call('HDEL', KEYS[i], entries[j])  -- Delete first, so that HSET succeeds when Redis is out of memory.
       if #left > 0 then redis.call('HSET', KEYS[i], entries[j], table.concat(left)) end
     end
   end
@@ -92,8 +93,8 @@ end
 _FORGET = "redis.call('HDEL', KEYS[1], unpack(ARGV))"
 
 
-def _hash_tags() -> list[bytes]:
-    """One for each partition, such that a Cluster, whose servers have neighbouring slots, gets them evenly."""
+def _choose_hash_tags() -> list[bytes]:
+    """Return one hash tag per partition, spread evenly over the slot range so that Cluster nodes share the load."""
     found: dict[int, bytes] = {}
     for number in count():
         tag = b"{kvferry:%d}" % number
@@ -103,18 +104,18 @@ def _hash_tags() -> list[bytes]:
     raise AssertionError("unreachable")
 
 
-_HASH_TAGS = _hash_tags()
+_HASH_TAGS = _choose_hash_tags()
 _INVENTORIES = [tag + b":inventories" for tag in _HASH_TAGS]
 
 
 def reporting(tag: bytes, report: InventoryReport) -> list[Script]:
-    """Take ``report`` down in the inventory of ``tag``; a script a partition, since each answers for its part of the digest."""
+    """Return the scripts that apply ``report`` to inventory ``tag``. Every partition gets one, to return its partial digest."""
     buckets: list[list[bytes]] = [[] for _ in range(_PARTITIONS)]
     fields: list[list[bytes]] = [[] for _ in range(_PARTITIONS)]
     removed = [0] * _PARTITIONS
     for keys, counted in ((report.removed, 1), (report.stored, 0)):
         for key in keys:
-            partition, bucket = _place(key)
+            partition, bucket = _find_bucket(key)
             buckets[partition].append(bucket)
             fields[partition].append(key[:14])
             removed[partition] += counted
@@ -129,8 +130,12 @@ def reporting(tag: bytes, report: InventoryReport) -> list[Script]:
 
 
 def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, frozenset[bytes]], bool]:
-    """The digest; tags that are in use, by partition, where it is our turn to look whether they are void; whether Redis had no
-    memory for some of what is stored."""
+    """Decode the results of the :func:`reporting` scripts.
+
+    Returns:
+        The inventory's digest, the tags in each partition that the caller should now check for orphans, and whether Redis
+        lacked memory for some of the blocks.
+    """
     blocks = xor = 0
     used = {}
     for partition, (part, bits, tags, _) in enumerate(answers):
@@ -142,11 +147,11 @@ def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, f
 
 
 def lookup(keys: Sequence[BlockKey], *, one_server: bool) -> tuple[list[Script], list[list[int]]]:
-    """Scripts that read who has ``keys``, and the positions in ``keys`` that each looks up."""
+    """Return the scripts that look up ``keys``, and for each script the indices of the keys that it covers."""
     buckets: dict[int, list[bytes]] = defaultdict(list)
     positions: dict[int, list[int]] = defaultdict(list)
     for position, key in enumerate(keys):
-        partition, bucket = _place(key)
+        partition, bucket = _find_bucket(key)
         group = 0 if one_server else partition
         buckets[group].append(bucket)
         positions[group].append(position)
@@ -157,7 +162,7 @@ def lookup(keys: Sequence[BlockKey], *, one_server: bool) -> tuple[list[Script],
 
 
 def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[int]]) -> Iterator[frozenset[bytes]]:
-    """The tags of each key from the first on, up to one that nobody has."""
+    """Yield each key's inventory tags from the :func:`lookup` results, stopping at the first key that no node stores."""
     found: dict[int, frozenset[bytes]] = {}
     for answer, places in zip(answers, positions, strict=True):
         start = 0
@@ -172,14 +177,14 @@ def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[i
 
 
 def cleaning(partition: int, void: Collection[bytes]) -> Iterator[Script]:
-    """Take void inventories out of a partition. To be run one by one, so that others are served in between."""
+    """Yield scripts that delete the orphaned tags ``void`` from a partition. Run them singly to keep Redis responsive."""
     names = [b"%b:%d" % (_HASH_TAGS[partition], bucket) for bucket in range(_BUCKETS)]
-    for start in range(0, _BUCKETS, _CLEANED_AT_ONCE):
-        yield Script(_CLEAN, names[start : start + _CLEANED_AT_ONCE], tuple(void))
+    for start in range(0, _BUCKETS, _BUCKETS_PER_CLEANUP):
+        yield Script(_CLEAN, names[start : start + _BUCKETS_PER_CLEANUP], tuple(void))
     yield Script(_FORGET, (_INVENTORIES[partition],), tuple(void))
 
 
-def _place(key: BlockKey) -> tuple[int, bytes]:
-    """Partition and bucket: the last two of its bytes, which the bucket's fields need not repeat."""
+def _find_bucket(key: BlockKey) -> tuple[int, bytes]:
+    """Return a key's partition and bucket name. They encode its last two bytes, so the field stores only the first 14."""
     partition = key[15] & 15
     return partition, b"%b:%d" % (_HASH_TAGS[partition], key[14] << 4 | key[15] >> 4)

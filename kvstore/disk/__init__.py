@@ -1,1 +1,1 @@
-"""Blocks on a local disk: which slot of its files holds what, what is still to be written, and the files."""
+"""Disk tier: the file format, slot index and write queue for KV blocks cached on a local disk."""

@@ -1,8 +1,7 @@
-"""A folder on a local disk that keeps blocks: a file of slots, and the index that says whose blocks these are.
+"""File I/O for the disk tier. Its directory contains ``blocks``, an array of slots, and ``index``, which describes them.
 
-Nothing is flushed, and no order is asked of the disk: a process that is killed loses nothing that it has written, and what a
-machine that loses power leaves half written shows by its checksum. For the same reason contents are looked at when they are
-read and not at the start, when that would take minutes; only the records are.
+Writes use neither fsync nor barriers. A killed process loses no completed write, and checksums detect writes torn by a power
+failure. Start-up validates only the index records. Block contents are verified when read, because a full scan takes minutes.
 """
 
 from __future__ import annotations
@@ -28,6 +27,8 @@ from kvferry.kvstore.disk.records import (
     RECORD_BYTES,
     Record,
     described_differences,
+    find_newer_format,
+    make_header,
     read_records,
 )
 
@@ -37,14 +38,15 @@ log = logging.getLogger(__name__)
 
 Bytes = npt.NDArray[np.uint8]
 
-# What O_DIRECT asks of places in file and memory: the largest logical block of common disks, and a page.
+# Alignment of file offsets and buffers for O_DIRECT: the page size, and the largest logical block size of common disks.
 _ALIGNMENT = 4096
 
 
 class DiskFolder:
-    """``path``, made where it is missing, and ours alone until :meth:`close` or the end of the process.
+    """Creates the disk tier's directory if needed and locks it until :meth:`close` or process exit.
 
-    Raises ConfigError where it cannot be used, or another daemon uses it.
+    Raises:
+        ConfigError: The directory is inaccessible, is locked by another daemon, or holds data in a newer format.
     """
 
     def __init__(self, path: Path) -> None:
@@ -53,30 +55,43 @@ class DiskFolder:
             path.mkdir(parents=True, exist_ok=True)
             self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
-            raise ConfigError(f"blocks cannot be kept in {path}", why=str(error), hint="Name a folder by --disk-dir.") from error
+            hint = "Set --disk-dir to a writable directory."
+            raise ConfigError(f"cannot open the disk tier in {path}", why=str(error), hint=hint) from error
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(self._fd)
             taken = error.errno == errno.EWOULDBLOCK
             raise ConfigError(
-                f"blocks cannot be kept in {path}",
-                why="another daemon keeps its own there" if taken else str(error),
+                f"cannot lock the disk tier in {path}",
+                why="another daemon is using the directory" if taken else str(error),
                 hint="Give each daemon a --disk-dir of its own.",
             ) from error
+        if why := _check_format(path):
+            os.close(self._fd)
+            hint = "The files were not modified. Upgrade kvferry, choose another --disk-dir, or delete them to discard the cache."
+            raise ConfigError(f"cannot open the disk tier in {path}", why=why, hint=hint)
 
     def close(self) -> None:
         os.close(self._fd)
 
 
 class DiskFiles:
-    """Slots for blocks of ``block_bytes`` bytes, as many as fit in ``nbytes``. Several threads may read at once.
+    """Reads and writes the disk tier's slots. Several threads may read concurrently.
 
-    ``description``: of the blocks' content, as ``describe`` makes it; files of another one are replaced. Every method raises
-    OSError where the disk fails or is full.
+    Every method raises OSError if the disk fails or is full.
+
+    Args:
+        folder: The directory that contains the files.
+        description: The result of ``describe``. Files for another model or layout are emptied. Files in a newer format are
+            left untouched, and OSError is raised.
+        block_bytes: Size of one block.
+        nbytes: Disk space for the slots and their records.
     """
 
     def __init__(self, folder: Path, description: bytes, block_bytes: int, nbytes: int) -> None:
+        if why := _check_format(folder):
+            raise OSError(errno.ENOTSUP, why)
         self.slot_bytes = -(-block_bytes // _ALIGNMENT) * _ALIGNMENT
         self.slots = nbytes // (self.slot_bytes + RECORD_BYTES)
         self._block_bytes = block_bytes
@@ -87,7 +102,7 @@ class DiskFiles:
             os.close(self._index)
             raise
         try:
-            self._prepare(description)
+            self._prepare(make_header(description))
         except OSError:
             self.close()
             raise
@@ -97,43 +112,45 @@ class DiskFiles:
         os.close(self._content)
 
     def records(self) -> Iterator[Record]:
-        """What the index says is there."""
+        """Return the valid records in the index file."""
         size = self.slots * RECORD_BYTES
         return read_records(os.pread(self._index, size, DESCRIPTION_BYTES))
 
     def checksum(self, memory: Bytes, place: int) -> int:
-        """Of the block at ``place`` of ``memory``, which is laid out in slots."""
+        """Return the checksum of the block in slot ``place`` of the buffer ``memory``."""
         start = place * self.slot_bytes
         return xxhash.xxh3_64_intdigest(memory[start : start + self._block_bytes].data)
 
     def forget(self, records: Sequence[Record]) -> None:
-        """Nothing says any more what is in their slots."""
+        """Erase these records from the index file."""
         for record in records:
             _write(self._index, NO_RECORD, DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
 
     def write(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
-        """Write blocks from their places in ``memory``, page-aligned and laid out in slots, into the slots of their records.
+        """Write blocks to disk. Each record is written only after its block's contents.
 
-        The index names none of them until its content is there.
+        Args:
+            memory: A page-aligned buffer, divided into slots.
+            blocks: For each block, its slot in ``memory`` and the record that names its slot on disk.
         """
-        for _, first, count in _runs(blocks):
+        for _, first, count in _coalesce(blocks):
             _write(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
-        for place, first, count in _runs(blocks):
+        for place, first, count in _coalesce(blocks):
             part = memory[place * self.slot_bytes : (place + count) * self.slot_bytes]
             _write(self._content, part.data, first * self.slot_bytes)
         for _, record in blocks:
             _write(self._index, record.packed(), DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
 
     def read(self, memory: Bytes, records: Sequence[Record]) -> int:
-        """Read blocks into ``memory``, one slot after the other; how many are there before the first that is damaged.
+        """Read blocks into consecutive slots of ``memory`` and return how many precede the first corrupt one.
 
-        The index forgets a damaged one. One that cannot be read is no more than that: a disk that has failed refuses writes too.
+        The corrupt block's record is erased. A read error counts as corruption; if the whole disk has failed, the erase raises.
         """
         blocks = list(enumerate(records))
         try:
-            self._fill(memory, _runs(blocks))
+            self._fill(memory, _coalesce(blocks))
         except OSError:
-            with contextlib.suppress(OSError):  # the checksum tells where this ended
+            with contextlib.suppress(OSError):  # The checksums below find the block at which this stopped.
                 self._fill(memory, ((place, record.slot, 1) for place, record in blocks))
         for place, record in enumerate(records):
             if self.checksum(memory, place) != record.checksum:
@@ -146,13 +163,12 @@ class DiskFiles:
             part = memory[place * self.slot_bytes : (place + count) * self.slot_bytes]
             _read(self._content, part.data, first * self.slot_bytes)
 
-    def _prepare(self, description: bytes) -> None:
-        """Give the files their sizes. What they say of slots that are there before and after stays, if it is of our blocks."""
+    def _prepare(self, header: bytes) -> None:
+        """Resize and preallocate the files. If the header matches, slots within the new size keep their blocks."""
         found = os.pread(self._index, DESCRIPTION_BYTES, 0)
-        if found != description:
+        if why := described_differences(header, found):
             if found:
-                why = described_differences(description, found)
-                log.warning("blocks on disk are of no use, and are replaced: %s", logs.shown(why=why))
+                log.warning("discarding the disk cache, which does not match the attached engine: %s", logs.shown(why=why))
             os.ftruncate(self._index, 0)
             os.ftruncate(self._content, 0)
         size = self.slots * self.slot_bytes
@@ -161,11 +177,11 @@ class DiskFiles:
         size = DESCRIPTION_BYTES + self.slots * RECORD_BYTES
         os.ftruncate(self._index, size)
         _reserve(self._index, size)
-        _write(self._index, description, 0)
+        _write(self._index, header, 0)
 
 
 def open_direct(path: Path) -> tuple[int, bool]:
-    """A descriptor, past the kernel's cache where the file system can do that."""
+    """Open or create a file, with O_DIRECT if the file system supports it. Returns the descriptor and whether it does."""
     flags = os.O_RDWR | os.O_CREAT
     try:
         return os.open(path, flags | os.O_DIRECT, 0o600), True
@@ -175,18 +191,28 @@ def open_direct(path: Path) -> tuple[int, bool]:
     return os.open(path, flags, 0o600), False
 
 
+def _check_format(folder: Path) -> str | None:
+    """Return the reason if the directory holds a disk tier in a newer format, otherwise None."""
+    try:
+        with (folder / "index").open("rb") as index:
+            feature = find_newer_format(index.read(DESCRIPTION_BYTES))
+    except OSError:  # A missing index is created later. Any other error recurs when the index is opened for use.
+        return None
+    return feature and f"it was written by a newer kvferry release and uses {feature}"
+
+
 def _reserve(fd: int, size: int) -> None:
-    """Give a file all of its bytes now, so that no later write finds the disk full. Takes nothing where there is too little."""
-    room, has = os.fstatvfs(fd), os.fstat(fd).st_blocks * 512
-    free = room.f_bavail * room.f_frsize
-    if size - has > free:
-        raise OSError(errno.ENOSPC, f"{size} bytes are asked for, {has + free} can be had")
+    """Preallocate a file so that later writes cannot run out of space. Allocates nothing if it does not fit."""
+    stats, allocated = os.fstatvfs(fd), os.fstat(fd).st_blocks * 512
+    free = stats.f_bavail * stats.f_frsize
+    if size - allocated > free:
+        raise OSError(errno.ENOSPC, f"the disk tier needs {size} bytes, but only {allocated + free} are available")
     if size:
         os.posix_fallocate(fd, 0, size)
 
 
-def _runs(blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[int, int, int]]:
-    """Blocks that are neighbours in memory and on disk: place and slot of the first, and how many."""
+def _coalesce(blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[int, int, int]]:
+    """Coalesce blocks that are adjacent both in memory and on disk. Yields (buffer slot, disk slot, number of blocks)."""
     for _, group in groupby(enumerate(blocks), key=lambda each: (each[1][0] - each[0], each[1][1].slot - each[0])):
         run = list(group)
         _, (place, record) = run[0]
@@ -200,7 +226,7 @@ def _write(fd: int, data: bytes | memoryview, offset: int) -> None:
 
 
 def _read(fd: int, view: memoryview, offset: int) -> None:
-    """What lies behind the file's end is left out: the checksum tells."""
+    """Fill ``view`` from the file, stopping at end of file. The caller's checksum detects a short read."""
     done = 0
     while done < len(view) and (got := os.preadv(fd, [view[done:]], offset + done)):
         done += got

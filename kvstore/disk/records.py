@@ -1,22 +1,22 @@
-"""What stands in the index file: whose blocks the slots hold, and a record for each slot. Pure.
+"""Format of the disk tier's index file. Object runs use the same records. See docs/compatibility.md before changing it.
 
-The file begins with a description of the model and of a slot's content, one page of text; the records follow in the order of
-their slots. A record tells a block's key, the key before it, a checksum of the content and whose it is, and ends in a checksum
-of its own: one that is torn, like one that was never written, is no record.
+The file starts with a 4 KiB JSON header that holds the format version, fingerprint and layout. One fixed-size record per slot
+follows. Each record ends with its own checksum, so a torn record reads as an empty slot.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from struct import Struct
 
 import xxhash
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace
-from kvferry.layout import FieldDifference, Layout, render_differences
+from kvferry.layout import Axis, DType, FieldDifference, Kind, Layout, render_differences
 
 __all__ = [
     "DESCRIPTION_BYTES",
@@ -26,25 +26,34 @@ __all__ = [
     "Record",
     "describe",
     "described_differences",
+    "find_newer_format",
+    "make_header",
     "read_records",
     "tenant_of",
 ]
 
 DESCRIPTION_BYTES = 4096
 _VERSION = 1
+_MAX_VALUE_BYTES = 256  # In a header that would overflow, longer values are replaced by their digests.
 _CONTENT = Struct("<16s16sQQQ")  # key, parent, checksum, turn, tenant
 _SEAL = Struct("<Q")
 RECORD_BYTES = _CONTENT.size + _SEAL.size
 NO_RECORD = bytes(RECORD_BYTES)
 _NO_PARENT = bytes(16)
 NOBODY = 0
-"""The tenant of blocks without a namespace, and of those from before records said whose they are."""
+"""Tenant ID of blocks without a namespace, and of records that predate tenant IDs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One block on disk. ``parent`` is as the pool's journal has it; ``turn`` grows with every block that is written; ``tenant``
-    is that of its namespace, by :func:`tenant_of`."""
+    """Metadata of one stored block.
+
+    Attributes:
+        parent: Key of the preceding block, as reported by the pool's journal.
+        checksum: XXH3-64 of the block's bytes.
+        turn: Sequence number that increases with every block written.
+        tenant: ID of the block's namespace, from :func:`tenant_of`.
+    """
 
     slot: int
     key: BlockKey
@@ -54,13 +63,13 @@ class Record:
     tenant: int = NOBODY
 
     def packed(self) -> bytes:
-        """RECORD_BYTES that :func:`read_records` understands."""
+        """Serialize the record to RECORD_BYTES bytes. The slot is implied by the record's position in the file."""
         content = _CONTENT.pack(self.key, self.parent or _NO_PARENT, self.checksum, self.turn, self.tenant)
         return content + _SEAL.pack(xxhash.xxh3_64_intdigest(content))
 
 
 def read_records(data: bytes) -> Iterator[Record]:
-    """The whole ones of the records in ``data``, which begins with that of slot 0."""
+    """Yield the valid records in ``data``, which starts at slot 0. Empty and torn records are skipped."""
     for slot in range(len(data) // RECORD_BYTES):
         packed = data[slot * RECORD_BYTES : (slot + 1) * RECORD_BYTES]
         if packed == NO_RECORD:
@@ -72,23 +81,55 @@ def read_records(data: bytes) -> Iterator[Record]:
 
 
 def tenant_of(namespace: Namespace) -> int:
-    """What stands for a namespace in records: who knows its name can find what is stored in it, so they do not tell it."""
+    """Hash a namespace to the tenant ID in records. The name itself is not stored, because it gives access to the cache."""
     return int.from_bytes(hashlib.blake2b(namespace.encode(), digest_size=8).digest()) if namespace else NOBODY
 
 
 def describe(layout: Layout, fingerprint: Fingerprint) -> bytes:
-    """The first DESCRIPTION_BYTES of the index file, equal for pools whose blocks have the same content."""
-    shown = {"version": _VERSION, "fingerprint": asdict(fingerprint), "layout": json.loads(replace(layout, blocks=0).to_json())}
-    return json.dumps(shown, sort_keys=True).encode().ljust(DESCRIPTION_BYTES)
+    """Return JSON that identifies the format and content of a pool's blocks, padded to at least DESCRIPTION_BYTES.
+
+    The pool's size is excluded. Object names are derived from these exact bytes.
+    """
+    parts = {"fingerprint": json.loads(fingerprint.to_json()), "layout": json.loads(replace(layout, blocks=0).to_json())}
+    return json.dumps({"version": _VERSION, **parts}, sort_keys=True).encode().ljust(DESCRIPTION_BYTES)
+
+
+def make_header(description: bytes) -> bytes:
+    """Fit the result of :func:`describe` into DESCRIPTION_BYTES. Long values, such as LongRoPE factors, are hashed if needed."""
+    if len(description) <= DESCRIPTION_BYTES:
+        return description
+    parts = json.loads(description)
+    for section in (parts["fingerprint"], parts["layout"]):
+        for name, value in section.items():
+            if len(encoded := json.dumps(value).encode()) > _MAX_VALUE_BYTES:
+                section[name] = f"blake2b:{hashlib.blake2b(encoded, digest_size=16).hexdigest()}"
+    return json.dumps(parts, sort_keys=True).encode().ljust(DESCRIPTION_BYTES)
+
+
+def find_newer_format(header: bytes) -> str | None:
+    """Name the version, field or enum value in a header that only a newer release writes. Returns None if there is none."""
+    # A newer header need not be JSON as a whole, so the version is located without parsing.
+    if (version := re.search(rb'"version":\s*(\d+)', header)) and int(version[1]) > _VERSION:
+        return f"format version {int(version[1])}"
+    found = _flatten(header)
+    known = {"version"} | {f"{cls.__name__.lower()}.{field.name}" for cls in (Fingerprint, Layout) for field in fields(cls)}
+    if unknown := found.keys() - known:
+        return f"the unknown field {min(unknown)}"
+    for name, choices in (("layout.dtype", DType), ("layout.kind", Kind), ("layout.order", Axis)):
+        values = found.get(name, [])
+        for value in values if isinstance(values, list) else [values]:
+            if value not in [choice.value for choice in choices]:
+                return f"the unknown {name} {value!r}"
+    return None
 
 
 def described_differences(ours: bytes, theirs: bytes) -> str:
-    """For a human: in which fields two descriptions differ."""
-    here = _flat(ours)
-    try:
-        there = _flat(theirs)
-    except (ValueError, AttributeError, TypeError):
-        return "they were not written by this version"
+    """List the fields in which two headers differ, for a log message. Returns "" if the headers are equivalent."""
+    if ours == theirs:
+        return ""
+    here, there = _flatten(ours), _flatten(theirs)
+    if not there:
+        return "the index header is corrupt"
     names = sorted(here.keys() | there.keys())
     found = [
         FieldDifference(name, str(here.get(name)), str(there.get(name))) for name in names if here.get(name) != there.get(name)
@@ -96,6 +137,11 @@ def described_differences(ours: bytes, theirs: bytes) -> str:
     return render_differences(found)
 
 
-def _flat(description: bytes) -> dict[str, object]:
-    parts = json.loads(description)
-    return {"version": parts.get("version"), **parts.get("fingerprint", {}), **parts.get("layout", {})}
+def _flatten(header: bytes) -> dict[str, object]:
+    """Return a header's fields under names such as "layout.dtype", or no fields if it is corrupt."""
+    try:
+        parts = json.loads(header)
+        nested = {f"{part}.{name}": value for part in ("fingerprint", "layout") for name, value in parts.pop(part).items()}
+    except (ValueError, AttributeError, TypeError, KeyError, RecursionError):
+        return {}
+    return {**parts, **nested}

@@ -1,1 +1,1 @@
-"""Blocks in an object store, which all nodes share: how they lie there, what is still to be copied, and the store."""
+"""Object tier: the storage format, upload queue and client for KV blocks that all nodes share through an object store."""

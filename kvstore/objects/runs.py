@@ -1,7 +1,8 @@
-"""How blocks lie in an object store: RUN_BLOCKS that follow each other in a prompt are one object. Pure.
+"""Storage format of the object tier: each object holds a run of RUN_BLOCKS consecutive blocks of a prefix.
 
-An object is named by the key of its last block, which stands for all tokens up to there, so whoever writes it writes the same.
-Its name begins with what model and layout its blocks are of. It has their contents, and then a record of each.
+An object contains the blocks' bytes followed by one record per block. It is named after the key of its last block, which covers
+all earlier tokens, so concurrent writers produce interchangeable objects. The name's prefix identifies model, layout and format
+version, so a release never reads or deletes objects of another format.
 """
 
 from __future__ import annotations
@@ -22,29 +23,29 @@ from kvferry.layout import Layout
 __all__ = ["RUN_BLOCKS", "Run", "RunBacklog", "checksummed", "folder_of", "name_of", "sound"]
 
 RUN_BLOCKS = 8
-"""Sixteen requests at once to a store that answers after 30 ms bring 58 MB/s in blocks of 128 KiB, 320 in runs of 8 of them, 420
-in runs of 16; of 1 MiB 325, 667 and 429. Of each prompt the last blocks, 3.5 on average, are in no run."""
+"""Blocks per object. Longer runs amortize request latency, but the incomplete last run of a prefix is never uploaded. With 16
+concurrent requests at 30 ms latency, 8 is within 25% of the best throughput for both 128 KiB and 1 MiB blocks."""
 
 Bytes = npt.NDArray[np.uint8]
 
 Run = tuple[Stored, ...]
-"""RUN_BLOCKS blocks, each of which continues the one before."""
+"""RUN_BLOCKS consecutive blocks of one prefix."""
 
 
 class RunBacklog:
-    """Whole runs that a pool has stored and that are still to be copied. First come, first served."""
+    """FIFO queue of complete runs that a pool has cached and that have not been uploaded yet."""
 
     def __init__(self) -> None:
         self._ends = Backlog()
-        self._stored: dict[BlockKey, tuple[int, Stored]] = {}  # with its place in the prompt
+        self._stored: dict[BlockKey, tuple[int, Stored]] = {}  # Each block's index within its prefix, and its journal event.
 
     @property
     def position(self) -> int:
-        """From where on the pool's changes are not known yet."""
+        """Journal position of the first change that has not been applied."""
         return self._ends.position
 
     def follow(self, changes: Changes) -> None:
-        """Take in what the pool says since :attr:`position`."""
+        """Apply the pool's changes since :attr:`position`."""
         if changes.anew:
             self._stored.clear()
         for event in changes.events:
@@ -57,19 +58,19 @@ class RunBacklog:
         self._ends.follow(changes, lambda key: (self._stored[key][0] + 1) % RUN_BLOCKS != 0 if key in self._stored else True)
 
     def next(self, most: int) -> tuple[Run, ...]:
-        """Those that came first, at most ``most``."""
+        """Return up to ``most`` of the oldest runs, leaving them queued."""
         return tuple(run for end in self._ends.next(most) if (run := self._run(end)) is not None)
 
     def unchanged(self, run: Run) -> bool:
-        """Whether the pool has had all of the run's blocks since :meth:`next` named it."""
+        """Return whether all blocks of the run have stayed cached since :meth:`next` returned it."""
         return all(block.key in self._stored and self._stored[block.key][1] is block for block in run)
 
     def done(self, run: Run) -> None:
-        """The run is copied."""
+        """Remove an uploaded run from the queue."""
         self._ends.done(run[-1])
 
     def _run(self, end: Stored) -> Run | None:
-        """The run that ends there; None, and never again, where one of its blocks is gone."""
+        """Return the run that ends at ``end``. If one of its blocks was evicted, dequeue the run and return None."""
         run = [end]
         while len(run) < RUN_BLOCKS:
             parent = run[-1].parent
@@ -81,18 +82,18 @@ class RunBacklog:
 
 
 def folder_of(layout: Layout, fingerprint: Fingerprint) -> str:
-    """What the names of all runs begin with whose blocks have the same content for the same key."""
+    """Return the object name prefix for this layout, fingerprint and format version."""
     described = describe(layout, fingerprint) + str(RUN_BLOCKS).encode()
     return f"{fingerprint.digest()}-{hashlib.blake2b(described, digest_size=8).hexdigest()}"
 
 
 def name_of(folder: str, keys: Sequence[BlockKey]) -> str:
-    """That of the run with these keys."""
+    """Return the object name of the run with these keys."""
     return f"{folder}/{keys[-1].hex()}"
 
 
 def checksummed(run: Run, memory: Bytes) -> bytes:
-    """The records that follow the run's contents, which lie in ``memory`` one after the other."""
+    """Return the object's trailer of checksum records. ``memory`` holds the run's blocks back to back."""
     contents = np.split(memory, len(run))
     return b"".join(
         Record(place, block.key, block.parent, xxhash.xxh3_64_intdigest(content.data), 0).packed()
@@ -101,7 +102,7 @@ def checksummed(run: Run, memory: Bytes) -> bytes:
 
 
 def sound(data: Bytes, keys: Sequence[BlockKey], block_bytes: int) -> bool:
-    """Whether an object is the run with these keys, whole and as it was written."""
+    """Return whether a downloaded object has the expected size, keys and checksums."""
     size = len(keys) * block_bytes
     if len(data) != size + len(keys) * RECORD_BYTES:
         return False

@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import TypeVar
 
 from google.protobuf.message import Message
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from kvferry.errors import KvferryError, Where, error_class, read_reason, read_stage
 from kvferry.handoff import DataEndpoint, Grant, HandoffReport, Ticket
@@ -187,7 +188,7 @@ def write_fingerprint(value: Fingerprint) -> types_pb2.Fingerprint:
 
 
 def read_fingerprint(message: types_pb2.Fingerprint) -> Fingerprint:
-    return Fingerprint(
+    fingerprint = Fingerprint(
         model=message.model,
         revision=message.revision,
         dtype=message.dtype,
@@ -195,6 +196,9 @@ def read_fingerprint(message: types_pb2.Fingerprint) -> Fingerprint:
         rope=message.rope,
         adapter=message.adapter,
     )
+    if UnknownFieldSet(message):
+        return fingerprint.with_unknown_fields(message.SerializeToString(deterministic=True))
+    return fingerprint
 
 
 def write_worker_info(value: WorkerInfo) -> types_pb2.WorkerInfo:

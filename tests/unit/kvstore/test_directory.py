@@ -96,7 +96,7 @@ async def test_junk_in_redis_is_left_out_and_logged_once(redis_server: RedisServ
     await client.zadd("{kvferry}:nodes:expiry", {"n:5": 1e15})
     for _ in range(2):
         assert await directory.nodes() == (node("good"),)
-    assert len([record for record in caplog.records if "which is no node" in record.message]) == len(junk) + 1
+    assert len([record for record in caplog.records if "invalid node announcement" in record.message]) == len(junk) + 1
     await client.aclose()
     await directory.close()
 
@@ -135,7 +135,7 @@ async def test_an_answer_that_comes_late_undoes_no_later_one(redis_server: Redis
 
 
 async def test_redis_that_is_none_is_typed_and_hides_the_password(tmp_path: Path) -> None:
-    for url in ("http://x", "redis+cluster://x", "redis+sentinel://x:1", "redis+sentinel://x:1/name/base", "redis+more://x:1"):
+    for url in ("http://x", "redis+cluster://", "redis+sentinel://x:1", "redis+sentinel://x:1/name/base", "redis+more://x:1"):
         with pytest.raises(ConfigError, match="cannot be used"):
             RedisDirectory(url)
     directory = RedisDirectory("redis://user:secret@127.0.0.1:1/0")
@@ -154,8 +154,7 @@ def test_node_json_round_trip() -> None:
 def test_a_node_of_a_later_release_is_seen_by_this_one() -> None:
     raw = json.loads(node_to_json(node("a")))
     worker = raw["worker"]
-    for name in ("layout", "fingerprint"):
-        worker[name] = json.dumps({**json.loads(worker[name]), "of a later release": 1})
+    worker["layout"] = json.dumps({**json.loads(worker["layout"]), "of a later release": 1})
     worker["fingerprint"] = json.dumps({k: v for k, v in json.loads(worker["fingerprint"]).items() if k != "adapter"})
     assert node_from_json(json.dumps({**raw, "worker": {**worker, "new": [1]}, "new": {"x": 1}})) == node("a")
 

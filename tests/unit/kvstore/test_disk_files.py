@@ -186,7 +186,7 @@ def test_files_that_are_no_index_are_replaced(tmp_path: Path, text: bytes) -> No
 
 def test_a_disk_that_is_too_small_is_not_filled(tmp_path: Path) -> None:
     free = os.statvfs(tmp_path).f_bavail * os.statvfs(tmp_path).f_frsize
-    with pytest.raises(OSError, match="can be had") as full:
+    with pytest.raises(OSError, match="are available") as full:
         opened(tmp_path, slots=free // 2048)
     assert full.value.errno == errno.ENOSPC
     assert (tmp_path / "blocks").stat().st_blocks == 0
@@ -194,12 +194,12 @@ def test_a_disk_that_is_too_small_is_not_filled(tmp_path: Path) -> None:
 
 def test_two_daemons_cannot_share_a_folder(tmp_path: Path) -> None:
     first = DiskFolder(tmp_path / "new" / "folder")
-    with pytest.raises(ConfigError, match=r"another daemon keeps its own there\. Give each daemon a --disk-dir"):
+    with pytest.raises(ConfigError, match=r"another daemon is using the directory\. Give each daemon a --disk-dir"):
         DiskFolder(tmp_path / "new" / "folder")
     first.close()
     DiskFolder(tmp_path / "new" / "folder").close()
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match="Name a folder by --disk-dir"):
+    with pytest.raises(ConfigError, match="Set --disk-dir to a writable directory"):
         DiskFolder(tmp_path / "file")
 
 

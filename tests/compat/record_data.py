@@ -1,0 +1,83 @@
+"""Records block keys, disk tiers, object runs and Redis entries in ``released/``. Run it from a checkout of the release:
+
+cd RELEASE && PYTHONPATH=THIS_CHECKOUT python -m tests.compat.record_data
+"""
+
+import asyncio
+import contextlib
+import json
+import shutil
+import tempfile
+from pathlib import Path
+
+import numpy as np
+from safetensors.numpy import save_file
+
+from kvferry.control import Acquire
+from kvferry.kvstore.placements import InventoryReport
+from kvferry.kvstore.redis_directory import RedisDirectory
+from kvferry.layout import DType, Layout
+from kvferry.proto.codec import api
+from kvferry.workers.models import fingerprint
+from kvferry.workers.vllm.worker_side import _fingerprint
+from tests.compat import engines, golden, snapshots
+from tests.conformance.redis_rig import SingleRig
+from tests.integration.daemons import eventually
+
+CENTURY_SECONDS = 100 * 365 * 86400
+
+
+def record_keys():
+    engines.MODEL.mkdir(exist_ok=True)
+    (engines.MODEL / "config.json").write_text(json.dumps(engines.CONFIG) + "\n")
+    # The fingerprint hashes small tensors in full and samples large ones.
+    weights = {"small": np.arange(4, dtype=np.float32), "large": np.arange(5000, dtype=np.float32)}
+    save_file(weights, engines.MODEL / "model.safetensors")
+    keys = {
+        "reference": golden.describe_identity(Layout(2, 2, 2, 2, DType.FLOAT32, 4), fingerprint(engines.MODEL, "torch.float32"))
+    }
+    for name in engines.VLLM_CASES:
+        model, layout, *rest = engines.configure_vllm(name)
+        keys[name] = golden.describe_identity(layout, _fingerprint(engines.MODEL, model, layout, *rest))
+    snapshots.save("keys", keys)
+
+
+async def record_tiers(folder, engine):
+    folder.mkdir()
+    keys = golden.compute_keys(engine)
+    async with golden.run_daemon(folder, engine) as (daemon, worker):
+        held = await worker.call(api.ACQUIRE, Acquire("r/prefill", keys, len(keys), golden.NAMESPACE))
+        shape = (len(keys), *golden.view_blocks(worker).shape[1:])
+        golden.view_blocks(worker)[list(held.blocks)] = np.frombuffer(golden.make_content(worker.layout), np.uint8).reshape(shape)
+        await worker.seal("r/prefill", held.blocks, keys)
+        await worker.release("r/prefill")
+
+        async def is_written():
+            status = await daemon.status()
+            return all(tier and tier.written == len(keys) for tier in (status.disk, status.objects))
+
+        await eventually(is_written, "both tiers have the blocks", 60)
+    for tier in ("disk", "objects"):
+        shutil.copytree(folder / tier, snapshots.RELEASED / engine / tier, dirs_exist_ok=True)
+
+
+async def record_redis(url):
+    directory = RedisDirectory(url)
+    for engine in golden.ENGINES:
+        node = golden.make_node(engine)
+        await directory.announce(node, CENTURY_SECONDS)
+        await directory.report(InventoryReport(node.address, golden.compute_keys(engine)))
+    await directory.close()
+    snapshots.save("redis", golden.dump_redis(url))
+
+
+def main():
+    record_keys()
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+        for engine in golden.ENGINES:
+            asyncio.run(record_tiers(Path(folder, engine), engine))
+        asyncio.run(record_redis(SingleRig(Path(folder), stack).url))
+
+
+if __name__ == "__main__":
+    main()

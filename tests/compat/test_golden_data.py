@@ -1,0 +1,70 @@
+"""Checks that data written by the release still produces cache hits. Never re-record it to fix a failure."""
+
+import contextlib
+import shutil
+
+import pytest
+
+from kvferry.keys import namespace_label
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records, tenant_of
+from kvferry.kvstore.placements import InventoryReport, Replica
+from kvferry.kvstore.redis_directory import RedisDirectory
+from tests.compat import golden, snapshots
+from tests.conformance.redis_rig import SingleRig
+from tests.integration.daemons import eventually
+
+
+@pytest.mark.parametrize("engine", golden.ENGINES)
+def test_block_keys(engine):
+    worker = golden.load_worker(engine)
+    assert golden.describe_identity(worker.layout, worker.fingerprint) == snapshots.load("keys")[engine]
+
+
+def test_namespace_label():
+    assert namespace_label(golden.NAMESPACE) == "c27a50c5"
+
+
+@pytest.mark.parametrize("engine", golden.ENGINES)
+@pytest.mark.parametrize("tier", ["disk", "objects"])
+async def test_daemon_restores_blocks(tmp_path, engine, tier):
+    shutil.copytree(snapshots.RELEASED / engine / tier, tmp_path / tier)
+    keys = golden.compute_keys(engine)
+    async with golden.run_daemon(tmp_path, engine) as (daemon, worker):
+
+        async def is_hit():
+            held = await worker.acquire("r/prefill", len(keys), keys)
+            content = golden.view_blocks(worker)[list(held.blocks[: held.cached_blocks])].tobytes()
+            await worker.release("r/prefill")
+            assert golden.make_content(worker.layout).startswith(content)
+            return held.cached_blocks == golden.NUM_BLOCKS
+
+        # On a busy machine, a slow read counts as a miss and can start a 30 s cooldown.
+        await eventually(is_hit, "all blocks are cache hits", 45)
+        use = getattr(await daemon.status(), tier)
+        assert use.restored > 0
+        assert use.damaged == 0
+
+
+@pytest.mark.parametrize("engine", golden.ENGINES)
+def test_disk_records(engine):
+    data = (snapshots.RELEASED / engine / "disk/index").read_bytes()[DESCRIPTION_BYTES:]
+    records, keys = list(read_records(data)), golden.compute_keys(engine)
+    assert [(record.parent, record.key) for record in records] == list(zip((None, *keys), keys, strict=False))
+    assert [record.turn - records[0].turn for record in records] == list(range(len(keys)))
+    assert {record.tenant for record in records} == {tenant_of(golden.NAMESPACE)}
+    assert b"".join(record.packed() for record in records) == data
+
+
+async def test_redis_entries(tmp_path):
+    async with contextlib.AsyncExitStack() as stack:
+        url = SingleRig(tmp_path, stack).url
+        golden.restore_redis(url, snapshots.load("redis"))
+        directory = RedisDirectory(url)
+        stack.push_async_callback(directory.close)
+        assert await directory.nodes() == tuple(map(golden.make_node, golden.ENGINES))
+        for engine in golden.ENGINES:
+            address, keys = golden.make_node(engine).address, golden.compute_keys(engine)
+            assert await directory.locate(keys) == (Replica(address, len(keys)),)
+            digest = await directory.report(InventoryReport(address, (), keys[1:]))
+            assert (digest.blocks, digest.xor) == (1, int.from_bytes(keys[0][:4], "little"))
+            assert await directory.locate(keys) == (Replica(address, 1),)
