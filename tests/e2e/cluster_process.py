@@ -17,6 +17,8 @@ from typing import Any
 
 import httpx
 
+from tests.fakes import mock_engine
+
 __all__ = ["ClusterProcess", "run_up", "started", "wait_until"]
 
 _START_SECONDS = 280.0
@@ -175,9 +177,12 @@ def run_up(
 
 
 @contextlib.contextmanager
-def started(model: Path, run_dir: Path, *arguments: str, env: dict[str, str] | None = None) -> Iterator[ClusterProcess]:
-    """A cluster over ``model`` on a free port, ready when the block begins, ended after it."""
-    command = [sys.executable, "-m", "kvferry.cli", "up", "--port=0", f"--model={model}", f"--run-dir={run_dir}", *arguments]
+def started(
+    model: Path, run_dir: Path, *arguments: str, env: dict[str, str] | None = None, mock: bool = False
+) -> Iterator[ClusterProcess]:
+    """Run a cluster on a free port and yield it once it is ready. ``mock`` selects the torch-free mock engine."""
+    module = mock_engine.MODULE if mock else "kvferry.cli"
+    command = [sys.executable, "-m", module, "up", "--port=0", f"--model={model}", f"--run-dir={run_dir}", *arguments]
     process = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env={**os.environ, "COLUMNS": "200", **(env or {})}
     )

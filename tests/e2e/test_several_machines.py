@@ -18,6 +18,7 @@ import pytest
 
 from kvferry.cli.cluster import free_port
 from tests.e2e.cluster_process import wait_until
+from tests.fakes import mock_engine
 from tests.tiny_models import tiny_llama
 
 pytestmark = [
@@ -62,7 +63,7 @@ def test_a_cluster_over_redis_outlives_redis(tmp_path: Path) -> None:
             sockets = f"--socket-dir={tmp_path / role}"
             daemon = _kvferry("daemon", f"--node={role}", sockets, f"--directory={directory}", "--pool-bytes=16MiB", "--path=tcp")
             stack.enter_context(_running(*daemon, log=tmp_path / f"{role}-daemon.log"))
-            worker = _kvferry("worker", f"--role={role}", sockets, f"--model={model}")
+            worker = (sys.executable, "-m", mock_engine.MODULE, "worker", f"--role={role}", sockets, f"--model={model}")
             stack.enter_context(_running(*worker, log=tmp_path / f"{role}-worker.log"))
         router = _kvferry("router", f"--port={http_port}", f"--directory={directory}")
         stack.enter_context(_running(*router, log=tmp_path / "router.log"))

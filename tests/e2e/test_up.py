@@ -115,8 +115,9 @@ _HANG_UP = pytest.param(
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, _HANG_UP])
 def test_ending_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
+    mock = number != signal.SIGINT  # Workers get SIGTERM in every case, so one case covers the real worker's shutdown.
     model = tiny_llama(tmp_path / "model")
-    with started(model, tmp_path / "run", "--pool-bytes=64MiB", env={MARK: str(tmp_path)}) as cluster:
+    with started(model, tmp_path / "run", "--pool-bytes=64MiB", env={MARK: str(tmp_path)}, mock=mock) as cluster:
         processes = children(cluster.process.pid)
         assert len(processes) == 5
         status = cluster.stop(number)
@@ -157,7 +158,10 @@ def test_a_dead_process_is_restarted_and_the_event_is_shown(tmp_path: Path) -> N
 
 def test_a_drained_node_finishes_leaves_its_blocks_to_another_and_comes_back(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model")
-    with started(model, tmp_path / "run", "--pool-bytes=64MiB", "--prefill=2") as cluster, ThreadPoolExecutor(4) as threads:
+    with (
+        started(model, tmp_path / "run", "--pool-bytes=64MiB", "--prefill=2", mock=True) as cluster,
+        ThreadPoolExecutor(4) as threads,
+    ):
         before = {node["node"]: node["incarnation"] for node in cluster.state()["nodes"]}
         over = Event()
 

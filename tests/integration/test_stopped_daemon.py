@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import secrets
 import signal
 import time
 from collections.abc import Awaitable
@@ -32,9 +31,9 @@ WANTED, MOST_MOMENTS = 3, 8
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
-async def test_late_writes_change_nothing_that_was_reused(path: Path, tmp_path: FilePath) -> None:
+async def test_late_writes_change_nothing_that_was_reused(path: Path, tmp_path: FilePath, run_seed: int) -> None:
     """The source blocks get other content while the daemon is stopped, its own are granted to another writer when it goes on."""
-    seed = secrets.randbits(32)
+    seed = run_seed
     rng = random.Random(seed)
     pool_bytes = BLOCKS * LAYOUT.block_bytes
     async with (

@@ -23,6 +23,8 @@ def main() -> int:
     parser.add_argument("--requests", type=int, help="of the one seed")
     parser.add_argument("--faults", help="of the one seed, for example 'delay=0.2 kills=1'")
     options = parser.parse_args()
+    if options.seeds < 1:
+        parser.error("--seeds must be at least 1")
     return _replay(options) if options.seed is not None else _many(options)
 
 

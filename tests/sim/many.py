@@ -11,7 +11,7 @@ from random import SystemRandom
 
 from tests.sim.world import Result, World, plan_of, run
 
-__all__ = ["cores", "new_seeds", "simulate"]
+__all__ = ["cores", "find_violation", "new_seeds", "simulate"]
 
 
 def new_seeds(count: int) -> range:
@@ -24,7 +24,7 @@ def simulate(seeds: Iterable[int], advance: Callable[[], None] = lambda: None) -
     """The results that violate something, without their traces; ``advance`` is told of each seed."""
     with cores() as pool:
         broken = []
-        for result in pool.map(_one, seeds, chunksize=5):
+        for result in pool.map(find_violation, seeds, chunksize=5):
             advance()
             if result is not None:
                 broken.append(result)
@@ -50,6 +50,6 @@ class _Untold(World):
         """It is told when the seed is run again."""
 
 
-def _one(seed: int) -> Result | None:
+def find_violation(seed: int) -> Result | None:
     result = run(plan_of(seed), _Untold)
     return Result(result.plan, result.violations, (), result.answered, result.failed) if result.violations else None

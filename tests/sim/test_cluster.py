@@ -7,8 +7,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,14 +21,15 @@ from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import Role
 from tests.sim.faults import without
-from tests.sim.many import cores, new_seeds, simulate
+from tests.sim.many import find_violation
 from tests.sim.model import layout
 from tests.sim.nodes import Place
 from tests.sim.planted import PLANTED, planted
 from tests.sim.shrink import replay_line, shrunk
 from tests.sim.world import FINGERPRINTS, Plan, World, plan_of, run
 
-NEW_SEEDS = 300
+NUM_SEEDS = 300
+NUM_SHARDS = 20
 MOST_SEEDS = 500
 TRIED_FIRST = {
     "fifo_expiry": 129,
@@ -45,19 +45,15 @@ TRIED_FIRST = {
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)  # two minutes on two cores that nobody else wants
-def test_new_seeds(capsys: pytest.CaptureFixture[str]) -> None:
-    """Others each time. One that fails is made smaller, and the message has the command that runs it again."""
-    seeds = new_seeds(NEW_SEEDS)
-    with capsys.disabled():
-        print(f"\nsimulated clusters: seeds {seeds.start} to {seeds.stop - 1}")
-    broken = simulate(seeds)
+@pytest.mark.parametrize("shard", range(NUM_SHARDS))
+def test_invariants_hold_under_random_faults(shard: int, run_seed: int) -> None:
+    """A failing seed is shrunk, and the message gives the command that replays it. ``make sim`` explores new seeds."""
+    seeds = range(run_seed * NUM_SEEDS, (run_seed + 1) * NUM_SEEDS)[shard::NUM_SHARDS]
+    broken = [result for result in map(find_violation, seeds) if result is not None]
     smaller = [shrunk(result) for result in broken[:2]]
     assert not broken, "\n".join(f"{result.violations[0]}\n{replay_line(result.plan)}" for result in smaller)
 
 
-@pytest.mark.slow
 def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """By nodes on machines of their own that have the same blocks, as those that a seed draws seldom do."""
     divided = []
@@ -69,8 +65,8 @@ def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(neighbours, "shares", spied)
     shape = layout(2).sized(40 * layout(2).block_bytes)
-    for number, seed in enumerate(new_seeds(200)):
-        if number >= 12 and any(divided):
+    for seed in range(200):
+        if seed >= 12 and any(divided):
             break
         places = [
             Place(f"{role.value}-{number}", role, shape, FINGERPRINTS[0], f"machine-{number}", PathPolicy.TCP)
@@ -103,19 +99,10 @@ def found_by(name: str) -> int | None:
         return next((seed for seed in seeds if any(map(said.search, run(plan_of(seed)).violations))), None)
 
 
-@pytest.fixture(scope="module")
-def searches(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[int | None]]]:
-    """All the faults that are to be found in this run, looked for on all cores at once."""
-    wanted = [item.name for item in request.session.items if item.path == request.path]
-    with cores() as pool:
-        yield {name: pool.submit(found_by, name) for name in PLANTED if f"test_a_planted_fault_is_found[{name}]" in wanted}
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)  # the first one waits for those that are looked for before it
+@pytest.mark.timeout(900)  # the search takes minutes if the seed in TRIED_FIRST no longer shows the fault
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_fault_is_found(name: str, searches: dict[str, Future[int | None]]) -> None:
-    found = searches[name].result()
+def test_a_planted_fault_is_found(name: str) -> None:
+    found = found_by(name)
     assert found is not None, f"{PLANTED[name].violation!r} is said of none of {MOST_SEEDS} seeds"
     assert not run(plan_of(found)).violations, f"seed {found} breaks without it too"
 

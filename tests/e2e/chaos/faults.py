@@ -29,7 +29,7 @@ _CALL_SECONDS = 2.0
 
 
 async def act(cluster: ClusterProcess, fault: Fault) -> bool:
-    """Do it, and undo what does not last; whether the process was there to be hit."""
+    """Inject a fault and undo it if it is temporary. Return whether it had any effect."""
     with contextlib.ExitStack() as stack:
         try:
             pid = cluster.pid(fault.process)
@@ -43,9 +43,9 @@ async def act(cluster: ClusterProcess, fault: Fault) -> bool:
                     stack.callback(_resume, process)
                     await asyncio.sleep(fault.seconds)
                 case Kind.CUT:
-                    _cut(pid, process, fault.share, Random(str(fault)))
+                    return _cut(pid, process, fault.share, Random(str(fault)))
                 case Kind.FILL:
-                    await _fill(await asyncio.to_thread(_control, cluster, fault.process), fault.seconds)
+                    return await _fill(await asyncio.to_thread(_control, cluster, fault.process), fault.seconds)
         except (LookupError, ProcessLookupError, KvferryError, httpx.HTTPError):
             return False
     return True
@@ -56,12 +56,15 @@ def _resume(process: int) -> None:
         signal.pidfd_send_signal(process, signal.SIGCONT)
 
 
-def _cut(pid: int, process: int, share: float, rng: Random) -> None:
-    """Shut connections down under the process, as a network or a peer that is gone would."""
+def _cut(pid: int, process: int, share: float, rng: Random) -> bool:
+    """Shut down a share of the process's connections, as a network failure would. Return whether any was shut down."""
+    cut_any = False
     for connection in _connections(pid, process):
         with connection:
             if rng.random() < share:
                 connection.shutdown(socket.SHUT_RDWR)
+                cut_any = True
+    return cut_any
 
 
 def _connections(pid: int, process: int) -> Iterator[socket.socket]:
@@ -90,18 +93,21 @@ def _control(cluster: ClusterProcess, process: str) -> str:
     return next((str(node["control"]) for node in cluster.state()["nodes"] if node["node"] == name), "")
 
 
-async def _fill(control: str, seconds: float) -> None:
-    """Take all blocks that can be had, in ever smaller grants that nobody uses, and leave them to expire."""
+async def _fill(control: str, seconds: float) -> bool:
+    """Exhaust a pool with ever smaller grants that are left to expire. Return whether any was granted."""
     if not control:
         raise LookupError("the node is not listed")
     channel = rpc.connect(control)
+    granted_any = False
     try:
         tokens = 256
         while tokens:
             wanted = OpenGrant(RequestId(f"fill-{secrets.token_hex(8)}"), tokens, (), seconds)
             try:
                 await rpc.call(channel, api.OPEN_GRANT, wanted, _CALL_SECONDS, control)
+                granted_any = True
             except OutOfBlocksError:
                 tokens //= 2
     finally:
         await channel.close()
+    return granted_any

@@ -53,13 +53,19 @@ class Result:
         self.tally.wrong += other.tally.wrong
         self.tally.lateness = max(self.tally.lateness, other.tally.lateness)
 
+    def check_faults_injected(self) -> None:
+        """Record a failure unless at least half of the planned faults, and at least one, hit their target."""
+        num_planned = self.faults.total()
+        num_injected = num_planned - self.faults["missed"]
+        self.tally.check(num_injected >= max(1, num_planned / 2), f"only {num_injected} of {num_planned} faults were injected")
+
     def __str__(self) -> str:
         done = ", ".join(f"{count} {name}" for name, count in sorted(self.faults.items()))
         ends = ", ".join(f"{count} {name}" for name, count in self.tally.ends.most_common())
-        lateness = f"the slowest client had its end {-self.tally.lateness:.2f} s before its deadline"
+        lateness = f"the slowest client finished {-self.tally.lateness:.2f} s before its deadline"
         if self.tally.lateness > 0:
-            lateness = f"the slowest client had its end {self.tally.lateness:.2f} s after its deadline"
-        return f"faults: {done}\nrequests: {ends}\n{lateness}\n{len(self.tally.wrong)} broken promises"
+            lateness = f"the slowest client finished {self.tally.lateness:.2f} s after its deadline"
+        return f"faults: {done}\nrequests: {ends}\n{lateness}\n{len(self.tally.wrong)} violations"
 
 
 def rounds(seed: int, seconds: float) -> list[Round]:
@@ -88,6 +94,7 @@ def play(round_: Round, folder: Path) -> Result:
         usual = cluster.resources()
         result.tally = asyncio.run(_storm(cluster, load, faults, round_.seconds, result.faults))
         result.tally.wrong += calm.wrong
+        result.check_faults_injected()
         _check_end(cluster, load, usual, result.tally)
         processes = children(cluster.process.pid)
         status = cluster.stop()
@@ -106,9 +113,9 @@ async def _storm(cluster: ClusterProcess, load: Load, faults: Sequence[Fault], s
         await asyncio.sleep(begun + fault.at - time.monotonic())
         if fault.process == "router":
             tally.router_killed = time.monotonic()
-        was_there = await act(cluster, fault)
-        done[fault.kind.value if was_there else "missed"] += 1
-        print(fault, "" if was_there else "missed: not there", flush=True)
+        injected = await act(cluster, fault)
+        done[fault.kind.value if injected else "missed"] += 1
+        print(fault, "" if injected else "missed", flush=True)
 
     async with asyncio.TaskGroup() as group:
         group.create_task(put_under_load(cluster, load, seconds, tally))
