@@ -190,7 +190,7 @@ _STATUS_ERRORS: dict[Status, _ErrorSpec] = {
     Status.STALE_WINDOW: _ErrorSpec(
         StaleGrantError,
         "the peer rejected a write to a stale grant",
-        "the grant is unknown to the peer, has ended or expired, or has a different epoch",
+        "the grant is unknown to the peer, has ended, is past its deadline, or has a different epoch",
         "Request a new grant.",
     ),
     Status.OUTSIDE_WINDOW: _ErrorSpec(
