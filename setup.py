@@ -8,6 +8,7 @@ compiler's sanitizers.
 from __future__ import annotations
 
 import os
+import runpy
 import subprocess
 import sys
 import textwrap
@@ -25,12 +26,12 @@ from setuptools.errors import BaseError, CCompilerError
 def read_boolean(variable: str) -> bool:
     """Read a boolean environment variable, which defaults to false. Exit with a message if its value is invalid."""
     text = os.environ.get(variable, "")
-    match text.strip().lower():
-        case "1" | "true" | "yes" | "on":
-            return True
-        case "" | "0" | "false" | "no" | "off":
-            return False
-    sys.exit(f"kvferry: {variable} must be 1, true, yes, on, 0, false, no or off; got {text!r}")
+    # Share the runtime's parser without importing the package, whose dependencies may not be installed yet.
+    parse_bool = runpy.run_path(str(Path(__file__).parent / "kvferry/values.py"))["parse_bool"]
+    try:
+        return bool(text.strip()) and parse_bool(text)
+    except ValueError as error:
+        sys.exit(f"kvferry: invalid {variable} {text!r}: {error}")
 
 
 ROOT = Path(__file__).parent

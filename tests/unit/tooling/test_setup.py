@@ -13,13 +13,14 @@ import pytest
     [
         *((value, 0, "pure-Python fallback") for value in ("", "0", "False", "no", " off ")),
         *((value, 1, "error:") for value in ("1", "TRUE")),
-        ("maybe", 1, "KVFERRY_REQUIRE_CORE must be"),
+        ("maybe", 1, "invalid KVFERRY_REQUIRE_CORE 'maybe'"),
     ],
 )
 def test_require_core_decides_whether_a_failed_build_is_fatal(value, status, message, tmp_path, pytestconfig):
     shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
     native = tmp_path / "kvferry/transfer/native"
     native.mkdir(parents=True)
+    shutil.copy(pytestconfig.rootpath / "kvferry/values.py", tmp_path / "kvferry")
     (native / "module.cpp").touch()
     (native / "module.hpp").touch()
     env = {**os.environ, "CC": "false", "CXX": "false", "KVFERRY_REQUIRE_CORE": value}
