@@ -231,9 +231,9 @@ def parse_advertised(text: str) -> str:
     text = text.strip()
     if text.isdecimal() or re.fullmatch(r"\*?(:\d+)?", text):
         raise ValueError("expected HOST or HOST:PORT; the host is missing")
-    if _is_ipv6(text):
-        if _is_ipv6(text.rpartition(":")[0]) and text.rpartition(":")[2].isdecimal():
-            raise ValueError("the last group could be a port; write [ADDRESS] or [ADDRESS]:PORT")
+    # Without brackets, a last group that can be a port is one: manifests write "$(POD_IP):7200".
+    host, _, port = text.rpartition(":")
+    if _is_ipv6(text) and not (_is_ipv6(host) and port.isdecimal()):
         text = f"[{text}]"
     return parse_target(f"{text}:0" if ":" not in text or text.endswith("]") else text)
 
@@ -267,7 +267,7 @@ def parse_url(text: str) -> str:
         raise ValueError(expected) from None
     # A bare number is a port or an instance count. "http:/host" and "unix:/path" would pass as hosts named "http" and "unix".
     is_mistyped = "://" not in text and (host.isdecimal() or parts.netloc.endswith(":") or parts.path.startswith("//"))
-    if parts.scheme not in ("http", "https") or port == 0 or is_mistyped or re.search(r"\s", text):
+    if parts.scheme not in ("http", "https") or port == 0 or is_mistyped or re.search(r"[^!-~]", parts.path):
         raise ValueError(expected)
     path = re.sub(r"/v1(/models|(/chat)?/completions)?$", "", parts.path.rstrip("/"))
     return f"{parts.scheme}://{parts.netloc}{path.rstrip('/')}"
