@@ -179,9 +179,11 @@ def _parse_context(text: str) -> int:
 def _parse_router_directory(text: str) -> str:
     if text.strip().lower() in ("", "embedded"):
         return "embedded"
-    if not text.strip().lower().startswith(("redis", "unix")) or "://" not in text:
-        raise ValueError("expected embedded or a Redis URL such as redis://HOST:PORT")
-    return values.parse_directory(text)
+    # A daemon's HOST:PORT must parse: a router with --prefill may inherit it from KVFERRY_DIRECTORY. Other routers refuse it.
+    try:
+        return values.parse_directory(text)
+    except ValueError:
+        raise ValueError("expected embedded or a Redis URL such as redis://HOST:PORT") from None
 
 
 def _parse_object_url(text: str) -> str:

@@ -30,7 +30,12 @@ class Metric:
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120)
 
 TABLE: tuple[Metric, ...] = (
-    Metric("requests", Kind.COUNTER, ("endpoint", "outcome"), "Finished requests, by outcome: ok, refused, or an error reason."),
+    Metric(
+        "requests",
+        Kind.COUNTER,
+        ("endpoint", "outcome"),
+        "Finished requests, by outcome: ok, too_large, defect (internal error), or an error reason.",
+    ),
     Metric("request_seconds", Kind.HISTOGRAM, ("endpoint", "outcome"), "End-to-end request latency.", _SECONDS),
     Metric("requests_running", Kind.GAUGE, (), "Requests in flight."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),

@@ -93,7 +93,7 @@ def test_spelling_is_accepted_and_reaches_child_processes(line, expected, monkey
         ("router --max-body-bytes 0", "greater than 0"),
         ("router --port 70000", "0 to 65535"),
         ("router --host 0.0.0.0:8000", "without a scheme or port"),
-        ("router --directory redis:6379", "redis://"),
+        ("router --directory redis", "redis://"),
         ("worker --block-tokens 0", "greater than 0"),
         ("worker --dtype fp8", "bfloat16"),
         ("up --pool-bytes 1.5", "needs a unit"),
@@ -127,6 +127,10 @@ def test_blank_variables_are_unset(command, capsys):
     names = [field.name for each, field in FIELDS if each == command and field.default is not dataclasses.MISSING]
     assert read(command, **{f"KVFERRY_{name.upper()}": " \n" for name in names}) == read(command)
     assert capsys.readouterr().err == ""
+
+
+def test_vllm_router_tolerates_the_daemons_directory_variable():
+    assert read("router --prefill http://p --decode http://d", KVFERRY_DIRECTORY="router:7000").prefill == ("http://p",)
 
 
 def test_require_core_zero_is_false():
