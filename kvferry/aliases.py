@@ -20,6 +20,10 @@ MOVED_MODULES: dict[str, str] = {
     # kvferry.kvstore
     # kvferry.router
     # kvferry.transfer
+    "kvferry.transfer.native.twin": "kvferry.transfer.native.fallback",
+    "kvferry.transfer.native.twin.served": "kvferry.transfer.native.fallback.target_link",
+    "kvferry.transfer.native.twin.served_shm": "kvferry.transfer.native.fallback.target_shm",
+    "kvferry.transfer.native.twin.served_tcp": "kvferry.transfer.native.fallback.target_tcp",
     # kvferry.workers
 }
 
@@ -29,6 +33,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     # kvferry.kvstore
     # kvferry.router
     # kvferry.transfer
+    "kvferry.transfer.native.twin.frames": {
+        "MOST_NOTE_BYTES": "kvferry.transfer.native.fallback.frames:MAX_NOTE_BYTES",
+        "MOST_SLICES": "kvferry.transfer.native.fallback.frames:MAX_SLICES",
+        "MOST_SLICE_BYTES": "kvferry.transfer.native.fallback.frames:MAX_SLICE_BYTES",
+    },
     # kvferry.workers
 }
 

@@ -1,8 +1,8 @@
-"""One end of the native API as a process: ``python -m tests.conformance.native_child ROLE IMPLEMENTATION PATH FDS SIZES``.
+"""Runs one endpoint in its own process: ``python -m tests.conformance.native_child ROLE IMPLEMENTATION PATH FDS SIZES``.
 
-FDS: our memory, the peer's memory, our socket and, by shared memory, the ring and its two events. Window 1 is all of our
-memory. A ``target`` prints ``ready``, then for each line of its input the events until now, tags and all. An ``initiator``
-writes all of its memory to the peer, batch after batch, prints ``going`` after the first, and goes on for ever.
+FDS lists the local memory, the peer's memory, the socket and, for shm, the ring and its two eventfds. Window 1 covers all
+local memory. A ``target`` prints ``ready`` and then, for each input line, its pending events as JSON. An ``initiator`` writes
+its whole memory to the peer in an endless loop and prints ``going`` after the first batch.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Two ends of the native API, each by the core or by its twin, and peers made of nothing but sockets and bytes."""
+"""Test harness for the native API: endpoint pairs of either implementation, and raw peers that build frames themselves."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ import pytest
 from kvferry.transfer.native.status import Event, EventKind, Status, TrafficNumber, Verb
 
 PATIENCE = 30.0
-"""Seconds after which something that must happen is taken for lost."""
+"""Timeout in seconds for anything that is expected to happen."""
 
 CORE = "core"
-TWIN = "twin"
-IMPLEMENTATIONS = (TWIN, CORE)
+FALLBACK = "fallback"
+IMPLEMENTATIONS = (FALLBACK, CORE)
 PAIRS = tuple((initiator, target) for initiator in IMPLEMENTATIONS for target in IMPLEMENTATIONS)
 PATHS = ("shm", "tcp")
 NO_TAG = bytes(16)
@@ -47,8 +47,8 @@ Memory = tuple[int, int, int, int, int, bool]
 
 
 def implementation(name: str) -> ModuleType:
-    """Skips the test where the core was not built."""
-    module = "twin" if name == TWIN else "_core"
+    """Import an implementation by name, skipping the test if the core is not built."""
+    module = "fallback" if name == FALLBACK else "_core"
     try:
         return importlib.import_module(f"kvferry.transfer.native.{module}")
     except ImportError as missing:
@@ -60,7 +60,7 @@ def words(*numbers: int) -> Words:
 
 
 def command(kind: int, **fields: Any) -> bytes:
-    """A command as the documents have it, by other code than that under test; all that is not given is zero."""
+    """Encode a command independently of the code under test. Omitted fields are zero, apart from the magic number."""
     f = {
         "first": MAGIC,
         "flags": 0,
@@ -106,16 +106,16 @@ def tcp_sockets() -> tuple[socket.socket, socket.socket]:
 
 
 def until(condition: Callable[[], bool], what: str) -> None:
-    """For what tells nobody when it happens."""
+    """Poll until ``condition`` holds, and fail on timeout."""
     end = time.monotonic() + PATIENCE
     while not condition():
-        assert time.monotonic() < end, f"never: {what}"
+        assert time.monotonic() < end, f"timed out waiting for: {what}"
         time.sleep(0.002)
 
 
 @dataclass
 class Side:
-    """An endpoint with one region, which lies in a sealed file. ``copy_threads``: with 1, slices are placed in their order."""
+    """An endpoint with one region backed by a sealed memfd. With ``copy_threads=1``, slices are copied in order."""
 
     module: ModuleType
     size: int
@@ -136,12 +136,12 @@ class Side:
         return [(0, self.fd, 0, 0, self.size, True)]
 
     def open(self, window: int, *extents: tuple[int, int], epoch: int = EPOCH) -> None:
-        """All of the region where no extents are given."""
+        """Open a window over ``extents``, or over the whole region by default."""
         pairs = np.array(extents or [(0, self.size)], dtype=np.uint64)
         self.endpoint.open_window(window, epoch, self.region, pairs[:, 0].copy(), pairs[:, 1].copy())
 
     def wait(self, kind: EventKind, **fields: Any) -> Event:
-        """The first event like this, now or later. It is taken; others wait in ``seen``."""
+        """Wait for the first matching event and consume it. Other events stay in ``seen``."""
         end = time.monotonic() + PATIENCE
         while True:
             for event in self.seen:
@@ -156,7 +156,7 @@ class Side:
         return self.seen
 
     def close_window(self, window: int) -> None:
-        """Returns when it is quiet."""
+        """Close a window and wait until it has quiesced."""
         if not self.endpoint.close_window(window):
             self.wait(EventKind.QUIET, window=window)
 
@@ -181,12 +181,12 @@ class Pair:
     last_batch: int = 0
     links: list[Any] = field(default_factory=list)
     mends: bool = False
-    """Replace streams that break, as an engine does: giving a batch up within a frame may cost its stream."""
+    """Whether to replace failed streams, as the transfer engine does. Aborting a batch mid-frame can close its stream."""
     spares: list[int] = field(default_factory=list)
-    """Sockets that the target serves already and the link does not have yet, to replace broken ones with."""
+    """Replacement sockets that the target already serves but the link does not use yet."""
 
     def connect(self, streams: int = 2, *, serve: bool = True, max_unacked: int = 8 << 20) -> None:
-        """A link; with ``serve`` the target serves it at once, else it begins with :meth:`serve`."""
+        """Open a link. With ``serve=False``, the target ignores it until :meth:`serve` is called."""
         self.served = 0
         if self.path == "shm":
             near, far = socket.socketpair()
@@ -210,7 +210,7 @@ class Pair:
         return near
 
     def serve(self) -> int:
-        """The target takes what is connected to it and not served yet."""
+        """Hand all pending connections to the target and return its link ID."""
         for sock in self.far:
             if self.path == "shm":
                 assert self.ring is not None
@@ -219,11 +219,11 @@ class Pair:
                 self.served = self.target.endpoint.serve_tcp(self.served, sock.fileno())
             sock.close()
         self.far.clear()
-        self.hang_on()
+        self.close_shm_fds()
         return self.served
 
-    def hang_on(self) -> None:
-        """Let go of descriptors that the endpoints have copies of."""
+    def close_shm_fds(self) -> None:
+        """Close the shm descriptors that the endpoints have duplicated."""
         if self.path == "shm":
             for sock in self.near:
                 sock.close()
@@ -250,7 +250,7 @@ class Pair:
         batch: int | None = None,
         steps: tuple[Words, Words] | None = None,
     ) -> Status:
-        """The number of a batch that is taken is ``last_batch``. ``steps``: local and remote ones."""
+        """Submit a batch and, if it is accepted, store its ID in ``last_batch``. ``steps`` is (local, remote)."""
         number = self.last_batch + 1 if batch is None else batch
         status = self.link.submit(
             number,
@@ -272,7 +272,7 @@ class Pair:
         return Status(status)
 
     def wait(self, *batches: int) -> list[Status]:
-        """How they ended; all that complete meanwhile are kept in ``results``."""
+        """Wait for the batches and return their statuses. Every completion seen meanwhile goes into ``results``."""
         end = time.monotonic() + PATIENCE
         while any(batch not in self.results for batch in batches):
             assert time.monotonic() < end, f"batches {batches} do not end: {self.results}"
@@ -297,30 +297,30 @@ class Pair:
                 self.serve()
 
     def polled(self, seconds: float) -> Pair:
-        """For conditions: itself, after :meth:`poll`."""
+        """Poll and return ``self``, for use in conditions."""
         self.poll(seconds)
         return self
 
     def move(self, verb: Verb, local: Any, remote: Any, lengths: Any, **options: Any) -> Status:
-        """Submit and wait; the status that refuses it is returned all the same."""
+        """Submit a batch and return either its rejection or its final status."""
         status = self.submit(verb, local, remote, lengths, **options)
         return status if status != Status.OK else self.wait(self.last_batch)[0]
 
-    def let_go(self) -> None:
-        """Close what this process holds of the connections beside the endpoints."""
+    def close_fds(self) -> None:
+        """Close the harness's own copies of all connection descriptors."""
         for sock in self.near + self.far:
             sock.close()
         self.near, self.far = [], []
-        self.hang_on()
+        self.close_shm_fds()
 
     def close(self) -> None:
-        self.let_go()
+        self.close_fds()
         self.initiator.close()
         self.target.close()
 
 
 class RawInitiator:
-    """A peer that says whatever it is told to: the initiator's end of a link, with none of the code under test."""
+    """An initiator that sends arbitrary bytes and shares no protocol code with the implementations."""
 
     def __init__(self, path: str, target: Side, size: int = 1 << 20) -> None:
         self.path = path
@@ -340,7 +340,7 @@ class RawInitiator:
         far.close()
 
     def say(self, data: bytes) -> None:
-        """Bytes of the stream, or of the ring from where it is filled to; what the target has closed takes nothing."""
+        """Append raw bytes to the stream or ring, ignoring a connection that the target has closed."""
         if self.path == "tcp":
             try:
                 self.sock.sendall(data)
@@ -360,7 +360,7 @@ class RawInitiator:
         os.eventfd_write(self.sq_event, 1)
 
     def write(self, op: int, extents: Sequence[tuple[int, int, int]], payload: bytes | None = None, **fields: Any) -> None:
-        """A WRITE of (source, destination, length)."""
+        """Send a WRITE whose extents are (source offset, destination offset, length)."""
         total = sum(length for _, _, length in extents)
         options = {"slices": 1, "window": 1, "epoch": EPOCH, "region": self.target.region, "count": len(extents), "nbytes": total}
         options |= {"op": op} | fields
@@ -374,7 +374,7 @@ class RawInitiator:
             self.say(command(WRITE, first=size, **options) + body)
 
     def answer(self) -> tuple[int, int, int, int]:
-        """Kind, status, op, nbytes of the next reply."""
+        """Return (kind, status, op, nbytes) of the next reply."""
         if self.path == "tcp":
             self.sock.settimeout(PATIENCE)
             data = b""
@@ -394,7 +394,7 @@ class RawInitiator:
     def hang_up(self) -> None:
         try:
             self.sock.shutdown(socket.SHUT_RDWR)
-        except OSError:  # the target was quicker
+        except OSError:  # The target closed first.
             return
 
     def close(self) -> None:
@@ -407,7 +407,7 @@ class RawInitiator:
 
 
 class Child:
-    """One end as a process of its own, to be stopped and killed. See ``native_child``."""
+    """An endpoint in a subprocess that tests can stop or kill. See ``native_child``."""
 
     def __init__(self, role: str, implementation: str, path: str, fds: Sequence[int], sizes: Sequence[int]) -> None:
         arguments = [role, implementation, path, ",".join(map(str, fds)), ",".join(map(str, sizes))]
@@ -433,7 +433,7 @@ class Child:
         self.process.send_signal(number)
 
     def stop(self) -> None:
-        """Returns when the last of its threads stands still, which is later than the signal."""
+        """Send SIGSTOP and wait until all threads have actually stopped."""
         self.signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 

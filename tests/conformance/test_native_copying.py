@@ -1,4 +1,4 @@
-"""Copying and checksums, by core and twin, against the obvious."""
+"""Checks the copies and checksums of both implementations against simple references."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SIZE = 1 << 16
 
 @st.composite
 def extents(draw: st.DrawFn) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Disjoint destinations in any order, sources anywhere, lengths that share a factor or none."""
+    """Generate disjoint destinations in any order, arbitrary sources, and lengths with or without a common factor."""
     count = draw(st.integers(0, 100))
     grain = draw(st.sampled_from([1, 1, 8, 64, 256]))
     rng = np.random.default_rng(draw(st.integers(0, 1 << 32)))
@@ -87,11 +87,12 @@ class TestChecksum:
         memory = np.random.default_rng(1).integers(0, 256, SIZE, dtype=np.uint8)
         offsets, lengths = words(5, 100, 0, 40000, 7), words(3, 1000, 0, 20000, 3)
         pieces = [memory[a : a + n].tobytes() for a, n in zip(offsets.tolist(), lengths.tolist(), strict=True)]
-        expected = [xxhash.xxh3_64_intdigest(b"".join(part)) for part in (pieces[:2], [], pieces[2:4])]  # not of the last
+        # The last extent belongs to no group.
+        expected = [xxhash.xxh3_64_intdigest(b"".join(part)) for part in (pieces[:2], [], pieces[2:4])]
         assert module.checksums(memory, offsets, lengths, words(2, 2, 4)) == expected
 
     def test_of_nothing(self, module: Any) -> None:
-        """A value that the algorithm's own documents give."""
+        """The expected value is the published XXH3 digest of empty input."""
         assert module.checksums(np.zeros(1, dtype=np.uint8), words(), words(), words(0)) == [0x2D06800538D394C2]
 
     def test_out_of_bounds(self, module: Any) -> None:

@@ -1,4 +1,4 @@
-"""Batches, streams and links that end before their time: typed, once, and quiet."""
+"""Batches, streams and links that end early report one typed result and stop accessing memory."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvferry.transfer.native.fallback import target_tcp
 from kvferry.transfer.native.status import EventKind, Status, Verb
-from kvferry.transfer.native.twin import served_tcp
 from tests.conformance.conftest import MakePair
 from tests.conformance.native_rig import CORE, EPOCH, PATIENCE, Child, Pair, Side, fill, implementation, tcp_sockets, until, words
 
@@ -25,7 +25,7 @@ MIB = 1 << 20
 ROOT = Path(__file__).parents[2]
 
 
-# Ends that may have helpers, in a process that gets no more threads: none has room for its stack.
+# Runs endpoints with a copy pool in a process where thread creation fails, because the default stack is too large.
 _WITHOUT_THREADS = """
 import ctypes
 import numpy as np
@@ -51,21 +51,21 @@ pair.close()
 
 
 def pages_of(size: int) -> tuple[np.ndarray, np.ndarray]:
-    """Offsets and lengths of the pages of 64 KiB of so much memory."""
+    """Return the offsets and lengths of the 64 KiB pages that cover a buffer."""
     offsets = np.arange(0, size, 65536, dtype=np.uint64)
     return offsets, np.full(len(offsets), 65536, dtype=np.uint64)
 
 
 @pytest.fixture
-def patient_target(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The twin does not give up a link before its last stream is replaced. The core would only when it is asked for events."""
-    monkeypatch.setattr(served_tcp, "_ORPHAN_SECONDS", PATIENCE)
+def long_reconnect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend the fallback's reconnect timeout. The core applies its own only while ``events`` is being called."""
+    monkeypatch.setattr(target_tcp, "_RECONNECT_SECONDS", PATIENCE)
 
 
 class TestCancel:
-    @pytest.mark.usefixtures("patient_target")
+    @pytest.mark.usefixtures("long_reconnect_timeout")
     def test_nothing_of_a_cancelled_write_counts(self, make_pair: MakePair) -> None:
-        """The source changes after: what arrives of it by then or later is of before, and the batch never arrives."""
+        """Source bytes modified after a cancellation are never accepted, and the batch never arrives."""
         pair = make_pair(32 * MIB, serve=False, streams=1)
         pair.mends = True
         pair.target.open(1)
@@ -85,7 +85,7 @@ class TestCancel:
         if pair.path == "tcp":
             assert not (pair.target.memory[:first] == 0xBB).any()
 
-    @pytest.mark.usefixtures("patient_target")
+    @pytest.mark.usefixtures("long_reconnect_timeout")
     def test_cancelled_in_the_middle(self, make_pair: MakePair) -> None:
         pair = make_pair(64 * MIB)
         pair.mends = True
@@ -126,7 +126,7 @@ class TestCancel:
         assert list(pair.results) == [1, 2]
 
     def test_hundreds_cancelled_while_nobody_serves(self, make_pair: MakePair) -> None:
-        """More than there are slots to say so in."""
+        """Cancel more batches than the ring has cancellation slots."""
         pair = make_pair(serve=False)
         pair.mends = True
         pair.target.open(1)
@@ -145,7 +145,7 @@ class TestCancel:
         assert arrived.nbytes == 1
         if pair.path == "shm":
             assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
-        else:  # small ones were on their way whole, with what was their source then
+        else:  # Small batches were already sent in full, with the original source bytes.
             assert not (pair.target.memory[:5000] == 2).any()
 
     def test_poll_returns_when_woken(self, pair: Pair) -> None:
@@ -159,13 +159,13 @@ class TestCancel:
 
 @pytest.mark.parametrize("path", ["shm"])
 def test_a_batch_that_is_larger_than_the_ring_wakes_who_waits_for_its_end(pair: Pair) -> None:
-    """That one puts the rest into the ring."""
+    """The polling thread must submit the slices that did not fit."""
     pair.target.open(1)
-    pages = 100_000  # 24 bytes each, in a ring of 1 MiB
+    pages = 100_000  # Each takes 24 bytes of a 1 MiB ring.
     offsets = np.arange(pages, dtype=np.uint64)[::-1] * 8
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(pair.link.poll, PATIENCE)
-        time.sleep(0.05)  # until it sleeps, which nothing tells
+        time.sleep(0.05)  # Let the poller fall asleep; there is no signal for that.
         assert pair.submit(Verb.WRITE, offsets, offsets, np.full(pages, 4, np.uint64)) is Status.OK
         ((_, status, nbytes, _),) = waiting.result(PATIENCE / 2)
     assert (Status(status), nbytes) == (Status.OK, 4 * pages)
@@ -193,7 +193,7 @@ class TestDeadline:
 
 @pytest.fixture
 def sides(implementations: tuple[str, str], path: str) -> Iterator[tuple[Side, Side, list[int], list[int], list[int]]]:
-    """Both memories; descriptors of the near and of the far end of a connection, and of a ring. One end is for a child."""
+    """Create both sides' memory and the descriptors of a connection and a ring. One end is meant for a child process."""
     initiator, target = map(implementation, implementations)
     size = 64 * MIB
     ends = Side(initiator, size), Side(target, size)
@@ -209,8 +209,8 @@ def sides(implementations: tuple[str, str], path: str) -> Iterator[tuple[Side, S
         os.close(fd)
 
 
-def let_go(fds: list[int]) -> None:
-    """From now on the child's only, so that its death is seen."""
+def close_fds(fds: list[int]) -> None:
+    """Close this process's copies of the child's descriptors, so that the child's death is detected."""
     nothing = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     for fd in fds:
         os.dup2(nothing, fd, inheritable=False)
@@ -221,14 +221,14 @@ Sides = tuple[Side, Side, list[int], list[int], list[int]]
 
 
 class TestPeersOfTheirOwn:
-    """The other end is a process that is stopped or killed."""
+    """The peer is a separate process that is stopped or killed."""
 
     @pytest.fixture
     def target_child(self, sides: Sides, implementations: tuple[str, str], path: str) -> Iterator[tuple[Pair, Child]]:
-        """A pair whose target's endpoint idles here, while a child serves its memory."""
+        """Build a pair whose target memory is served by a child process while the local target endpoint stays idle."""
         initiator, target, near, far, ring = sides
         child = Child("target", implementations[1], path, [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
-        let_go(far)
+        close_fds(far)
         pair = Pair(path, initiator, target)
         assert child.line() == "ready"
         if path == "shm":
@@ -256,7 +256,7 @@ class TestPeersOfTheirOwn:
         assert 0.45 < time.monotonic() - begun < PATIENCE / 2, "the deadline is kept whatever the peer does"
         pair.initiator.memory[:first] = 0xBB
         child.signal(signal.SIGCONT)
-        assert pair.move(Verb.WRITE, [first], [first], [MIB], tag=b"2" * 16) is Status.OK, "the link goes on"
+        assert pair.move(Verb.WRITE, [first], [first], [MIB], tag=b"2" * 16) is Status.OK, "the link must stay usable"
         child.say("events")
         tags = [bytes.fromhex(tag) for kind, _, tag, *_ in json.loads(child.line()) if kind == EventKind.ARRIVED]
         assert tags == [b"0" * 16, b"2" * 16]
@@ -265,7 +265,7 @@ class TestPeersOfTheirOwn:
             assert not (pair.target.memory[:first] == 0xBB).any()
 
     def test_reads_while_it_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
-        """Shared memory is read without it; by TCP it is missed, at the deadline."""
+        """Shared-memory reads do not need the target to run, whereas TCP reads hit their deadline."""
         pair, child = target_child
         fill(pair.target.memory, 5)
         child.stop()
@@ -278,7 +278,7 @@ class TestPeersOfTheirOwn:
     def test_it_is_killed_within_a_batch(self, target_child: tuple[Pair, Child]) -> None:
         pair, child = target_child
         pair.initiator.memory[:] = 0xAA
-        child.stop()  # so that it is within one for certain
+        child.stop()  # Ensures that the kill happens mid-batch.
         offsets, lengths = pages_of(40 * MIB)
         assert pair.submit(Verb.WRITE, offsets, offsets, lengths) is Status.OK
         pair.poll(0.05)
@@ -287,7 +287,7 @@ class TestPeersOfTheirOwn:
         if pair.path == "shm":
             assert pair.wait(1) == [Status.PEER_LOST]
             assert pair.link.ended
-        else:  # a stream may come back, so the link waits for its owner's decision
+        else:  # A stream may reconnect, so the link stays open until its owner ends it.
             broken = 0
             while broken < 2:
                 pair.poll(PATIENCE)
@@ -303,7 +303,7 @@ class TestPeersOfTheirOwn:
     @pytest.mark.parametrize("implementations", [(CORE, CORE)])
     @pytest.mark.parametrize("path", ["shm"])
     def test_no_read_counts_once_it_is_killed(self, sides: Sides) -> None:
-        """Though its end of the connection stays open, as where it has forked."""
+        """This holds even if the target's socket stays open, as it does after a fork."""
         initiator, target, near, far, ring = sides
         child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
         try:
@@ -324,7 +324,7 @@ class TestPeersOfTheirOwn:
         child = Child(
             "initiator", implementations[0], path, [initiator.fd, target.fd, *near, *ring], [initiator.size, target.size]
         )
-        let_go(near)
+        close_fds(near)
         try:
             if path == "shm":
                 served = target.endpoint.serve_shm(far[0], *ring, initiator.memories)
@@ -439,7 +439,7 @@ class TestStreams:
         assert (broken, pair.link.broken_streams(), pair.link.streams) == (1, 0, 2)
         assert not any(event.kind in (EventKind.ARRIVED, EventKind.LINK_ENDED) for event in pair.target.look(0.6))
 
-    @pytest.mark.usefixtures("patient_target")
+    @pytest.mark.usefixtures("long_reconnect_timeout")
     @pytest.mark.parametrize("verb", Verb)
     def test_the_only_one_breaks_and_another_is_added(self, make_pair: MakePair, verb: Verb) -> None:
         pair = make_pair(64 * MIB, streams=1)
@@ -479,7 +479,7 @@ class TestStreams:
             pair.target.endpoint.serve_tcp(pair.served, far.fileno())
 
     def test_breaks_over_and_over(self, make_pair: MakePair) -> None:
-        """Each slice counts once, however often it is sent."""
+        """Each slice is counted once, however often it is retransmitted."""
         pair = make_pair(32 * MIB, streams=2)
         fill(pair.initiator.memory, 1)
         pair.target.open(1)

@@ -1,4 +1,4 @@
-"""A peer that breaks the protocol loses its link and nothing else: no byte outside a window changes, the endpoint goes on."""
+"""A protocol violation closes only that peer's link. No byte outside a window changes, and the endpoint keeps serving."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ from tests.conformance.native_rig import (
 )
 
 SIZE = 1 << 20
-INSIDE = (1 << 16, 1 << 16)  # the window of these tests: offset, length
-ELSEWHERE = INSIDE[0] + 4096  # within it, and not where an honest peer writes beside
-MOST_REMEMBERED = 4096  # batches that are over, of which a target knows how
-SOON = 5.0  # half of what a target waits for the rest of a frame
+INSIDE = (1 << 16, 1 << 16)  # Offset and length of the test window.
+ELSEWHERE = INSIDE[0] + 4096  # Inside the window, but clear of the well-behaved peer's writes.
+HISTORY_SIZE = 4096  # The number of finished batches whose result a target remembers.
+SOON = 5.0  # Half of the target's frame timeout.
 MakeRaw = Callable[[], RawInitiator]
 
 
 @pytest.fixture
 def make_raw(side: Side, path: str) -> Iterator[MakeRaw]:
-    """Peers of ``side``, where window 1 is open and all memory is known."""
+    """Provide raw initiators for ``side``, which has window 1 open and known memory contents."""
     fill(side.memory, 1)
     side.open(1, INSIDE)
     made: list[RawInitiator] = []
@@ -77,7 +77,7 @@ def outside(side: Side) -> bytes:
 
 
 def still_works(side: Side, raw: RawInitiator) -> None:
-    """An honest peer beside, with the bytes that the documents describe."""
+    """Check that the target still serves a well-behaved peer."""
     raw.write(1, [(0, INSIDE[0], 1000)])
     assert raw.answer()[:3] == (ACK, Status.OK, 1)
     side.wait(EventKind.ARRIVED, link=raw.served)
@@ -87,11 +87,11 @@ def still_works(side: Side, raw: RawInitiator) -> None:
 def ended(side: Side, raw: RawInitiator, status: Status = Status.MALFORMED) -> None:
     event = side.wait(EventKind.LINK_ENDED, link=raw.served)
     assert event.status == status, event
-    assert event.data, "it says why"
+    assert event.data, "the event must include a reason"
 
 
 def test_honest_bytes(side: Side, raw: RawInitiator) -> None:
-    """So that the other tests fail for the reason they name."""
+    """Control case: valid raw frames succeed, so the other tests see failures for the intended reason."""
     still_works(side, raw)
     raw.write(2, [(0, 0, 1)])
     assert raw.answer()[:3] == (ACK, Status.OUTSIDE_WINDOW, 2)
@@ -161,7 +161,7 @@ def test_a_slice_counts_once(side: Side, raw: RawInitiator) -> None:
 
 @pytest.mark.parametrize("path", ["tcp"])
 def test_a_slice_that_came_again_is_changed_no_more_by_its_first_stream(side: Side, raw: RawInitiator) -> None:
-    """Which broke, as its initiator knows and the target does not yet."""
+    """The initiator knows that the first stream has failed, but the target does not know yet."""
     begin, length = INSIDE[0], 1000
     raw.write(1, [(0, begin, length)], payload=b"\1" * 500)
     until(lambda: side.memory[begin] == 1, "the first bytes")
@@ -172,7 +172,7 @@ def test_a_slice_that_came_again_is_changed_no_more_by_its_first_stream(side: Si
         raw.write(1, [(0, begin, length)])
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
         assert side.wait(EventKind.ARRIVED, link=raw.served).nbytes == length
-        with contextlib.suppress(ConnectionError):  # the target may have hung up
+        with contextlib.suppress(ConnectionError):  # The target may have disconnected.
             first.sendall(b"\1" * 500)
             first.settimeout(PATIENCE)
             first.recv(1)
@@ -181,7 +181,7 @@ def test_a_slice_that_came_again_is_changed_no_more_by_its_first_stream(side: Si
 
 @pytest.mark.parametrize("path", ["tcp"])
 def test_a_number_that_is_used_again_while_a_slice_comes(side: Side, make_raw: MakeRaw) -> None:
-    """The slice is the 1,000th of a batch that is forgotten meanwhile; the next of that number has two."""
+    """Slice 1,000 is still arriving when its batch is evicted and a two-slice batch reuses the op."""
     raw, honest = make_raw(), make_raw()
     begin, length = INSIDE[0], 1000
     raw.write(1, [(0, begin, length)], payload=b"\1" * 500, slice=999, slices=1000)
@@ -192,21 +192,21 @@ def test_a_number_that_is_used_again_while_a_slice_comes(side: Side, make_raw: M
             side.endpoint.serve_tcp(raw.served, far.fileno())
         raw.write(1, [(0, 0, 1)], slices=1000)
         assert raw.answer()[:3] == (ACK, Status.OUTSIDE_WINDOW, 1)
-        for op in range(2, 2 + MOST_REMEMBERED):
+        for op in range(2, 2 + HISTORY_SIZE):
             raw.write(op, [(0, 0, 1)])
             assert raw.answer()[:3] == (ACK, Status.OUTSIDE_WINDOW, op)
         raw.write(1, [(0, begin + length, 1)], slices=2)
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
         first.sendall(b"\1" * 500)
         first.settimeout(PATIENCE)
-        with contextlib.suppress(ConnectionError):  # the target may have hung up
+        with contextlib.suppress(ConnectionError):  # The target may have disconnected.
             first.recv(1)
     assert not any(event.kind == EventKind.ARRIVED for event in side.look())
     still_works(side, honest)
 
 
 def test_overflowing_extents(side: Side, raw: RawInitiator) -> None:
-    """Sums of 64 bits that come out small."""
+    """Offset plus length wraps around 64 bits to a small value."""
     before = side.memory.copy()
     top = 1 << 64
     for op, (to, length) in enumerate([(top - 8, 16), (top - 1, 1), (INSIDE[0] + (1 << 63), 8), (top - 65536, 65536)], 1):
@@ -216,7 +216,7 @@ def test_overflowing_extents(side: Side, raw: RawInitiator) -> None:
 
 
 def test_a_window_closed_within_a_payload(side: Side, path: str, make_raw: MakeRaw) -> None:
-    """Quiet comes within a second or so, whether or not the rest of the payload ever does."""
+    """The window quiesces within about a second, even if the rest of the payload never arrives."""
     if path == "shm":
         pytest.skip("there is no payload")
     raw = make_raw()
@@ -232,7 +232,7 @@ def test_a_window_closed_within_a_payload(side: Side, path: str, make_raw: MakeR
 
 
 def test_a_region_given_up_within_a_payload(side: Side, path: str, make_raw: MakeRaw) -> None:
-    """It is refused while the payload may land, and never written after."""
+    """Deregistration fails while the payload can still be written, and nothing is written once it succeeds."""
     if path == "shm":
         pytest.skip("there is no payload")
     raw = make_raw()
@@ -276,13 +276,13 @@ class TestStreams:
         assert (side.memory[begin : begin + length] == 0xEE).all()
 
     def test_an_arrival_is_told_while_the_next_payload_is_waited_for(self, side: Side, make_raw: MakeRaw) -> None:
-        """That may stall for long: a lost packet, a stopped initiator."""
+        """The next payload can stall for a long time, for example after packet loss or when the initiator is stopped."""
         raw = make_raw()
         frames = io.BytesIO()
         for op, size in ((1, 100), (2, 5000)):
             fields = {"slices": 1, "window": 1, "epoch": EPOCH, "region": side.region, "count": 1, "nbytes": size}
             frames.write(command(WRITE, op=op, **fields) + struct.pack("<QQ", INSIDE[0], size) + bytes(size))
-        with ThreadPoolExecutor(1) as threads:  # nobody looks for events in between: they are to wake who waits for them
+        with ThreadPoolExecutor(1) as threads:  # One blocking call, so the arrival has to wake it.
             told = threads.submit(side.endpoint.events, PATIENCE)
             raw.say(frames.getvalue()[:-1000])
             (event,) = told.result(SOON)
@@ -290,10 +290,10 @@ class TestStreams:
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
 
     def test_a_batch_that_comes_again_is_known_until_its_slot_is_another_s(self, side: Side, make_raw: MakeRaw) -> None:
-        """Its answer was lost with a stream that took long to break, while others carried thousands."""
+        """The ACK was lost on a stream that was slow to fail, while other streams carried thousands of batches."""
         raw = make_raw()
         begin = INSIDE[0]
-        for op in (op for op in range(1, 2 * MOST_REMEMBERED) if op == 1 or op % 256 != 1):
+        for op in (op for op in range(1, 2 * HISTORY_SIZE) if op == 1 or op % 256 != 1):
             raw.write(op, [(0, begin, 1)])
             assert raw.answer()[:3] == (ACK, Status.OK, op)
         arrived = [event for event in side.look() if event.kind == EventKind.ARRIVED]
@@ -302,10 +302,10 @@ class TestStreams:
         assert [event for event in side.look() if event.kind == EventKind.ARRIVED] == arrived
 
     def test_reads_that_nobody_takes(self, side: Side, make_raw: MakeRaw) -> None:
-        """Replies are bounded: the target stops reading commands, and others are served."""
+        """The reply queue is bounded: the target stops reading this peer's commands and keeps serving others."""
         raw, honest = make_raw(), make_raw()
         raw.sock.setblocking(False)
-        most = INSIDE[0]  # and not what the other one writes meanwhile
+        most = INSIDE[0]  # Excludes the range that the other peer writes concurrently.
         one = command(READ, op=1, slices=1, region=side.region, count=1, nbytes=most) + struct.pack("<QQ", 0, most)
         sent = 0
         try:
@@ -313,7 +313,7 @@ class TestStreams:
                 sent += raw.sock.send(one * 1000)
         except BlockingIOError:
             still_works(side, honest)
-        assert sent < 256 << 20, "commands were taken without end, and none of their answers"
+        assert sent < 256 << 20, "the target kept reading commands although its replies were not consumed"
 
     @pytest.mark.parametrize("seed", range(30))
     def test_random_bytes(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
@@ -328,7 +328,7 @@ class TestStreams:
 
 
 def _nonsense(rng: random.Random, region: int) -> bytes:
-    """Random bytes, or commands of which some fields are random."""
+    """Generate random bytes, or commands with some random fields."""
     if rng.random() < 0.2:
         return rng.randbytes(rng.randrange(1, 5000))
     said = b""
@@ -407,16 +407,16 @@ class TestRings:
         still_works(side, honest)
 
     def test_more_commands_than_answers_are_taken(self, side: Side, make_raw: MakeRaw) -> None:
-        """An initiator that takes none stops being served, or is cut off; others go on."""
+        """An initiator that consumes no replies is stalled or disconnected, without affecting other peers."""
         raw, honest = make_raw(), make_raw()
         for op in range(1, raw.cq_entries + 100):
             raw.write(op, [(0, ELSEWHERE, 1)])
-            if op % 1000 == 0:  # the ring has room for so many
+            if op % 1000 == 0:  # This many commands fit in the ring.
                 until(lambda: struct.unpack_from("<Q", raw.ring, 128)[0] == raw.head or bool(side.look()), "they are taken")
         still_works(side, honest)
 
     def test_a_source_that_changes_its_size(self, side: Side, make_raw: MakeRaw) -> None:
-        """A file that is no sealed memory is not mapped, or cutting it does not kill."""
+        """An unsealed file is either rejected or safe to truncate."""
         near, far = socket.socketpair()
         ring = side.module.create_ring()
         fd = os.memfd_create("unsealed", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
@@ -456,7 +456,7 @@ class TestRings:
         struct.pack_into("<Q", raw.ring, 512 + 8 * 2, 2)
         raw.write(1, [(0, INSIDE[0], 8)])
         raw.write(2, [(0, INSIDE[0], 8)])
-        raw.write(258, [(0, INSIDE[0], 8)])  # of the same slot
+        raw.write(258, [(0, INSIDE[0], 8)])  # Uses the same cancellation slot.
         assert [raw.answer()[1:3] for _ in range(3)] == [(Status.OK, 1), (Status.CANCELLED, 2), (Status.OK, 258)]
         side.look(0.05)
         assert sum(event.kind == EventKind.ARRIVED for event in side.seen) == 2
@@ -498,17 +498,17 @@ class TestRings:
 
 
 class TestTargets:
-    """A target that answers nonsense: the initiator's link ends, its batches complete, its memory is whole."""
+    """When a target sends invalid replies, the link ends, its batches complete and the initiator's memory stays intact."""
 
     @pytest.fixture
     def victim(self, side: Side, path: str) -> Iterator[tuple[Pair, socket.socket, int]]:
-        """A link whose target is the test: its socket, and the ring."""
+        """Provide a link together with its socket and ring, so that the test can act as the target."""
         pair = Pair(path, side, side)
         pair.connect(streams=1, serve=False)
         pair.links.clear()
         ring = os.dup(pair.ring[0]) if pair.ring else -1
         yield pair, pair.far[0], ring
-        pair.let_go()
+        pair.close_fds()
         if ring >= 0:
             os.close(ring)
 
@@ -521,7 +521,7 @@ class TestTargets:
         again.connect()
         again.initiator.open(1)
         assert again.move(Verb.WRITE, [0], [1000], [100]) is Status.OK
-        again.let_go()
+        again.close_fds()
 
     @pytest.mark.parametrize(
         "reply",
@@ -582,7 +582,7 @@ class TestTargets:
 
     @pytest.mark.parametrize("path", ["shm"])
     def test_a_target_that_cuts_its_file(self, victim: tuple[Pair, socket.socket, int], side: Side) -> None:
-        """A region that is a file is read by system call; cut, its bytes are lost, and nobody is killed."""
+        """File regions are read with system calls, so truncation causes SOURCE_LOST instead of SIGBUS."""
         near, far = socket.socketpair()
         ring = side.module.create_ring()
         fd = os.memfd_create("unsealed", os.MFD_CLOEXEC)
@@ -605,7 +605,7 @@ class TestTargets:
 
 @pytest.mark.parametrize("path", ["shm"])
 def test_memory_of_a_process(side: Side, path: str) -> None:
-    """Where both ends share no file, the kernel copies from process to process: here from this one to itself."""
+    """Without a shared file, reads use ``process_vm_readv``. Here the process reads from itself."""
     theirs = np.random.default_rng(2).integers(0, 256, SIZE, dtype=np.uint8)
     memories = [(2, -1, os.getpid(), theirs.ctypes.data, SIZE, True)]
     near, far = socket.socketpair()

@@ -1,4 +1,4 @@
-"""Nothing is left behind: memory, descriptors and threads are as many after thousands of uses as before."""
+"""Memory use, descriptors and threads stay flat over thousands of operations."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def threads() -> int:
 
 
 def stays_flat(step: Callable[[int], None], rounds: int, warm: int) -> None:
-    """Each round may leave 40 bytes at most beside what is bounded, and no descriptor or thread."""
+    """Assert that, after warm-up, each round leaks at most 40 bytes and no descriptor or thread."""
     for number in range(warm):
         step(number)
     before = held_bytes(), descriptors(), threads()
@@ -51,7 +51,7 @@ def one_batch(pair: Pair, number: int) -> None:
 def test_ten_thousand_batches(make_pair: MakePair) -> None:
     pair = make_pair()
     pair.target.open(1)
-    stays_flat(lambda number: one_batch(pair, number), 10_000, 5_000)  # the last 4,096 are remembered
+    stays_flat(lambda number: one_batch(pair, number), 10_000, 5_000)  # The target remembers 4,096 batches.
 
 
 def test_refused_and_cancelled_ones(make_pair: MakePair) -> None:
@@ -71,7 +71,7 @@ def test_refused_and_cancelled_ones(make_pair: MakePair) -> None:
 
 
 def test_windows(make_pair: MakePair) -> None:
-    """Opened, written and closed; a link does not remember them for ever."""
+    """A link eventually forgets the closed windows that it wrote to."""
     pair = make_pair()
 
     def step(number: int) -> None:
@@ -87,7 +87,7 @@ def test_windows(make_pair: MakePair) -> None:
 
 
 def test_hundreds_of_links(make_pair: MakePair) -> None:
-    """The target's end hears of each end; half of them are dropped by it."""
+    """The target reports the end of every link, and drops half of them itself."""
     pair = make_pair(connect=False)
     pair.target.open(1)
 
@@ -100,7 +100,7 @@ def test_hundreds_of_links(make_pair: MakePair) -> None:
         else:
             pair.target.endpoint.drop(pair.served)
             pair.link.end()
-        pair.let_go()
+        pair.close_fds()
         pair.target.wait(EventKind.LINK_ENDED, link=pair.served)
         pair.target.seen.clear()
         pair.results.clear()
@@ -121,7 +121,7 @@ def test_endpoints(make_pair: MakePair) -> None:
 
 
 def test_an_idle_pair_uses_no_processor(make_pair: MakePair) -> None:
-    """At most half a percent of one, over a second: nobody spins, and what naps naps long."""
+    """An idle pair neither spins nor polls frequently: it uses at most 0.5% of a CPU over one second."""
     pair = make_pair()
     pair.target.open(1)
     assert pair.move(Verb.WRITE, [0], [0], [100]) is Status.OK

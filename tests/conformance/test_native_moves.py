@@ -1,4 +1,4 @@
-"""Bytes move where they were sent, and nowhere else: the native API between core and twin, by shared memory and TCP."""
+"""Transfers modify exactly their destination, for every pairing of core and fallback over shared memory and TCP."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TAG = bytes(range(16))
 
 @pytest.fixture
 def filled(pair: Pair) -> Pair:
-    """Random bytes on both sides; window 1 is all of the target."""
+    """Fill both sides with random bytes and open window 1 over the whole target."""
     fill(pair.initiator.memory, 1)
     fill(pair.target.memory, 2)
     pair.target.open(1)
@@ -24,7 +24,7 @@ def filled(pair: Pair) -> Pair:
 
 
 def expected(pair: Pair, verb: Verb, local: Words, remote: Words, lengths: Words) -> tuple[np.ndarray, np.ndarray]:
-    """Both memories after the batch, byte by byte as anybody would do it."""
+    """Compute both sides' expected memory after a batch with a naive reference copy."""
     ours, theirs = pair.initiator.memory.copy(), pair.target.memory.copy()
     for a, b, n in zip(local.tolist(), remote.tolist(), lengths.tolist(), strict=True):
         if verb is Verb.WRITE:
@@ -99,7 +99,7 @@ class TestMoves:
     @given(data=st.data())
     @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
     def test_random_extents(self, filled: Pair, verb: Verb, data: st.DataObject) -> None:
-        """Destinations are cut from a random order of pieces, sources are anywhere."""
+        """Destinations are disjoint and shuffled; sources are arbitrary."""
         size = 1 << 20
         count = data.draw(st.integers(1, 60))
         rng = np.random.default_rng(data.draw(st.integers(0, 1 << 32)))
@@ -123,7 +123,7 @@ def test_an_extent_of_many_slices(make_pair: MakePair, verb: Verb) -> None:
 
 @pytest.mark.parametrize("verb", Verb)
 def test_more_than_a_million_extents_in_one_batch(make_pair: MakePair, verb: Verb) -> None:
-    """One more than a link may have under way otherwise: an idle link takes any size."""
+    """An idle link accepts a batch that exceeds the usual limit on in-flight extents."""
     count = (1 << 20) + 1
     pair = make_pair(count * 16)
     fill(pair.initiator.memory, 1)
@@ -166,7 +166,7 @@ def test_both_ways_at_once(make_pair: MakePair) -> None:
     there = make_pair()
     back = Pair(there.path, there.target, there.initiator)
     back.connect()
-    back.let_go()
+    back.close_fds()
     fill(there.initiator.memory, 1)
     fill(there.target.memory, 2)
     ours, theirs = there.initiator.memory.copy(), there.target.memory.copy()
@@ -266,7 +266,7 @@ def test_an_urgent_batch_goes_before_what_was_submitted_in_the_background(make_p
 
 @pytest.mark.parametrize("traffic", [TrafficNumber.STORE, TrafficNumber.BACKGROUND])
 def test_no_class_of_traffic_is_starved(make_pair: MakePair, traffic: TrafficNumber) -> None:
-    """One slice of it, while there are always some of each other class."""
+    """One slice of a class completes while the other classes are continuously backlogged."""
     pair = make_pair(201 << 20, streams=1, serve=False, copy_threads=1)
     pair.target.open(1)
     places = words(*range(0, 201 << 20, 1 << 20))

@@ -1,4 +1,4 @@
-"""What must not move does not: by the native API, whatever implements either end, on every path."""
+"""Invalid transfers are rejected, for every pairing of core and fallback over shared memory and TCP."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OUTSIDE = {Status.OUT_OF_RANGE, Status.OUTSIDE_WINDOW}
 
 
 class TestSubmit:
-    """What the initiator's end knows by itself: nothing is taken."""
+    """Errors that the initiator detects locally, so that the batch is never queued."""
 
     @pytest.mark.parametrize(
         ("offset", "length"),
@@ -37,7 +37,7 @@ class TestSubmit:
 
     @pytest.mark.parametrize("verb", Verb)
     def test_neighbours_whose_lengths_add_up_past_all_numbers(self, pair: Pair, verb: Verb) -> None:
-        """The second begins where the first ends, and both together have 10 bytes, counted in 64 bits."""
+        """The extents are adjacent, and their lengths add up to 10 modulo 2**64."""
         pair.target.open(1)
         assert pair.submit(verb, [100, 50], [100, 50], [(1 << 64) - 50, 60]) is Status.OUT_OF_RANGE
         self.still_works(pair)
@@ -67,7 +67,7 @@ class TestSubmit:
     def test_a_number_under_way(self, make_pair: MakePair) -> None:
         pair = make_pair(serve=False)
         assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.OK
-        with pytest.raises(ValueError, match="under way"):
+        with pytest.raises(ValueError, match="already in flight"):
             pair.submit(Verb.WRITE, [0], [0], [8], batch=1)
 
     @pytest.mark.parametrize("wrong", [{"batch": 0}, {"tag": bytes(15)}, {"traffic": 3}])
@@ -76,7 +76,7 @@ class TestSubmit:
             pair.submit(Verb.WRITE, [0], [0], [8], **wrong)
         with pytest.raises(ValueError, match=r"."):
             pair.submit(Verb.WRITE, [0, 1], [0], [8])
-        with pytest.raises(ValueError, match="as many steps"):
+        with pytest.raises(ValueError, match="remote_steps must have the same size"):
             pair.submit(Verb.WRITE, [0], [0], [8], steps=(words(0, 8), words(0)))
 
     @pytest.mark.parametrize("verb", Verb)
@@ -95,7 +95,7 @@ class TestSubmit:
 
 
 class TestTarget:
-    """What the target's end refuses: the batch completes with it, and both memories are as before."""
+    """Errors that the target detects. The batch completes with the error and neither side's memory changes."""
 
     def refused(self, pair: Pair, among: set[Status], verb: Verb, *batch: list[int], **options: Any) -> None:
         fill(pair.initiator.memory, 1)
@@ -106,12 +106,12 @@ class TestTarget:
         assert status in among
         np.testing.assert_array_equal(pair.initiator.memory, ours)
         np.testing.assert_array_equal(pair.target.memory, theirs)
-        if verb is Verb.WRITE and pair.last_batch > taken:  # not refused at once by the initiator's own end
+        if verb is Verb.WRITE and pair.last_batch > taken:  # The initiator did not reject it locally.
             assert pair.target.endpoint.refused[status] > before[status]
             assert pair.results[pair.last_batch][1] == 0
         assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
         pair.target.open(99)
-        assert pair.move(Verb.WRITE, [0], [0], [SIZE], window=99) is Status.OK, "the link goes on"
+        assert pair.move(Verb.WRITE, [0], [0], [SIZE], window=99) is Status.OK, "the link must stay usable"
         np.testing.assert_array_equal(pair.target.memory, ours)
 
     @pytest.mark.parametrize(("offset", "length"), [(SIZE - 9, 10), (SIZE, 1), (1 << 63, 8), ((1 << 64) - 9, 8)])
@@ -170,13 +170,13 @@ class TestTarget:
         ids=str,
     )
     def test_outside_the_window_by_a_byte(self, pair: Pair, extents: list[tuple[int, int]]) -> None:
-        """Not even what is inside is written: a slice is checked whole before a byte of it is placed."""
+        """The part inside the window is not written either, because a slice is validated before any of it is copied."""
         pair.target.open(1, (1000, 1000), (3000, 1000))
         offsets, lengths = (list(column) for column in zip(*extents, strict=True))
         self.refused(pair, {Status.OUTSIDE_WINDOW}, Verb.WRITE, [0] * len(offsets), offsets, lengths)
 
     def test_outside_a_window_of_pages(self, pair: Pair) -> None:
-        """Every other page of 4 KiB, which implementations keep otherwise than odd extents."""
+        """The window covers every other 4 KiB page, which the core stores as a bitmap instead of a sorted list."""
         pair.target.open(1, *((page * 4096, 4096) for page in range(0, 64, 2)))
         fill(pair.initiator.memory, 1)
         assert pair.move(Verb.WRITE, [0], [4096 * 2], [4096]) is Status.OK
@@ -194,7 +194,7 @@ class TestTarget:
         np.testing.assert_array_equal(pair.target.memory[1000:3000], pair.initiator.memory[:2000])
 
     def test_only_slices_inside_are_written_of_a_large_batch(self, make_pair: MakePair) -> None:
-        """The batch fails, never arrives, and nothing outside is written."""
+        """The batch fails, no arrival is reported, and nothing outside the window is written."""
         pair = make_pair(8 << 20)
         half = 4 << 20
         pair.target.open(1, (0, half))
@@ -207,15 +207,15 @@ class TestTarget:
     def test_a_region_that_is_not_for_reading(self, pair: Pair) -> None:
         secret = np.full(SIZE, 7, dtype=np.uint8)
         region = pair.target.endpoint.register(secret, remote_read=False)
-        if pair.path == "shm":  # the initiator hears of it with the greeting
-            pair.let_go()
+        if pair.path == "shm":  # The initiator learns this from the handshake.
+            pair.close_fds()
             memories = [*pair.target.memories, (0, pair.target.fd, 0, 0, SIZE, False)]
             pair.link = connect_with(pair, memories)
         self.refused(pair, {Status.NOT_READABLE}, Verb.READ, [0], [0], [8], remote_region=region)
 
 
 def connect_with(pair: Pair, memories: list[Any]) -> Any:
-    """A link by shared memory, served, whose initiator was told of ``memories``."""
+    """Open and serve a shared-memory link whose initiator sees ``memories`` as the target's regions."""
     near, far = socket.socketpair()
     ring = pair.initiator.module.create_ring()
     link = pair.initiator.endpoint.connect_shm(near.fileno(), *ring, memories)
@@ -229,7 +229,7 @@ def connect_with(pair: Pair, memories: list[Any]) -> Any:
 
 class TestBounds:
     def test_busy_is_a_value_and_later_there_is_room(self, make_pair: MakePair) -> None:
-        """A link takes 1024 batches; nobody serves it yet, so none ends."""
+        """A link queues up to 1024 batches. None completes, because the target is not serving yet."""
         pair = make_pair(serve=False)
         pair.target.open(1)
         fill(pair.initiator.memory, 1)
@@ -276,7 +276,7 @@ class TestWindows:
         side.open(1)
 
     def test_a_window_of_a_few_pages_far_apart_is_small(self, module: Any) -> None:
-        """One of them is not full, so that nothing but its rows divides all of them."""
+        """One page is partly filled, which shrinks the common granule to a single token's row."""
         size, count = 64 << 30, 400
         sparse = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ)
         address = np.frombuffer(sparse, dtype=np.uint8).ctypes.data
@@ -312,11 +312,11 @@ class TestDeregister:
         assert gone() is None
         with pytest.raises(ValueError, match=r"."):
             endpoint.deregister(region, 0.0)
-        assert endpoint.register(np.zeros(1, dtype=np.uint8)) != region, "a number is not given twice"
+        assert endpoint.register(np.zeros(1, dtype=np.uint8)) != region, "region IDs must not be reused"
         endpoint.close()
 
     def test_local_region_in_flight(self, make_pair: MakePair) -> None:
-        """It waits for the batch, takes no new one, and a region that is gone is not written any more."""
+        """Deregistration waits for the pending batch and rejects new ones. The region is not written afterwards."""
         pair = make_pair(serve=False)
         pair.target.open(1)
         assert pair.submit(Verb.WRITE, [0], [0], [SIZE]) is Status.OK

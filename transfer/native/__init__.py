@@ -1,7 +1,7 @@
-"""The part that moves bytes: the compiled core, or where it was not built or is switched off, its twin in Python.
+"""Selects the data-plane implementation: the compiled core, or the pure-Python fallback if the core is missing or disabled.
 
-Both have one API, which the twin's signatures and docstrings define, and speak one protocol, so that a process with the one
-works with a process with the other.
+Both have the same API, which is documented in the ``fallback`` package. They also speak the same protocol, so either can be
+the peer of the other.
 """
 
 from __future__ import annotations
@@ -29,28 +29,36 @@ __all__ = [
 ]
 
 DETAIL: str
-"""What carries the bytes and, where that is the twin, why; part of every report of a path."""
+"""The implementation in use: "native core", or "python twin (REASON)" for the fallback.
+
+The value appears in transfer reports and benchmark JSON, so its wording is part of the interface.
+"""
 
 
-def _choose() -> tuple[Any, str]:
+def _select_implementation() -> tuple[Any, str]:
+    required = native_required()  # Read it first, so that an invalid value is rejected even if the core loads.
     if native_allowed():
         try:
             return importlib.import_module("kvferry.transfer.native._core"), "native core"
         except ImportError as missing:
-            if native_required():
+            if required:
+                missing.add_note(
+                    "KVFERRY_REQUIRE_CORE forbids the pure-Python fallback. "
+                    "Reinstall kvferry with a C++17 compiler available, or unset the variable."
+                )
                 raise
             why = f"the native core cannot be loaded: {missing}"
     else:
         why = "KVFERRY_NATIVE=off"
-    from kvferry.transfer.native import twin
+    from kvferry.transfer.native import fallback
 
-    return twin, f"python twin ({why})"
+    return fallback, f"python twin ({why})"
 
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native.twin import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
+    from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 else:
-    _chosen, DETAIL = _choose()
+    _chosen, DETAIL = _select_implementation()
     Doorbell = _chosen.Doorbell
     Endpoint = _chosen.Endpoint
     Link = _chosen.Link
@@ -59,5 +67,5 @@ else:
     create_ring = _chosen.create_ring
     if hasattr(_chosen, "checksums"):
         checksums = _chosen.checksums
-    else:  # a core built without the xxHash library's header
-        from kvferry.transfer.native.twin import checksums
+    else:  # The core was built without xxhash.h.
+        from kvferry.transfer.native.fallback import checksums

@@ -1,5 +1,5 @@
-# The compiled core. Its API is the twin's, held to it by tests. What it has beside that measures a machine's limits, and is
-# documented in limits.hpp.
+# Type stubs for the compiled core. Tests check that its common API matches the fallback's. The limit_* functions are
+# benchmark baselines, documented in baselines.hpp.
 
 from abc import ABCMeta
 from typing import TypeAlias
@@ -7,13 +7,13 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.transfer.native.twin import Doorbell as Doorbell
-from kvferry.transfer.native.twin import Endpoint as Endpoint
-from kvferry.transfer.native.twin import Link as Link
-from kvferry.transfer.native.twin import checksums as checksums  # not there where xxhash.h was missing at the build
-from kvferry.transfer.native.twin import copy as copy
-from kvferry.transfer.native.twin import create_doorbell as create_doorbell
-from kvferry.transfer.native.twin import create_ring as create_ring
+from kvferry.transfer.native.fallback import Doorbell as Doorbell
+from kvferry.transfer.native.fallback import Endpoint as Endpoint
+from kvferry.transfer.native.fallback import Link as Link
+from kvferry.transfer.native.fallback import checksums as checksums  # Absent if built without xxhash.h.
+from kvferry.transfer.native.fallback import copy as copy
+from kvferry.transfer.native.fallback import create_doorbell as create_doorbell
+from kvferry.transfer.native.fallback import create_ring as create_ring
 
 _Bytes: TypeAlias = npt.NDArray[np.uint8]
 _Words: TypeAlias = npt.NDArray[np.uint64]
@@ -24,10 +24,13 @@ def limit_copy(
 def limit_send(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 def limit_receive(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 
-# A link by RDMA. Queue pairs are pyverbs objects, connected; each stays open until gone_rails() names its rail.
+# An RDMA link. Each rail uses a connected pyverbs queue pair, which must stay open until gone_rails() reports the rail.
 class VerbsLink(Link, metaclass=ABCMeta):
-    # sock_fd: the connection that was greeted; local_keys: of our regions; mailbox: address, key and slots of the target's;
-    # regions: address, bytes and key of each region of the target, and whether it may be read. Returns the rail's number.
+    # Adds a rail and returns its ID.
+    #   sock_fd: The socket on which the handshake took place.
+    #   local_keys: The lkey of each local region.
+    #   mailbox: (address, rkey, number of slots) of the target's mailbox.
+    #   regions: (address, size, rkey, readable) of each region of the target.
     def add_rail(
         self,
         sock_fd: int,
@@ -36,30 +39,33 @@ class VerbsLink(Link, metaclass=ABCMeta):
         mailbox: tuple[int, int, int],
         regions: list[tuple[int, int, int, bool]],
     ) -> int: ...
-    # Rails whose queue pairs are not used any more, each once, and the ibv_wc_status of the first request that failed, or 0.
+    # Returns (rail ID, ibv_wc_status of its first failed request or 0) for each rail retired since the previous call.
     def gone_rails(self) -> list[tuple[int, int]]: ...
-    # Bytes that each rail has moved since the last call; a rail that gone_rails() has named moves no more.
+    # Returns the bytes transferred per rail since the previous call. A retired rail transfers no more.
     def carried(self) -> dict[int, int]: ...
     @property
     def rails(self) -> int: ...
 
 def connect_verbs(endpoint: Endpoint) -> VerbsLink: ...
 
-# Serves one more rail of `link`, or of a new one where that is 0; returns the link's and the rail's number.
-# regions: pyverbs MRs of ours, by id; mailbox: slots of 128 bytes. All stay until served_rails() has no such rail.
-# ValueError where the link has ended.
+# Adds a rail to the inbound `link`, or to a new link if that is 0, and returns (link ID, rail ID). `regions` holds the
+# local pyverbs MRs by region ID, and `mailbox` consists of 128-byte slots. They and the queue pair must stay valid
+# while served_rails() lists the rail. Raises ValueError if the link has ended.
 def serve_verbs(
     endpoint: Endpoint, link: int, sock_fd: int, pair: object, regions: list[object], mailbox: _Bytes
 ) -> tuple[int, int]: ...
 
-# The ibv_wc_status of a write of nothing over a connected queue pair that is not used yet; OSError where it does not end.
+# Probes a connected, unused queue pair by writing `page` (address, length, lkey) to `place` (address, rkey). Returns
+# the ibv_wc_status, or raises OSError on timeout.
 def try_pair(pair: object, seconds: float, page: tuple[int, int, int], place: tuple[int, int]) -> int: ...
 def served_rails(endpoint: Endpoint, link: int) -> list[int]: ...
 
-# Posts writes as a VerbsLink does, in chains of up to 1024 pages, to no device. memory, key: address that local offsets count
-# from, and its key; ranges: offset, bytes, address and key of what may be written; elements: local extents a request.
-# post_send: address of the C function that takes the chains as that of an ibv_context does; 0: of one that does nothing.
-# False where the ranges do not have all bytes.
+# Builds write chains of up to 1024 pages as VerbsLink does, without a device. Returns False if a page is outside
+# `ranges`.
+#   memory, key: The base address of the local offsets, and its lkey.
+#   ranges: (offset, size, address, rkey) of each writable range.
+#   elements: Maximum scatter/gather elements per work request.
+#   post_send: Address of a C function with the signature of ibv_post_send, or 0 to discard the chains.
 def post_writes(
     memory: int,
     key: int,

@@ -15,14 +15,15 @@ Command Job::command() const {
     command.epoch = batch->request.epoch;
     command.region = batch->request.remote_region;
     command.tag = batch->request.tag;
-    command.count = cut().count;
-    command.nbytes = cut().nbytes;
+    command.count = slice_info().count;
+    command.nbytes = slice_info().nbytes;
     return command;
 }
 
-void Batches::cut(Batch& batch) {
-    bool long_ones = std::any_of(batch.extents.begin(), batch.extents.end(), [](const Extent& e) { return e.length > kSliceBytes; });
-    if (long_ones) {
+void Batches::split(Batch& batch) {
+    bool has_oversized =
+        std::any_of(batch.extents.begin(), batch.extents.end(), [](const Extent& e) { return e.length > kSliceBytes; });
+    if (has_oversized) {
         std::vector<Extent> pieces;
         for (const Extent& e : batch.extents)
             for (uint64_t done = 0; done < e.length; done += kSliceBytes)
@@ -44,9 +45,9 @@ void Batches::cut(Batch& batch) {
 
 namespace {
 
-// Whether one of `granules` of 2^shift bytes is written twice. For some pages out of a large pool: a set that is at most half full
-// looks at each once, where sorting 1,000 of them takes 50 us.
-bool meets_itself(const std::vector<Extent>& extents, unsigned shift, uint64_t granules) {
+// Returns whether any granule of 2^shift bytes is written twice. This handles pages scattered over a large pool: a hash
+// set at most half full visits each page once, whereas sorting 1,000 pages takes 50 us.
+bool has_duplicate_granule(const std::vector<Extent>& extents, unsigned shift, uint64_t granules) {
     thread_local std::vector<uint64_t> seen;
     unsigned bits = 1;
     while (uint64_t{1} << bits < 2 * granules) ++bits;
@@ -54,7 +55,8 @@ bool meets_itself(const std::vector<Extent>& extents, unsigned shift, uint64_t g
     seen.assign(mask + 1, 0);
     for (const Extent& e : extents)
         for (uint64_t g = e.dst >> shift, end = (e.dst + e.length) >> shift; g < end; ++g) {
-            uint64_t at = (g * 0x9e3779b97f4a7c15) >> (64 - bits);  // Fibonacci hashing: Knuth, The Art of Computer Programming 3, 6.4
+            uint64_t at =
+                (g * 0x9e3779b97f4a7c15) >> (64 - bits);  // Fibonacci hashing: Knuth, The Art of Computer Programming 3, 6.4
             for (; seen[at]; at = (at + 1) & mask)
                 if (seen[at] == g + 1) return true;
             seen[at] = g + 1;
@@ -78,7 +80,7 @@ bool Batches::overlap(const std::vector<Extent>& extents) {
     if (ascending) return false;
     unsigned shift = static_cast<unsigned>(__builtin_ctzll(all));
     uint64_t granules = (high >> shift) - (low >> shift);
-    if (granules <= std::max<uint64_t>(1 << 16, 64 * extents.size())) {  // a bit a granule, as pages of one size have it
+    if (granules <= std::max<uint64_t>(1 << 16, 64 * extents.size())) {  // Dense case: one bit per granule.
         thread_local std::vector<uint64_t> bits;
         bits.assign(granules / 64 + 1, 0);
         for (const Extent& e : extents) {
@@ -91,7 +93,7 @@ bool Batches::overlap(const std::vector<Extent>& extents) {
         }
         return false;
     }
-    if (nbytes >> shift <= 4 * extents.size()) return meets_itself(extents, shift, nbytes >> shift);
+    if (nbytes >> shift <= 4 * extents.size()) return has_duplicate_granule(extents, shift, nbytes >> shift);
     std::vector<std::pair<uint64_t, uint64_t>> sorted;
     sorted.reserve(extents.size());
     for (const Extent& e : extents) sorted.emplace_back(e.dst, e.dst + e.length);
@@ -104,9 +106,9 @@ bool Batches::overlap(const std::vector<Extent>& extents) {
 Status Batches::add(std::shared_ptr<Batch> batch, double now) {
     std::lock_guard lock(mutex_);
     if (lost_) return Status::peer_lost;
-    if (!by_id_.empty() && (by_id_.size() >= kMostBatches || extents_ + batch->extents.size() > kMostExtents)) return Status::busy;
+    if (!by_id_.empty() && (by_id_.size() >= kMaxBatches || extents_ + batch->extents.size() > kMaxExtents)) return Status::busy;
     if (by_id_.count(batch->request.id)) return Status::malformed;
-    batch->begun = now;
+    batch->started = now;
     by_id_[batch->request.id] = batch;
     extents_ += batch->extents.size();
     bytes_ += batch->nbytes;
@@ -122,12 +124,12 @@ void Batches::enqueue(const std::shared_ptr<Batch>& batch, bool front) {
     if (batch->queued) return;
     batch->queued = true;
     queued_.fetch_add(1, std::memory_order_seq_cst);
-    auto& turns = turns_[static_cast<size_t>(batch->request.traffic)];
-    if (front) turns.push_front(batch);
-    else turns.push_back(batch);
+    auto& queue = queues_[static_cast<size_t>(batch->request.traffic)];
+    if (front) queue.push_front(batch);
+    else queue.push_back(batch);
 }
 
-bool Batches::start(Batch& batch) {
+bool Batches::assign_op(Batch& batch) {
     for (uint32_t tries = 0; tries < slots_.size(); ++tries, ++next_op_)
         if (!slots_[next_op_ % slots_.size()]) {
             batch.op = next_op_++;
@@ -140,30 +142,30 @@ bool Batches::start(Batch& batch) {
 bool Batches::take(Job& job) {
     std::lock_guard lock(mutex_);
     ++taken_;
-    int first = taken_ % kLowestTurn == 0 ? kClasses - 1 : taken_ % kLowerTurn == 0 ? 1 : 0;
-    for (int turn = 0; turn < kClasses; ++turn) {  // from the first one down, then those above it
-        int traffic = first + turn < kClasses ? first + turn : kClasses - 1 - turn;
-        auto& turns = turns_[static_cast<size_t>(traffic)];
-        for (size_t looked = turns.size(); looked; --looked) {
-            auto batch = std::move(turns.front());
-            turns.pop_front();
+    int first = taken_ % kLowestClassPeriod == 0 ? kNumClasses - 1 : taken_ % kLowerClassPeriod == 0 ? 1 : 0;
+    for (int rank = 0; rank < kNumClasses; ++rank) {  // Try `first`, then the lower classes, then the higher ones.
+        int traffic = first + rank < kNumClasses ? first + rank : kNumClasses - 1 - rank;
+        auto& queue = queues_[static_cast<size_t>(traffic)];
+        for (size_t remaining = queue.size(); remaining; --remaining) {
+            auto batch = std::move(queue.front());
+            queue.pop_front();
             batch->queued = false;
             queued_.fetch_sub(1, std::memory_order_seq_cst);
             if (!batch->has_slices()) continue;
             if (!batch->op) {
-                if (!start(*batch)) {
+                if (!assign_op(*batch)) {
                     enqueue(batch, false);
                     continue;
                 }
                 by_op_[batch->op] = batch;
             }
-            if (batch->again.empty()) job.slice = batch->next++;
+            if (batch->retries.empty()) job.slice = batch->next++;
             else {
-                job.slice = batch->again.back();
-                batch->again.pop_back();
+                job.slice = batch->retries.back();
+                batch->retries.pop_back();
             }
-            on_way(*batch, job.slice, 1);
-            if (touches(*batch)) ++batch->touching;
+            update_in_flight(*batch, job.slice, 1);
+            if (pins_on_take(*batch)) ++batch->num_pins;
             if (batch->has_slices()) enqueue(batch, false);
             job.batch = std::move(batch);
             return true;
@@ -172,92 +174,94 @@ bool Batches::take(Job& job) {
     return false;
 }
 
-void Batches::on_way(Batch& batch, uint32_t slice, int change) {
-    batch.slices[slice].on_way = change > 0;
-    batch.on_way += static_cast<uint32_t>(change);
-    on_way_slices_ += static_cast<uint64_t>(change);
-    on_way_bytes_ += static_cast<uint64_t>(change) * batch.slices[slice].nbytes;
+void Batches::update_in_flight(Batch& batch, uint32_t slice, int change) {
+    batch.slices[slice].in_flight = change > 0;
+    batch.in_flight += static_cast<uint32_t>(change);
+    in_flight_slices_ += static_cast<uint64_t>(change);
+    in_flight_bytes_ += static_cast<uint64_t>(change) * batch.slices[slice].nbytes;
 }
 
-void Batches::put_back(const Job& job, bool touching, double now) {
+void Batches::requeue(const Job& job, bool pinned, double now) {
     std::lock_guard lock(mutex_);
     Batch& batch = *job.batch;
-    on_way(batch, job.slice, -1);
-    if (touching) --batch.touching;
-    if (!batch.given_up && batch.status == Status::ok) {
-        batch.again.push_back(job.slice);
+    update_in_flight(batch, job.slice, -1);
+    if (pinned) --batch.num_pins;
+    if (!batch.aborted && batch.status == Status::ok) {
+        batch.retries.push_back(job.slice);
         enqueue(job.batch, true);
     }
-    settle(job.batch, now);
+    complete_if_done(job.batch, now);
 }
 
-void Batches::untouch(const std::shared_ptr<Batch>& batch, double now) {
+void Batches::unpin(const std::shared_ptr<Batch>& batch, double now) {
     std::lock_guard lock(mutex_);
-    --batch->touching;
-    settle(batch, now);
+    --batch->num_pins;
+    complete_if_done(batch, now);
 }
 
-std::shared_ptr<Batch> Batches::touch(uint64_t op, uint32_t slice, uint64_t nbytes) {
+std::shared_ptr<Batch> Batches::pin(uint64_t op, uint32_t slice, uint64_t nbytes) {
     std::lock_guard lock(mutex_);
     auto found = by_op_.find(op);
     if (found == by_op_.end()) return nullptr;
     auto batch = found->second;
-    if (batch->given_up || batch->complete || slice >= batch->slices.size() || batch->slices[slice].nbytes != nbytes) return nullptr;
-    ++batch->touching;
+    if (batch->aborted || batch->complete || slice >= batch->slices.size() || batch->slices[slice].nbytes != nbytes)
+        return nullptr;
+    ++batch->num_pins;
     return batch;
 }
 
-bool Batches::answer(uint64_t op, uint32_t slice, Status status, double now) {
+bool Batches::acknowledge(uint64_t op, uint32_t slice, Status status, double now) {
     std::lock_guard lock(mutex_);
     auto found = by_op_.find(op);
     if (found == by_op_.end()) return false;
     auto batch = found->second;
-    if (slice >= batch->slices.size() || !batch->slices[slice].on_way) return false;
-    on_way(*batch, slice, -1);
-    ++batch->answered;
+    if (slice >= batch->slices.size() || !batch->slices[slice].in_flight) return false;
+    update_in_flight(*batch, slice, -1);
+    ++batch->num_acked;
     if (status != Status::ok && batch->status == Status::ok) batch->status = status;
-    settle(batch, now);
+    complete_if_done(batch, now);
     return true;
 }
 
-// Completes what is over, and forgets what no answer can speak of any more.
-void Batches::settle(const std::shared_ptr<Batch>& batch, double now) {
+// Completes the batch if it has finished, and frees its op slot once no reply can refer to it.
+void Batches::complete_if_done(const std::shared_ptr<Batch>& batch, double now) {
     if (!batch->complete) {
-        if (batch->given_up) {
-            if (!batch->touching) complete(batch, batch->status, now);
+        if (batch->aborted) {
+            if (!batch->num_pins) complete(batch, batch->status, now);
         } else if (batch->status != Status::ok) {
-            if (!batch->on_way && !batch->touching) complete(batch, batch->status, now);
-        } else if (batch->answered == batch->slices.size() && !batch->touching) {
+            if (!batch->in_flight && !batch->num_pins) complete(batch, batch->status, now);
+        } else if (batch->num_acked == batch->slices.size() && !batch->num_pins) {
             complete(batch, Status::ok, now);
         }
     }
-    if (batch->complete && !batch->on_way && !batch->touching && batch->op) {
+    if (batch->complete && !batch->in_flight && !batch->num_pins && batch->op) {
         if (by_op_.erase(batch->op)) slots_[batch->op % slots_.size()] = false;
     }
 }
 
 void Batches::complete(const std::shared_ptr<Batch>& batch, Status status, double now) {
     batch->complete = true;
-    batch->given_up = true;  // a slice that comes back is not taken again
+    batch->aborted = true;  // Prevents a requeued slice from being retried.
     batch->status = status;
     batch->local.reset();
     by_id_.erase(batch->request.id);
     extents_ -= batch->extents.size();
     bytes_ -= batch->nbytes;
-    completions_.push_back({batch->request.id, status, status == Status::ok ? batch->nbytes : 0, std::max(0.0, now - batch->begun)});
+    completions_.push_back(
+        {batch->request.id, status, status == Status::ok ? batch->nbytes : 0, std::max(0.0, now - batch->started)});
     ready_.store(completions_.size(), std::memory_order_release);
     live_.store(by_id_.size(), std::memory_order_release);
 }
 
-bool Batches::give_up(uint64_t id, Status status, double now, uint64_t& op) {
+bool Batches::abort_batch(uint64_t id, Status status, double now, uint64_t& op) {
     std::lock_guard lock(mutex_);
     auto found = by_id_.find(id);
-    if (found == by_id_.end() || found->second->given_up) return false;
+    if (found == by_id_.end() || found->second->aborted) return false;
     auto batch = found->second;
-    batch->given_up = true;
+    batch->aborted = true;
     batch->status = status;
     op = batch->op;
-    settle(batch, now);
+    complete_if_done(batch, now);
     return true;
 }
 
@@ -267,31 +271,29 @@ std::vector<uint64_t> Batches::expired(double now) {
     std::lock_guard lock(mutex_);
     earliest_ = INFINITY;
     for (auto& [id, batch] : by_id_) {
-        if (batch->given_up) continue;
+        if (batch->aborted) continue;
         if (batch->request.deadline <= now) ids.push_back(id);
         else earliest_ = std::min(earliest_.load(), batch->request.deadline);
     }
     return ids;
 }
 
-double Batches::next_deadline() {
-    return has_batches() ? earliest_.load() : INFINITY;
-}
+double Batches::next_deadline() { return has_batches() ? earliest_.load() : INFINITY; }
 
-void Batches::lose(Status status, double now) {
+void Batches::fail_all(Status status, double now) {
     std::lock_guard lock(mutex_);
     lost_ = true;
-    for (auto& turns : turns_) turns.clear();
+    for (auto& queue : queues_) queue.clear();
     queued_ = 0;
     auto left = std::move(by_id_);
     by_id_.clear();
-    for (auto& [id, batch] : left) complete(batch, batch->given_up ? batch->status : status, now);
+    for (auto& [id, batch] : left) complete(batch, batch->aborted ? batch->status : status, now);
     by_op_.clear();
-    on_way_bytes_ = on_way_slices_ = 0;
+    in_flight_bytes_ = in_flight_slices_ = 0;
     slots_.fill(false);
 }
 
-void Batches::done(const Completion& completion) {
+void Batches::add_completion(const Completion& completion) {
     std::lock_guard lock(mutex_);
     completions_.push_back(completion);
     ready_.store(completions_.size(), std::memory_order_release);

@@ -1,7 +1,8 @@
-// The batches of one link: cut into slices, taken in turns by whoever moves them, answered, completed.
+// Tracks the batches of one link: splits them into slices, schedules the slices and records their completion.
 //
-// Deciding only: no system call, no copy. `touching` counts the threads of ours that read or write a batch's local memory for
-// it at the moment; a batch that is given up is complete, and its memory quiet, when that is zero.
+// This is bookkeeping only; it makes no system calls and copies no payload. A batch is pinned while a local thread or
+// NIC accesses its local memory. An aborted batch completes, and the caller may reuse that memory, once the last pin is
+// gone.
 #pragma once
 #include <array>
 #include <atomic>
@@ -18,19 +19,19 @@
 
 namespace kvferry {
 
-constexpr size_t kMostBatches = 1024;
-constexpr size_t kMostExtents = size_t{1} << 20;
-constexpr int kClasses = 3;
-// Of so many slices one is taken from the classes below the first, and of so many of these one from the lowest, so that each
-// class has its share however busy the others are: 60, 3 and 1 of 64.
-constexpr unsigned kLowerTurn = 16;
-constexpr unsigned kLowestTurn = 4 * kLowerTurn;
+constexpr size_t kMaxBatches = 1024;
+constexpr size_t kMaxExtents = size_t{1} << 20;
+constexpr int kNumClasses = 3;
+// Every 16th slice comes from a lower traffic class and every 64th from the lowest, so no class starves. Under full
+// load the three classes get 60, 3 and 1 of every 64 slices.
+constexpr unsigned kLowerClassPeriod = 16;
+constexpr unsigned kLowestClassPeriod = 4 * kLowerClassPeriod;
 
 struct Slice {
     uint32_t first;
     uint32_t count;
     uint64_t nbytes;
-    bool on_way = false;  // taken, and not answered or put back yet
+    bool in_flight = false;  // Taken, and not yet acknowledged or requeued.
 };
 
 struct Request {
@@ -47,23 +48,23 @@ struct Request {
 
 struct Batch {
     Request request;
-    RegionUse local;
-    std::vector<Extent> extents;  // src and dst as the bytes go
+    RegionRef local;
+    std::vector<Extent> extents;  // For a read, src is remote; for a write, dst is remote.
     std::vector<Slice> slices;
     uint64_t nbytes = 0;
-    uint64_t op = 0;  // on the wire; 0 until the first slice is taken
+    uint64_t op = 0;  // The batch's ID on the wire; 0 until its first slice is taken.
     uint32_t next = 0;
-    std::vector<uint32_t> again;  // slices that were put back, the next one last
-    uint32_t answered = 0;
-    uint32_t on_way = 0;
-    int touching = 0;
+    std::vector<uint32_t> retries;  // Stack of slices to send again.
+    uint32_t num_acked = 0;
+    uint32_t in_flight = 0;
+    int num_pins = 0;
     bool queued = false;
     Status status = Status::ok;
-    std::atomic<bool> given_up{false};  // also looked at, without the lock, by who moves its bytes
+    std::atomic<bool> aborted{false};  // Copying threads read this without the lock.
     bool complete = false;
-    double begun = 0;
+    double started = 0;
 
-    bool has_slices() const { return !given_up && status == Status::ok && (next < slices.size() || !again.empty()); }
+    bool has_slices() const { return !aborted && status == Status::ok && (next < slices.size() || !retries.empty()); }
 };
 
 struct Completion {
@@ -73,77 +74,82 @@ struct Completion {
     double seconds;
 };
 
-// One slice to move. `batch` is valid until the slice is answered or put back, and its extents are.
+// One slice to transfer. The batch and its extents stay valid until the slice is acknowledged or requeued.
 struct Job {
     std::shared_ptr<Batch> batch;
     uint32_t slice = 0;
 
-    const Slice& cut() const { return batch->slices[slice]; }
-    const Extent* extents() const { return batch->extents.data() + cut().first; }
-    // What is said of it on the wire, as far as all paths say the same.
+    const Slice& slice_info() const { return batch->slices[slice]; }
+    const Extent* extents() const { return batch->extents.data() + slice_info().first; }
+    // Builds the command fields that all transports share.
     Command command() const;
 };
 
 class Batches {
 public:
-    // Whether moving a slice of a read, or of a write, is done by threads of ours.
-    Batches(bool reads_touch, bool writes_touch) : reads_touch_(reads_touch), writes_touch_(writes_touch) {}
+    // The flags select whether take() pins the batch for reads and for writes.
+    Batches(bool pin_reads, bool pin_writes) : pin_reads_(pin_reads), pin_writes_(pin_writes) {}
 
-    // Cuts extents into slices. Throws nothing; sizes were checked before.
-    static void cut(Batch& batch);
-    // Whether destinations overlap.
+    // Splits the batch's extents into slices. The caller has validated their sizes.
+    static void split(Batch& batch);
+    // Returns whether any two destination ranges overlap.
     static bool overlap(const std::vector<Extent>& extents);
 
-    // ok; busy, or peer_lost after `lose`, with nothing taken. One with nothing to move, or no time to, is complete at once.
+    // Queues a batch; an empty or expired one completes immediately. Rejects it with `busy` if the queue is full,
+    // `peer_lost` after fail_all(), or `malformed` if its ID is in use.
     Status add(std::shared_ptr<Batch> batch, double now);
 
-    // The next slice in turn, counted as on its way, and as touching where it touches; false where there is none.
+    // Takes the next scheduled slice, marks it in flight and pins its batch if so configured. Returns false if none is
+    // ready.
     bool take(Job& job);
-    // A slice that could not be sent after all, or whose stream broke: it is taken again, unless its batch was given up.
-    void put_back(const Job& job, bool touching, double now);
-    void untouch(const std::shared_ptr<Batch>& batch, double now);
-    // The batch of an answer, for a payload that follows it: null where nobody wants it any more. Counts as touching.
-    std::shared_ptr<Batch> touch(uint64_t op, uint32_t slice, uint64_t nbytes);
-    // False: no such slice is on its way.
-    bool answer(uint64_t op, uint32_t slice, Status status, double now);
+    // Returns a slice that was not sent or whose stream failed. It is retried unless its batch was aborted or has
+    // failed.
+    void requeue(const Job& job, bool pinned, double now);
+    void unpin(const std::shared_ptr<Batch>& batch, double now);
+    // Pins a batch to receive a read payload. Returns null if the payload should be discarded.
+    std::shared_ptr<Batch> pin(uint64_t op, uint32_t slice, uint64_t nbytes);
+    // Records a slice's result. Returns false if that slice is not in flight.
+    bool acknowledge(uint64_t op, uint32_t slice, Status status, double now);
 
-    // Gives up; completes with `status` when quiet. `op`: of the batch, 0 where no slice of it was taken.
-    bool give_up(uint64_t id, Status status, double now, uint64_t& op);
-    // Batches whose deadline has passed, by id.
+    // Aborts a batch, which completes with `status` once unpinned. Sets `op` to its wire ID, or 0 if it never started.
+    // Returns false if the batch is unknown or already aborted.
+    bool abort_batch(uint64_t id, Status status, double now, uint64_t& op);
+    // Returns the IDs of batches that are past their deadline.
     std::vector<uint64_t> expired(double now);
     double next_deadline();
-    // Nothing of any batch is touched any more, and no answer will come: all complete with `status`.
-    void lose(Status status, double now);
+    // Completes every batch with `status`. Call this only once all memory access has stopped and no reply can arrive.
+    void fail_all(Status status, double now);
 
-    // A batch that never waited has ended; to be asked before: whether completions are not left lying.
-    bool has_room() const { return ready_.load(std::memory_order_relaxed) < kMostBatches; }
-    void done(const Completion& completion);
+    // Inline reads bypass the queue: they check has_room(), which bounds unpolled completions, then call
+    // add_completion().
+    bool has_room() const { return ready_.load(std::memory_order_relaxed) < kMaxBatches; }
+    void add_completion(const Completion& completion);
 
-    // Moves completions to the caller.
+    // Moves all pending completions to `out`.
     void completions(std::vector<Completion>& out);
     bool has_completions() const { return ready_.load(std::memory_order_acquire) != 0; }
     bool has_batches() const { return live_.load(std::memory_order_acquire) != 0; }
     uint64_t outstanding_bytes() const { return bytes_.load(std::memory_order_relaxed); }
-    // Of slices that were taken and are not answered yet.
-    uint64_t on_way_bytes() const { return on_way_bytes_.load(std::memory_order_relaxed); }
-    uint64_t on_way_slices() const { return on_way_slices_.load(std::memory_order_relaxed); }
+    // Totals over the slices that are taken but not yet acknowledged.
+    uint64_t in_flight_bytes() const { return in_flight_bytes_.load(std::memory_order_relaxed); }
+    uint64_t in_flight_slices() const { return in_flight_slices_.load(std::memory_order_relaxed); }
     bool has_slices() const { return queued_.load(std::memory_order_seq_cst) != 0; }
 
 private:
     void enqueue(const std::shared_ptr<Batch>& batch, bool front);
-    bool start(Batch& batch);
-    void settle(const std::shared_ptr<Batch>& batch, double now);
+    bool assign_op(Batch& batch);
+    void complete_if_done(const std::shared_ptr<Batch>& batch, double now);
     void complete(const std::shared_ptr<Batch>& batch, Status status, double now);
 
-    void on_way(Batch& batch, uint32_t slice, int change);
-    bool touches(const Batch& batch) const { return batch.request.read ? reads_touch_ : writes_touch_; }
+    void update_in_flight(Batch& batch, uint32_t slice, int change);
+    bool pins_on_take(const Batch& batch) const { return batch.request.read ? pin_reads_ : pin_writes_; }
 
-    const bool reads_touch_;
-    const bool writes_touch_;
+    const bool pin_reads_;
+    const bool pin_writes_;
     std::mutex mutex_;
     std::unordered_map<uint64_t, std::shared_ptr<Batch>> by_id_;
     std::unordered_map<uint64_t, std::shared_ptr<Batch>> by_op_;
-    std::array<std::deque<std::shared_ptr<Batch>>, kClasses> turns_;
+    std::array<std::deque<std::shared_ptr<Batch>>, kNumClasses> queues_;
     std::array<bool, kOpSlots> slots_{};
     uint64_t next_op_ = 1;
     unsigned taken_ = 0;
@@ -155,8 +161,8 @@ private:
     std::atomic<size_t> ready_{0};
     std::atomic<size_t> live_{0};
     std::atomic<uint64_t> bytes_{0};
-    std::atomic<uint64_t> on_way_bytes_{0};
-    std::atomic<uint64_t> on_way_slices_{0};
+    std::atomic<uint64_t> in_flight_bytes_{0};
+    std::atomic<uint64_t> in_flight_slices_{0};
 };
 
 }  // namespace kvferry

@@ -18,11 +18,12 @@ namespace {
 
 #if defined(__x86_64__)
 
-// A page's first lines are fetched while the page before it is copied: the hardware's prefetcher stops at page ends.
-constexpr size_t kAheadBytes = 512;
+// The hardware prefetcher stops at page boundaries, so prefetch the start of the next page while copying the current
+// one.
+constexpr size_t kPrefetchBytes = 512;
 
-inline void fetch(const uint8_t* from) {
-    for (size_t at = 0; at < kAheadBytes; at += 64) _mm_prefetch(reinterpret_cast<const char*>(from + at), _MM_HINT_T0);
+inline void prefetch(const uint8_t* from) {
+    for (size_t at = 0; at < kPrefetchBytes; at += 64) _mm_prefetch(reinterpret_cast<const char*>(from + at), _MM_HINT_T0);
 }
 
 __attribute__((target("avx2"))) void stream_avx2(uint8_t* dst, const uint8_t* src, size_t length) {
@@ -32,8 +33,8 @@ __attribute__((target("avx2"))) void stream_avx2(uint8_t* dst, const uint8_t* sr
         dst += head, src += head, length -= head;
     }
     for (; length >= 128; dst += 128, src += 128, length -= 128) {
-        _mm_prefetch(reinterpret_cast<const char*>(src + kAheadBytes), _MM_HINT_NTA);
-        _mm_prefetch(reinterpret_cast<const char*>(src + kAheadBytes + 64), _MM_HINT_NTA);
+        _mm_prefetch(reinterpret_cast<const char*>(src + kPrefetchBytes), _MM_HINT_NTA);
+        _mm_prefetch(reinterpret_cast<const char*>(src + kPrefetchBytes + 64), _MM_HINT_NTA);
         __m256i a = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src));
         __m256i b = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src + 32));
         __m256i c = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src + 64));
@@ -70,7 +71,7 @@ const Stream stream = __builtin_cpu_supports("avx2") ? stream_avx2 : stream_sse2
 
 #else
 
-inline void fetch(const uint8_t* from) { __builtin_prefetch(from); }
+inline void prefetch(const uint8_t* from) { __builtin_prefetch(from); }
 inline void stream(uint8_t* dst, const uint8_t* src, size_t length) { memcpy(dst, src, length); }
 
 #endif
@@ -78,7 +79,7 @@ inline void stream(uint8_t* dst, const uint8_t* src, size_t length) { memcpy(dst
 }  // namespace
 
 void copy_extents(uint8_t* dst, const uint8_t* src, const Extent* extents, size_t count, size_t stream_bytes) {
-    if (count == 1 && extents->length <= kAloneBytes) {
+    if (count == 1 && extents->length <= kSingleCopyBytes) {
         memcpy(dst + extents->dst, src + extents->src, extents->length);
         return;
     }
@@ -86,7 +87,8 @@ void copy_extents(uint8_t* dst, const uint8_t* src, const Extent* extents, size_
     for (size_t i = 0; i < count; ++i) {
         const Extent& e = extents[i];
         if (e.length >= stream_bytes) {
-            if (i + 1 < count && e.length <= (64u << 10) && extents[i + 1].length >= kAheadBytes) fetch(src + extents[i + 1].src);
+            if (i + 1 < count && e.length <= (64u << 10) && extents[i + 1].length >= kPrefetchBytes)
+                prefetch(src + extents[i + 1].src);
             stream(dst + e.dst, src + e.src, e.length);
             streamed = true;
         } else {
@@ -94,7 +96,7 @@ void copy_extents(uint8_t* dst, const uint8_t* src, const Extent* extents, size_
         }
     }
 #if defined(__x86_64__)
-    if (streamed) _mm_sfence();  // non-temporal stores are not ordered by the atomics that tell of them
+    if (streamed) _mm_sfence();  // Atomics alone do not order non-temporal stores.
 #else
     (void)streamed;
 #endif
@@ -109,7 +111,7 @@ void checksum_extents(const uint8_t* memory, const uint64_t* offsets, const uint
     for (size_t i = 0; i < count; ++i) {
         XXH3_64bits_reset(&state);
         for (; at < ends[i]; ++at) {
-            if (at + 1 < ends[i]) fetch(memory + offsets[at + 1]);  // a fifth faster with pages of 4 to 64 KiB
+            if (at + 1 < ends[i]) prefetch(memory + offsets[at + 1]);  // About 20% faster for pages of 4 to 64 KiB.
             XXH3_64bits_update(&state, memory + offsets[at], lengths[at]);
         }
         digests[i] = XXH3_64bits_digest(&state);

@@ -13,25 +13,25 @@ namespace {
 
 constexpr uint64_t kMagic = 0x314C4C454246564BULL;  // "KVFBELL1"
 constexpr uint32_t kVersion = 1;
-constexpr uint32_t kMostCapacity = 1u << 24;
+constexpr uint32_t kMaxCapacity = 1u << 24;
 constexpr size_t kHeaderBytes = 4096;
 constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL;
 
-constexpr size_t bytes_of(uint32_t capacity) { return kHeaderBytes + size_t{capacity} * sizeof(Announcement); }
+constexpr size_t segment_bytes(uint32_t capacity) { return kHeaderBytes + size_t{capacity} * sizeof(Announcement); }
 
-struct Start {
+struct Preamble {
     uint64_t magic;
     uint32_t version;
     uint32_t capacity;
 };
 
-bool is_capacity(uint32_t capacity) { return capacity > 0 && capacity <= kMostCapacity && (capacity & (capacity - 1)) == 0; }
+bool is_valid_capacity(uint32_t capacity) { return capacity > 0 && capacity <= kMaxCapacity && (capacity & (capacity - 1)) == 0; }
 
 }  // namespace
 
-// Each counter has a cache line of its own: two cores write them.
+// The counters are written from different CPUs, so each has its own cache line.
 struct Doorbell::Header {
-    Start start;
+    Preamble start;
     alignas(64) std::atomic<uint64_t> head;
     alignas(64) std::atomic<uint64_t> tail;
     alignas(64) std::atomic<uint32_t> sleeping;
@@ -39,17 +39,17 @@ struct Doorbell::Header {
 static_assert(std::atomic<uint64_t>::is_always_lock_free && std::atomic<uint32_t>::is_always_lock_free);
 
 std::pair<Fd, Fd> Doorbell::create(uint32_t capacity) {
-    if (!is_capacity(capacity)) throw std::invalid_argument("a ring's capacity is a power of two up to 2^24");
+    if (!is_valid_capacity(capacity)) throw std::invalid_argument("doorbell capacity must be a power of two up to 2^24");
     int fd = memfd_create("kvferry-doorbell", MFD_CLOEXEC | MFD_ALLOW_SEALING);
-    if (fd < 0) fail("memfd_create");
+    if (fd < 0) throw_errno("memfd_create");
     Fd ring(fd);
-    const Start start{kMagic, kVersion, capacity};
-    if (ftruncate(fd, static_cast<off_t>(bytes_of(capacity))) != 0) fail("ftruncate");
-    // All of it now: a page that cannot be had later would kill whoever touches it.
-    int refused = posix_fallocate(fd, 0, static_cast<off_t>(bytes_of(capacity)));
-    if (refused != 0) throw std::system_error(refused, std::generic_category(), "posix_fallocate");
-    if (pwrite(fd, &start, sizeof start, 0) != static_cast<ssize_t>(sizeof start)) fail("pwrite");
-    if (fcntl(fd, F_ADD_SEALS, kSeals) != 0) fail("sealing");
+    const Preamble start{kMagic, kVersion, capacity};
+    if (ftruncate(fd, static_cast<off_t>(segment_bytes(capacity))) != 0) throw_errno("ftruncate");
+    // Allocate up front: a page that cannot be allocated on first access would kill the process.
+    int error = posix_fallocate(fd, 0, static_cast<off_t>(segment_bytes(capacity)));
+    if (error != 0) throw std::system_error(error, std::generic_category(), "posix_fallocate");
+    if (pwrite(fd, &start, sizeof start, 0) != static_cast<ssize_t>(sizeof start)) throw_errno("pwrite");
+    if (fcntl(fd, F_ADD_SEALS, kSeals) != 0) throw_errno("fcntl(F_ADD_SEALS)");
     return {std::move(ring), make_event()};
 }
 
@@ -57,15 +57,16 @@ Doorbell::Doorbell(int ring_fd, int event_fd) : event_(Fd::copy_of(event_fd)), w
     static_assert(offsetof(Header, head) == 64 && offsetof(Header, tail) == 128 && offsetof(Header, sleeping) == 192);
     int seals = fcntl(ring_fd, F_GET_SEALS);
     struct stat found;
-    // Sealed first, then measured: from here on it cannot shrink under us.
+    // Check the seal before the size, so that the file cannot shrink after the size is read.
     if (seals < 0 || (seals & F_SEAL_SHRINK) == 0 || fstat(ring_fd, &found) != 0)
-        throw std::invalid_argument("the memory of a ring is a sealed memfd");
-    Start start;
+        throw std::invalid_argument("the doorbell descriptor must be a sealed memfd");
+    Preamble start;
     if (pread(ring_fd, &start, sizeof start, 0) != static_cast<ssize_t>(sizeof start) || start.magic != kMagic ||
-        start.version != kVersion || !is_capacity(start.capacity) || static_cast<size_t>(found.st_size) != bytes_of(start.capacity))
-        throw std::invalid_argument("the memory is no ring of this version");
-    void* memory = mmap(nullptr, bytes_of(start.capacity), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_POPULATE, ring_fd, 0);
-    if (memory == MAP_FAILED) fail("mmap");
+        start.version != kVersion || !is_valid_capacity(start.capacity) ||
+        static_cast<size_t>(found.st_size) != segment_bytes(start.capacity))
+        throw std::invalid_argument("the doorbell memfd holds no ring with a supported version and size");
+    void* memory = mmap(nullptr, segment_bytes(start.capacity), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_POPULATE, ring_fd, 0);
+    if (memory == MAP_FAILED) throw_errno("mmap");
     header_ = static_cast<Header*>(memory);
     slots_ = reinterpret_cast<Announcement*>(static_cast<uint8_t*>(memory) + kHeaderBytes);
     mask_ = start.capacity - 1;
@@ -73,42 +74,42 @@ Doorbell::Doorbell(int ring_fd, int event_fd) : event_(Fd::copy_of(event_fd)), w
     tail_ = tail_seen_ = header_->tail.load(std::memory_order_acquire);
 }
 
-Doorbell::~Doorbell() { munmap(header_, bytes_of(capacity())); }
+Doorbell::~Doorbell() { munmap(header_, segment_bytes(capacity())); }
 
 bool Doorbell::ring(const Announcement& announcement) noexcept {
     if (head_ - tail_seen_ > mask_) {
         tail_seen_ = header_->tail.load(std::memory_order_acquire);
-        // A tail ahead of us makes the difference huge: full for good, and nothing is overwritten.
+        // A corrupt tail beyond the head wraps the difference, so the ring appears full and nothing is overwritten.
         if (head_ - tail_seen_ > mask_) return false;
     }
     slots_[head_ & mask_] = announcement;
     header_->head.store(++head_, std::memory_order_release);
-    // Either we see that it sleeps, or it sees the new head before it does: both sides store, fence, then look.
+    // Both sides store, fence and then load, so either the producer sees `sleeping` or the consumer sees the new head.
     std::atomic_thread_fence(std::memory_order_seq_cst);
-    // Who finds it asleep wakes it alone: the rest of a burst costs no call. It says again that it sleeps once it was woken.
+    // Clearing the flag spares the rest of a burst the system call. The consumer sets it again before its next wait.
     if (header_->sleeping.load(std::memory_order_relaxed) != 0) {
         header_->sleeping.store(0, std::memory_order_relaxed);
-        raise_event(event_.get());
+        signal_event(event_.get());
     }
     return true;
 }
 
-size_t Doorbell::drain(Announcement* out, size_t room, double seconds) {
-    size_t taken = take(out, room);
-    if (taken > 0 || room == 0) return taken;
+size_t Doorbell::drain(Announcement* out, size_t max_count, double seconds) {
+    size_t taken = take(out, max_count);
+    if (taken > 0 || max_count == 0) return taken;
     const double until = now() + seconds;
     while (true) {
         const double time = now();
-        const bool lingers = time - heard_ < kLingerSeconds;
+        const bool lingers = time - last_received_ < kLingerSeconds;
         if (!lingers) {
             header_->sleeping.store(1, std::memory_order_relaxed);
             std::atomic_thread_fence(std::memory_order_seq_cst);
         }
-        taken = take(out, room);
+        taken = take(out, max_count);
         if (taken > 0 || woken_.exchange(false) || !(time < until)) break;
         pollfd events[] = {{event_.get(), POLLIN, 0}, {wake_.get(), POLLIN, 0}};
         const double left = until - time;
-        wait_for(events, 2, lingers ? std::min(left, kNapSeconds) : left);
+        wait_for(events, 2, lingers ? std::min(left, kPollIntervalSeconds) : left);
         for (const pollfd& event : events)
             if (event.revents) clear_event(event.fd);
     }
@@ -118,20 +119,21 @@ size_t Doorbell::drain(Announcement* out, size_t room, double seconds) {
 
 void Doorbell::wake() noexcept {
     woken_ = true;
-    raise_event(wake_.get());
+    signal_event(wake_.get());
 }
 
-size_t Doorbell::take(Announcement* out, size_t room) {
-    const uint64_t rung = header_->head.load(std::memory_order_acquire) - tail_;
-    if (rung > uint64_t{mask_} + 1) throw std::runtime_error("the ring's head is not where it can be");
-    const size_t count = std::min<size_t>(rung, room);
+size_t Doorbell::take(Announcement* out, size_t max_count) {
+    const uint64_t available = header_->head.load(std::memory_order_acquire) - tail_;
+    if (available > uint64_t{mask_} + 1)
+        throw std::runtime_error("corrupt doorbell: the ring's head is out of range");
+    const size_t count = std::min<size_t>(available, max_count);
     const size_t start = tail_ & mask_;
     const size_t before_end = std::min<size_t>(count, capacity() - start);
     if (count == 0) return 0;
     std::memcpy(out, slots_ + start, before_end * sizeof(Announcement));
     std::memcpy(out + before_end, slots_, (count - before_end) * sizeof(Announcement));
     tail_ += count;
-    heard_ = now();
+    last_received_ = now();
     header_->tail.store(tail_, std::memory_order_release);
     return count;
 }

@@ -1,10 +1,14 @@
-// A ring in shared memory by which one process tells another, in order, which pages are written. One thread rings, one drains.
+// A single-producer, single-consumer ring in shared memory, through which one process announces written pages to
+// another.
 //
-// The segment is a sealed memfd: a header of 4096 bytes, then the announcements, 32 bytes each, little-endian.
-//   @0 u64 magic "KVFBELL1"   @8 u32 version   @12 u32 capacity, a power of two
-//   @64 u64 head: announcements rung ever   @128 u64 tail: drained ever   @192 u32 sleeping: the drainer waits for the event;
-//   the ringer takes it back to 0 before it raises the event
-// kvferry.transfer.native.twin.doorbell speaks the same in Python.
+// The segment is a sealed memfd with a 4096-byte header followed by 32-byte announcements, all little-endian:
+//   @0    u64 magic     "KVFBELL1"
+//   @8    u32 version
+//   @12   u32 capacity  a power of two
+//   @64   u64 head      total announcements produced
+//   @128  u64 tail      total announcements consumed
+//   @192  u32 sleeping  set while the consumer blocks on the eventfd; the producer clears it before signaling
+// kvferry.transfer.native.fallback.doorbell implements the same format.
 #pragma once
 #include <atomic>
 #include <cstddef>
@@ -15,7 +19,7 @@
 
 namespace kvferry {
 
-// `kind` and what the numbers mean are the callers' matter: see kvferry.transfer.doorbell.
+// The fields are opaque to the ring; kvferry.transfer.doorbell defines them.
 struct Announcement {
     uint64_t push;
     uint32_t first_layer;
@@ -31,50 +35,50 @@ class Doorbell {
 public:
     static constexpr uint32_t kDefaultCapacity = 1 << 14;
 
-    // Makes a new ring: its memory and its event. Throws std::invalid_argument for a capacity that is no power of two up to
-    // 2^24, std::system_error where the machine does not give it.
+    // Creates a ring and returns its memfd and eventfd. Throws std::invalid_argument unless `capacity` is a power of
+    // two up to 2^24, and std::system_error if allocation fails.
     static std::pair<Fd, Fd> create(uint32_t capacity = kDefaultCapacity);
 
-    // Maps a ring; both descriptors stay the caller's. Throws std::invalid_argument for what is no such ring.
+    // Maps a ring. The caller keeps ownership of both descriptors. Throws std::invalid_argument if the segment is
+    // invalid.
     Doorbell(int ring_fd, int event_fd);
     ~Doorbell();
     Doorbell(const Doorbell&) = delete;
     Doorbell& operator=(const Doorbell&) = delete;
 
-    // False, with nothing rung, while the ring is full. Never waits.
+    // Appends an announcement without blocking. Returns false if the ring is full.
     bool ring(const Announcement& announcement) noexcept;
 
-    // How long the drainer looks again by itself, every so often, after it heard something: a ring pays for no wake-up then.
-    // Measured by kvferry.cli.bench.doorbell (layers 1 ms apart, eight rings each, two processes at real-time priority on a
-    // virtual machine of two busy cores), medians: a layer's first ring 2.8-3.9 µs (twin: 4.7-7.1), the next ones 0.4-0.5
-    // (1.6-1.7), heard after 140 µs. With a wake-up for each layer instead: 18-24 µs, 1.0-1.2, and heard after 55-74; so
-    // looking costs the tail of a hand-off less than it saves a prompt of a few layers. Ten looks take some 50 µs of a core.
+    // For kLingerSeconds after an announcement, the consumer polls every kPollIntervalSeconds instead of requesting a
+    // wake-up. This cuts the producer's cost per layer from about 20 us to 3 us. It adds about 80 us of delivery
+    // latency, which a hand-off pays only once, on its last layer. Ten polls use about 50 us of CPU time.
     static constexpr double kLingerSeconds = 2e-3;
-    static constexpr double kNapSeconds = 200e-6;
+    static constexpr double kPollIntervalSeconds = 200e-6;
 
-    // Takes what was rung into `out`, at most `room`; waits up to `seconds` where there is nothing. Returns how many.
-    // Throws std::runtime_error where the other side counts what cannot be: nothing of this ring means anything any more.
-    size_t drain(Announcement* out, size_t room, double seconds);
+    // Moves up to `max_count` announcements to `out` and returns their number, waiting up to `seconds` if the ring is
+    // empty. Throws std::runtime_error if the producer has corrupted the head; the ring is then unusable.
+    size_t drain(Announcement* out, size_t max_count, double seconds);
 
-    // Makes drain() return, now or the next time it would wait. From any thread of the draining process.
+    // Interrupts the current or next wait in drain(). Any thread of the consumer process may call this.
     void wake() noexcept;
 
     uint32_t capacity() const { return mask_ + 1; }
 
 private:
     struct Header;
-    size_t take(Announcement* out, size_t room);
+    size_t take(Announcement* out, size_t max_count);
 
     Fd event_;
-    Fd wake_;  // ours alone: the ringer may make its own blocking, and fill it
+    Fd wake_;  // Private, because the producer could make the shared eventfd blocking and fill it.
     Header* header_ = nullptr;
     Announcement* slots_ = nullptr;
     uint32_t mask_ = 0;
-    // Our own counts. What stands in shared memory is told to the other side and never believed.
+    // Authoritative positions. Each side publishes its own to shared memory but never reads it back, as the peer can
+    // write there.
     uint64_t head_ = 0;
     uint64_t tail_ = 0;
-    uint64_t tail_seen_ = 0;  // by the ringer
-    double heard_ = -1e9;     // when the drainer last took something
+    uint64_t tail_seen_ = 0;       // The producer's cached copy of the tail.
+    double last_received_ = -1e9;  // When the consumer last received an announcement.
     std::atomic<bool> woken_{false};
 };
 

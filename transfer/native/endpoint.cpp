@@ -7,16 +7,18 @@ namespace kvferry {
 
 namespace {
 
-unsigned helpers_for(unsigned copy_threads) {
+unsigned pool_size(unsigned copy_threads) {
     unsigned threads = copy_threads ? copy_threads : std::clamp(std::thread::hardware_concurrency(), 1u, 4u);
-    return threads - 1;  // whoever has the work is one of them
+    return threads - 1;  // The submitting thread also copies.
 }
 
 }  // namespace
 
-Endpoint::Endpoint(unsigned copy_threads) : core_(std::make_shared<Core>(helpers_for(copy_threads))) {}
+Endpoint::Endpoint(unsigned copy_threads) : context_(std::make_shared<Context>(pool_size(copy_threads))) {}
 
-uint32_t Endpoint::add_region(uint8_t* base, uint64_t size, bool remote_read) { return core_->regions.add(base, size, remote_read); }
+uint32_t Endpoint::add_region(uint8_t* base, uint64_t size, bool remote_read) {
+    return context_->regions.add(base, size, remote_read);
+}
 
 bool Endpoint::remove_region(uint32_t region, double seconds, bool& known) {
     double until = now() + seconds;
@@ -27,37 +29,40 @@ bool Endpoint::remove_region(uint32_t region, double seconds, bool& known) {
             if (peer.shm) readers.push_back(peer.shm);
     }
     for (auto& reader : readers) reader->forbid_reads(region);
-    auto running = [&] { return std::any_of(readers.begin(), readers.end(), [](auto& reader) { return reader->reads_run(); }); };
+    auto running = [&] {
+        return std::any_of(readers.begin(), readers.end(), [](auto& reader) { return reader->has_active_reads(); });
+    };
     while (running()) {
         if (now() >= until) return false;
-        timespec nap = span_of(100e-6);
-        nanosleep(&nap, nullptr);
+        timespec delay = to_timespec(100e-6);
+        nanosleep(&delay, nullptr);
     }
-    return core_->regions.close(region, until - now(), known);
+    return context_->regions.close(region, until - now(), known);
 }
 
-Endpoint::Opened Endpoint::open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets, const uint64_t* lengths,
-                                       size_t count) {
-    RegionUse use(core_->regions, region);
-    if (!use) return Opened::no_region;
+Endpoint::OpenResult Endpoint::open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets,
+                                           const uint64_t* lengths, size_t count) {
+    RegionRef use(context_->regions, region);
+    if (!use) return OpenResult::no_region;
     for (size_t i = 0; i < count; ++i)
-        if (!use->holds(offsets[i], lengths[i])) return Opened::out_of_range;
-    return core_->windows.open(window, epoch, region, ByteSet(offsets, lengths, count)) ? Opened::yes : Opened::open_already;
+        if (!use->contains(offsets[i], lengths[i])) return OpenResult::out_of_range;
+    return context_->windows.open(window, epoch, region, ByteSet(offsets, lengths, count)) ? OpenResult::ok
+                                                                                           : OpenResult::already_open;
 }
 
 uint64_t Endpoint::serve_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories) {
     std::lock_guard lock(mutex_);
     if (closed_) throw std::invalid_argument("the endpoint is closed");
     uint64_t id = next_link_++;
-    auto target = std::make_shared<ShmTarget>(std::make_shared<TargetLink>(core_, id), std::move(sock), ring, std::move(sq_event),
-                                              std::move(cq_event), std::move(memories));
-    core_->threads.start([target] { target->run(); });
+    auto target = std::make_shared<ShmTarget>(std::make_shared<TargetLink>(context_, id), std::move(sock), ring,
+                                              std::move(sq_event), std::move(cq_event), std::move(memories));
+    context_->threads.start([target] { target->run(); });
     peers_[id].shm = target;
     return id;
 }
 
 template <typename Target>
-std::shared_ptr<Target> Endpoint::target_of(uint64_t& link) {
+std::shared_ptr<Target> Endpoint::find_or_create_target(uint64_t& link) {
     std::lock_guard lock(mutex_);
     if (closed_) throw std::invalid_argument("the endpoint is closed");
     if (link) {
@@ -65,20 +70,21 @@ std::shared_ptr<Target> Endpoint::target_of(uint64_t& link) {
         return found == peers_.end() ? nullptr : std::dynamic_pointer_cast<Target>(found->second.streams);
     }
     link = next_link_++;
-    auto target = std::make_shared<Target>(std::make_shared<TargetLink>(core_, link));
+    auto target = std::make_shared<Target>(std::make_shared<TargetLink>(context_, link));
     peers_[link].streams = target;
     return target;
 }
 
 uint64_t Endpoint::serve_tcp(uint64_t link, Fd sock) {
-    auto target = target_of<TcpTarget>(link);
+    auto target = find_or_create_target<TcpTarget>(link);
     return target && target->add(std::move(sock)) ? link : 0;
 }
 
 #if KVFERRY_VERBS
-uint32_t Endpoint::serve_verbs(uint64_t& link, Fd sock, ibv_qp* pair, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots) {
-    auto target = target_of<VerbsTarget>(link);
-    return target ? target->add(std::move(sock), pair, std::move(regions), mailbox, slots) : 0;
+uint32_t Endpoint::serve_verbs(uint64_t& link, Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox,
+                               uint32_t slots) {
+    auto target = find_or_create_target<VerbsTarget>(link);
+    return target ? target->add(std::move(sock), qp, std::move(regions), mailbox, slots) : 0;
 }
 
 std::vector<uint32_t> Endpoint::served_rails(uint64_t link) {
@@ -88,8 +94,8 @@ std::vector<uint32_t> Endpoint::served_rails(uint64_t link) {
 }
 
 std::shared_ptr<VerbsLink> Endpoint::connect_verbs() {
-    auto link = std::make_shared<VerbsLink>(core_);
-    keep(link);
+    auto link = std::make_shared<VerbsLink>(context_);
+    track(link);
     return link;
 }
 #endif
@@ -104,7 +110,7 @@ void Endpoint::drop(uint64_t link) {
     }
     if (peer.shm) {
         peer.shm->stop();
-        peer.shm->wait_over();
+        peer.shm->wait_done();
     }
     if (peer.streams) peer.streams->stop();
 }
@@ -119,9 +125,9 @@ std::vector<Event> Endpoint::events(double seconds) {
             for (auto& [id, peer] : peers_)
                 if (peer.streams) targets.push_back(peer.streams);
         }
-        for (auto& target : targets) due = std::min(due, target->look(time));
+        for (auto& target : targets) due = std::min(due, target->check_timeouts(time));
         std::vector<Event> taken;
-        bool woken = core_->events.take(due - now(), taken);
+        bool woken = context_->events.take(due - now(), taken);
         for (auto& event : taken) {
             if (event.kind != EventKind::link_ended) continue;
             drop(event.link);
@@ -133,18 +139,19 @@ std::vector<Event> Endpoint::events(double seconds) {
 }
 
 std::shared_ptr<Link> Endpoint::connect_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories) {
-    auto link = std::make_shared<ShmLink>(core_, std::move(sock), ring, std::move(sq_event), std::move(cq_event), std::move(memories));
-    keep(link);
+    auto link =
+        std::make_shared<ShmLink>(context_, std::move(sock), ring, std::move(sq_event), std::move(cq_event), std::move(memories));
+    track(link);
     return link;
 }
 
-std::shared_ptr<TcpLink> Endpoint::connect_tcp(uint64_t most_unacked) {
-    auto link = std::make_shared<TcpLink>(core_, most_unacked);
-    keep(link);
+std::shared_ptr<TcpLink> Endpoint::connect_tcp(uint64_t max_unacked) {
+    auto link = std::make_shared<TcpLink>(context_, max_unacked);
+    track(link);
     return link;
 }
 
-void Endpoint::keep(const std::shared_ptr<Link>& link) {
+void Endpoint::track(const std::shared_ptr<Link>& link) {
     std::lock_guard lock(mutex_);
     if (closed_) throw std::invalid_argument("the endpoint is closed");
     links_.erase(std::remove_if(links_.begin(), links_.end(), [](auto& weak) { return weak.expired(); }), links_.end());
@@ -163,9 +170,9 @@ void Endpoint::close() {
     }
     for (auto& link : links) link->end();
     for (uint64_t peer : peers) drop(peer);
-    core_->threads.join();
-    core_->helpers.stop();
-    core_->events.wake();
+    context_->threads.join();
+    context_->copy_pool.stop();
+    context_->events.wake();
 }
 
 }  // namespace kvferry

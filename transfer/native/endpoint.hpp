@@ -1,11 +1,11 @@
-// The endpoint: regions, windows, peers that write to us, links to peers. Thread-safe.
+// An endpoint owns the registered regions, the write windows and all inbound and outbound links. It is thread-safe.
 #pragma once
 #include <memory>
 #include <mutex>
 #include <unordered_map>
 #include <vector>
 
-#include "core.hpp"
+#include "context.hpp"
 #include "shm_link.hpp"
 #include "shm_target.hpp"
 #include "tcp_link.hpp"
@@ -19,37 +19,40 @@ namespace kvferry {
 
 class Endpoint {
 public:
-    // 0: as many threads as there are cores, at most 4.
+    // `copy_threads` = 0 selects one thread per CPU, up to 4.
     explicit Endpoint(unsigned copy_threads);
     ~Endpoint() { close(); }
 
     uint32_t add_region(uint8_t* base, uint64_t size, bool remote_read);
-    // False: still in use after `seconds`; it takes nothing new already.
+    // Rejects new transfers on the region and waits for current ones. Returns false if it is still in use after
+    // `seconds`.
     bool remove_region(uint32_t region, double seconds, bool& known);
 
-    enum class Opened { yes, no_region, out_of_range, open_already };
-    Opened open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets, const uint64_t* lengths, size_t count);
-    int close_window(uint64_t window) { return core_->windows.close(window); }
+    enum class OpenResult { ok, no_region, out_of_range, already_open };
+    OpenResult open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets, const uint64_t* lengths,
+                           size_t count);
+    int close_window(uint64_t window) { return context_->windows.close(window); }
 
     uint64_t serve_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories);
-    // 0 where the link has ended.
+    // Adds a stream to an inbound link, or to a new one if `link` is 0. Returns the link ID, or 0 if the link has
+    // ended.
     uint64_t serve_tcp(uint64_t link, Fd sock);
 #if KVFERRY_VERBS
-    // As VerbsTarget::add; `link` 0 becomes that of a new one.
-    uint32_t serve_verbs(uint64_t& link, Fd sock, ibv_qp* pair, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots);
-    // Numbers of the rails that are served; none of a link whose end was told.
+    // Adds a rail; see VerbsTarget::add. If `link` is 0, creates a link and stores its ID there.
+    uint32_t serve_verbs(uint64_t& link, Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots);
+    // Returns the IDs of the link's active rails. The result is empty once its link_ended event has been delivered.
     std::vector<uint32_t> served_rails(uint64_t link);
     std::shared_ptr<VerbsLink> connect_verbs();
 #endif
     void drop(uint64_t link);
 
     std::vector<Event> events(double seconds);
-    void wake() { core_->events.wake(); }
+    void wake() { context_->events.wake(); }
 
     std::shared_ptr<Link> connect_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories);
-    std::shared_ptr<TcpLink> connect_tcp(uint64_t most_unacked);
+    std::shared_ptr<TcpLink> connect_tcp(uint64_t max_unacked);
 
-    std::vector<uint64_t> refused() const { return core_->refused.counts(); }
+    std::vector<uint64_t> refused() const { return context_->refused.counts(); }
     void close();
 
 private:
@@ -57,13 +60,13 @@ private:
         std::shared_ptr<ShmTarget> shm;
         std::shared_ptr<StreamTarget> streams;
     };
-    // The target of a link that is there already, or of a new one; null where it has ended.
+    // Returns the target of `link`, creating one if `link` is 0. Returns null if the link has ended.
     template <typename Target>
-    std::shared_ptr<Target> target_of(uint64_t& link);
+    std::shared_ptr<Target> find_or_create_target(uint64_t& link);
 
-    void keep(const std::shared_ptr<Link>& link);
+    void track(const std::shared_ptr<Link>& link);
 
-    std::shared_ptr<Core> core_;
+    std::shared_ptr<Context> context_;
     std::mutex mutex_;
     uint64_t next_link_ = 1;
     std::unordered_map<uint64_t, Peer> peers_;

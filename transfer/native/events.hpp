@@ -1,4 +1,4 @@
-// What the target's owner is told of.
+// The queue through which an endpoint reports inbound activity to its owner.
 #pragma once
 #include <chrono>
 #include <cmath>
@@ -33,61 +33,64 @@ struct Event {
 
 class EventQueue {
 public:
-    // False, with nothing pushed: a note, and too many bytes of its link's wait already. All else is bounded by what it tells of.
-    // Without `tell`, whoever waits hears of it only by `tell()`: what is more urgent than waking somebody is done between.
-    bool push(Event event, bool tell = true) {
+    // Queues an event. Returns false and drops it if it is a note and its link has too many note bytes queued; other
+    // events are bounded by the windows and batches they describe. With `notify` false the caller must call notify()
+    // later, which lets it do latency-critical work before the wake-up.
+    bool push(Event event, bool notify = true) {
         std::lock_guard lock(mutex_);
         if (event.kind == EventKind::note) {
             size_t& waiting = note_bytes_[event.link];
-            if (waiting > kMostNotesWaiting) return false;
+            if (waiting > kMaxQueuedNoteBytes) return false;
             waiting += event.data.size() + sizeof event;
         }
         events_.push_back(std::move(event));
-        if (tell) changed_.notify_all();
+        if (notify) changed_.notify_all();
         return true;
     }
-    // Pushes an event that counts only where `counts()` says so: whoever takes events meanwhile waits for its word.
-    template <typename Counts>
-    bool push_if(Event event, Counts counts) {
+    // Queues an event and keeps it only if `confirm()` returns true. Consumers are locked out until `confirm` returns.
+    template <typename Confirm>
+    bool push_if(Event event, Confirm confirm) {
         std::lock_guard lock(mutex_);
         events_.push_back(std::move(event));
-        if (counts()) return true;
+        if (confirm()) return true;
         events_.pop_back();
         return false;
     }
-    void tell() { changed_.notify_all(); }
+    void notify() { changed_.notify_all(); }
     void wake() {
         std::lock_guard lock(mutex_);
         woken_ = true;
         changed_.notify_all();
     }
-    // Waits until there is an event, a wake-up (true), or `seconds` have passed; a wake-up by `nudge` only makes it return.
+    // Waits up to `seconds` for an event, wake() or recheck_timers(), then takes all events. Returns whether wake() was
+    // called.
     bool take(double seconds, std::vector<Event>& taken) {
         std::unique_lock lock(mutex_);
-        auto ready = [&] { return !events_.empty() || woken_ || nudged_; };
+        auto ready = [&] { return !events_.empty() || woken_ || timers_changed_; };
         if (std::isinf(seconds)) changed_.wait(lock, ready);
         else changed_.wait_for(lock, std::chrono::duration<double>(seconds < 0 ? 0 : seconds > 1e6 ? 1e6 : seconds), ready);
         taken.assign(std::make_move_iterator(events_.begin()), std::make_move_iterator(events_.end()));
         events_.clear();
         note_bytes_.clear();
-        nudged_ = false;
+        timers_changed_ = false;
         return std::exchange(woken_, false);
     }
-    void nudge() {
+    // Interrupts take() so that its caller recomputes its next timeout.
+    void recheck_timers() {
         std::lock_guard lock(mutex_);
-        nudged_ = true;
+        timers_changed_ = true;
         changed_.notify_all();
     }
 
 private:
-    static constexpr size_t kMostNotesWaiting = 2 << 20;  // of a link
+    static constexpr size_t kMaxQueuedNoteBytes = 2 << 20;  // Per link.
 
     std::mutex mutex_;
     std::condition_variable changed_;
     std::deque<Event> events_;
-    std::unordered_map<uint64_t, size_t> note_bytes_;  // by their links
+    std::unordered_map<uint64_t, size_t> note_bytes_;  // Keyed by link ID.
     bool woken_ = false;
-    bool nudged_ = false;
+    bool timers_changed_ = false;
 };
 
 }  // namespace kvferry

@@ -1,4 +1,4 @@
-// Runs of memory as the kernel takes them, and how far it has come with them.
+// Progress tracking for partial scatter/gather I/O.
 #pragma once
 #include <sys/uio.h>
 
@@ -8,10 +8,10 @@
 
 namespace kvferry {
 
-// Of one system call.
-constexpr size_t kMostIovecs = 1024;
+// Linux's limit per system call (IOV_MAX).
+constexpr size_t kMaxIovecs = 1024;
 
-// `n` more bytes are done, from `iov[first]` on.
+// Consumes `n` bytes starting at `iov[first]`, and moves `first` past the completed entries.
 inline void advance(std::vector<iovec>& iov, size_t& first, size_t n) {
     while (first < iov.size() && n >= iov[first].iov_len) n -= iov[first++].iov_len;
     if (n) {

@@ -2,11 +2,11 @@
 
 namespace kvferry {
 
-Status Link::check(const Request& request, const std::vector<Extent>& extents, RegionUse& local) {
-    local = RegionUse(core_->regions, request.local_region);
+Status Link::check(const Request& request, const std::vector<Extent>& extents, RegionRef& local) {
+    local = RegionRef(context_->regions, request.local_region);
     if (!local) return Status::not_registered;
     for (const Extent& e : extents)
-        if (!local->holds(request.read ? e.dst : e.src, e.length)) return Status::out_of_range;
+        if (!local->contains(request.read ? e.dst : e.src, e.length)) return Status::out_of_range;
     for (const Extent& e : extents) {
         uint64_t remote = request.read ? e.src : e.dst;
         if (remote > UINT64_MAX / 2 || e.length > UINT64_MAX / 2) return Status::out_of_range;
@@ -15,14 +15,14 @@ Status Link::check(const Request& request, const std::vector<Extent>& extents, R
 }
 
 Status Link::prepare(const Request& request, std::vector<Extent>& extents, std::shared_ptr<Batch>& batch) {
-    RegionUse local;
+    RegionRef local;
     Status status = check(request, extents, local);
     if (status != Status::ok) return status;
     batch = std::make_shared<Batch>();
     batch->request = request;
     batch->local = std::move(local);
     batch->extents = std::move(extents);
-    Batches::cut(*batch);
+    Batches::split(*batch);
     return Status::ok;
 }
 

@@ -1,4 +1,4 @@
-// The initiator's end of a link, whatever carries it.
+// The transport-independent interface of a link's initiator side.
 #pragma once
 #include <atomic>
 #include <memory>
@@ -6,23 +6,23 @@
 #include <vector>
 
 #include "batches.hpp"
-#include "core.hpp"
+#include "context.hpp"
 
 namespace kvferry {
 
 class Link {
 public:
-    explicit Link(std::shared_ptr<Core> core) : core_(std::move(core)), wake_(make_event()) {}
+    explicit Link(std::shared_ptr<Context> context) : context_(std::move(context)), wake_(make_event()) {}
     virtual ~Link() = default;
     Link(const Link&) = delete;
 
-    // `extents` go from src to dst, in local and remote memory as the request's direction says; none is empty.
+    // Submits a batch of non-empty extents. For a read, src is remote and dst is local; for a write, the reverse.
     virtual Status submit(const Request& request, std::vector<Extent> extents) = 0;
     virtual void cancel(uint64_t batch) = 0;
     virtual Status note(const std::string& data) = 0;
-    // At most one thread at a time.
+    // Waits up to `seconds` and appends completions to `out`. Only one thread may poll at a time.
     virtual void poll(double seconds, std::vector<Completion>& out) = 0;
-    // Nothing of ours is touched when it has returned.
+    // Closes the link. It no longer accesses local memory once this returns.
     virtual void end() = 0;
     virtual bool ended() const = 0;
     void wake() {
@@ -31,19 +31,20 @@ public:
     }
 
 protected:
-    // Local ranges, overlap, a use of the local region; ok with a batch, or why not.
-    Status check(const Request& request, const std::vector<Extent>& extents, RegionUse& local);
+    // Validates the extents' bounds and overlap, and stores a reference to the local region in `local`.
+    Status check(const Request& request, const std::vector<Extent>& extents, RegionRef& local);
+    // Runs check() and, on success, builds a sliced batch.
     Status prepare(const Request& request, std::vector<Extent>& extents, std::shared_ptr<Batch>& batch);
-    // The poller has something to see.
+    // Wakes the polling thread if it is asleep.
     void notify() {
-        if (sleeping_.load(std::memory_order_seq_cst)) raise_event(wake_.get());
+        if (sleeping_.load(std::memory_order_seq_cst)) signal_event(wake_.get());
     }
 
-    std::shared_ptr<Core> core_;
+    std::shared_ptr<Context> context_;
     Fd wake_;
     std::atomic<bool> sleeping_{false};
     std::atomic<bool> woken_{false};
-    Patience patience_{kAnswerPatience};
+    SpinWait spinner_{kReplySpinSeconds};
 };
 
 }  // namespace kvferry

@@ -13,9 +13,10 @@ namespace kvferry {
 
 uint32_t Regions::add(uint8_t* base, uint64_t size, bool remote_read) {
 #ifdef MADV_POPULATE_WRITE
-    // Page faults now: within transfers of scattered 4 KiB pages they cost as much as the copies. A hint, like all advice.
+    // Prefault on a best-effort basis. With scattered 4 KiB pages, faults during a transfer cost as much as the copies.
     uint64_t page = static_cast<uint64_t>(sysconf(_SC_PAGESIZE));
-    uint64_t first = (reinterpret_cast<uint64_t>(base) + page - 1) / page * page, last = (reinterpret_cast<uint64_t>(base) + size) / page * page;
+    uint64_t first = (reinterpret_cast<uint64_t>(base) + page - 1) / page * page,
+             last = (reinterpret_cast<uint64_t>(base) + size) / page * page;
     if (first < last) madvise(reinterpret_cast<void*>(first), last - first, MADV_POPULATE_WRITE);
 #endif
     std::lock_guard lock(mutex_);
@@ -24,17 +25,17 @@ uint32_t Regions::add(uint8_t* base, uint64_t size, bool remote_read) {
     return id;
 }
 
-Region* Regions::use(uint32_t id) {
+Region* Regions::acquire(uint32_t id) {
     std::lock_guard lock(mutex_);
     auto found = regions_.find(id);
     if (found == regions_.end() || found->second->closed) return nullptr;
-    ++found->second->users;
+    ++found->second->num_refs;
     return found->second.get();
 }
 
 void Regions::release(Region* region) {
     std::lock_guard lock(mutex_);
-    if (--region->users == 0 && region->closed) unused_.notify_all();
+    if (--region->num_refs == 0 && region->closed) unused_.notify_all();
 }
 
 bool Regions::close(uint32_t id, double seconds, bool& known) {
@@ -43,7 +44,7 @@ bool Regions::close(uint32_t id, double seconds, bool& known) {
     known = found != regions_.end();
     if (!known) return true;
     found->second->closed = true;
-    auto unused = [&] { return regions_.at(id)->users == 0; };
+    auto unused = [&] { return regions_.at(id)->num_refs == 0; };
     if (!unused_.wait_for(lock, std::chrono::duration<double>(std::clamp(seconds, 0.0, 1e6)), unused)) return false;
     regions_.erase(id);
     return true;
@@ -54,21 +55,22 @@ PeerMemory::PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint6
     if (source_ == Source::process) return;
     fd_ = Fd::copy_of(fd);
     if (source_ == Source::file) return;
-    // What its owner can cut is not mapped: touching it after would end this process.
+    // Never map a file that its owner can truncate: a later access would raise SIGBUS.
     int seals = fcntl(fd_.get(), F_GET_SEALS);
-    if (seals < 0 || !(seals & F_SEAL_SHRINK)) throw std::invalid_argument("only a sealed memfd is mapped");
+    if (seals < 0 || !(seals & F_SEAL_SHRINK))
+        throw std::invalid_argument("a mapped peer region must be a memfd sealed against shrinking");
     struct stat status;
-    if (fstat(fd_.get(), &status) != 0) fail("fstat");
-    // All of the file: a mapping of huge pages can only be unmapped whole.
+    if (fstat(fd_.get(), &status) != 0) throw_errno("fstat");
+    // Map the whole file, because a huge-page mapping cannot be unmapped at an arbitrary length.
     mapped_ = static_cast<uint64_t>(status.st_size);
-    if (mapped_ < size_) throw std::system_error(EINVAL, std::generic_category(), "a file smaller than its region");
+    if (mapped_ < size_) throw std::system_error(EINVAL, std::generic_category(), "the peer's file is smaller than its region");
     if (mapped_ == 0) return;
     void* at = mmap(nullptr, mapped_, PROT_READ, MAP_SHARED, fd_.get(), 0);
-    if (at == MAP_FAILED) fail("mmap");
+    if (at == MAP_FAILED) throw_errno("mmap");
     base_ = static_cast<uint8_t*>(at);
-    madvise(base_, mapped_, MADV_HUGEPAGE);  // a hint: most kernels have it off for shared memory
+    madvise(base_, mapped_, MADV_HUGEPAGE);  // Best effort: most kernels disable this for shared memory.
 #ifdef MADV_POPULATE_READ
-    madvise(base_, mapped_, MADV_POPULATE_READ);  // page faults now and not within the first transfers; a hint too
+    madvise(base_, mapped_, MADV_POPULATE_READ);  // Best effort: keeps page faults out of the first transfers.
 #endif
 }
 

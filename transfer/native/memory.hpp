@@ -1,4 +1,4 @@
-// Memory that transfers touch: our regions, which may be given up while in use, and what peers let us read.
+// The memory that transfers access: reference-counted local regions and read-only views of a peer's regions.
 #pragma once
 #include <sys/types.h>
 
@@ -22,21 +22,22 @@ struct Region {
     uint64_t size;
     bool remote_read;
     bool closed = false;
-    int users = 0;
+    int num_refs = 0;
 
-    bool holds(uint64_t offset, uint64_t length) const { return offset <= size && length <= size - offset; }
+    bool contains(uint64_t offset, uint64_t length) const { return offset <= size && length <= size - offset; }
 };
 
-// Our regions by id. Ids are never given twice.
+// The registry of local regions. IDs are never reused.
 class Regions {
 public:
     uint32_t add(uint8_t* base, uint64_t size, bool remote_read);
 
-    // A use keeps the region's memory; null where there is no such region or it is closed.
-    Region* use(uint32_t id);
+    // Takes a reference that keeps the region registered. Returns null if the region is unknown or closed.
+    Region* acquire(uint32_t id);
     void release(Region* region);
 
-    // No new use from now on. True when none is left within `seconds`: then the region is forgotten.
+    // Rejects new references and waits for existing ones. Removes the region and returns true if they end within
+    // `seconds`.
     bool close(uint32_t id, double seconds, bool& known);
 
 private:
@@ -46,22 +47,22 @@ private:
     std::unordered_map<uint32_t, std::unique_ptr<Region>> regions_;
 };
 
-// One use of a region, for as long as this lives.
-class RegionUse {
+// An RAII reference to a region.
+class RegionRef {
 public:
-    RegionUse() = default;
-    RegionUse(Regions& regions, uint32_t id) : regions_(&regions), region_(regions.use(id)) {}
-    RegionUse(const RegionUse&) = delete;
-    RegionUse& operator=(const RegionUse&) = delete;
-    RegionUse(RegionUse&& other) noexcept : regions_(other.regions_), region_(other.region_) { other.region_ = nullptr; }
-    RegionUse& operator=(RegionUse&& other) noexcept {
+    RegionRef() = default;
+    RegionRef(Regions& regions, uint32_t id) : regions_(&regions), region_(regions.acquire(id)) {}
+    RegionRef(const RegionRef&) = delete;
+    RegionRef& operator=(const RegionRef&) = delete;
+    RegionRef(RegionRef&& other) noexcept : regions_(other.regions_), region_(other.region_) { other.region_ = nullptr; }
+    RegionRef& operator=(RegionRef&& other) noexcept {
         reset();
         regions_ = other.regions_;
         region_ = other.region_;
         other.region_ = nullptr;
         return *this;
     }
-    ~RegionUse() { reset(); }
+    ~RegionRef() { reset(); }
     void reset() {
         if (region_) regions_->release(region_);
         region_ = nullptr;
@@ -74,21 +75,21 @@ private:
     Region* region_ = nullptr;
 };
 
-// A region of a peer on this machine, read only.
+// A read-only view of a region that belongs to another process on this host.
 class PeerMemory {
 public:
     enum class Source { mapped = 0, file = 1, process = 2 };
 
-    // `fd` is borrowed. Throws std::system_error where it cannot be mapped.
+    // The caller keeps ownership of `fd`. Throws std::invalid_argument or std::system_error if it cannot be mapped.
     PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint64_t size, bool readable);
     ~PeerMemory();
     PeerMemory(const PeerMemory&) = delete;
 
     uint64_t size() const { return size_; }
     bool readable() const { return readable_; }
-    bool holds(uint64_t offset, uint64_t length) const { return offset <= size_ && length <= size_ - offset; }
+    bool contains(uint64_t offset, uint64_t length) const { return offset <= size_ && length <= size_ - offset; }
 
-    // Copies extents that it holds to `dst`. source_lost where the peer's memory is not there any more.
+    // Copies extents, already bounds-checked by the caller, to `dst`. Returns source_lost if the peer's memory is gone.
     Status copy(uint8_t* dst, const Extent* extents, size_t count) const;
 
 private:

@@ -9,55 +9,59 @@ namespace kvferry {
 
 namespace {
 
-constexpr uint32_t kMostRingBytes = 64u << 20;
-constexpr uint32_t kMostAnswers = 1u << 20;
+constexpr uint32_t kMaxRingBytes = 64u << 20;
+constexpr uint32_t kMaxReplies = 1u << 20;
 
 size_t segment_bytes(uint32_t sq_bytes, uint32_t cq_entries) {
-    size_t bytes = kRingHeadBytes + sq_bytes + size_t{cq_entries} * sizeof(Answer);
+    size_t bytes = kRingHeaderBytes + sq_bytes + size_t{cq_entries} * sizeof(Reply);
     return (bytes + 4095) / 4096 * 4096;
 }
 
-bool sensible(uint32_t sq_bytes, uint32_t cq_entries) {
-    return sq_bytes >= 4 * kMostNoteBytes && sq_bytes <= kMostRingBytes && sq_bytes % 64 == 0 && cq_entries >= 16 && cq_entries <= kMostAnswers;
+bool valid_sizes(uint32_t sq_bytes, uint32_t cq_entries) {
+    return sq_bytes >= 4 * kMaxNoteBytes && sq_bytes <= kMaxRingBytes && sq_bytes % 64 == 0 && cq_entries >= 16 &&
+           cq_entries <= kMaxReplies;
 }
 
 }  // namespace
 
 Fd make_ring(uint32_t sq_bytes, uint32_t cq_entries) {
-    if (!sensible(sq_bytes, cq_entries)) throw std::invalid_argument("a ring of these sizes cannot be made");
+    if (!valid_sizes(sq_bytes, cq_entries))
+        throw std::invalid_argument("sq_bytes or cq_entries is out of range, or sq_bytes is not a multiple of 64");
     Fd fd(memfd_create("kvferry-ring", MFD_CLOEXEC | MFD_ALLOW_SEALING));
-    if (!fd) fail("memfd_create");
+    if (!fd) throw_errno("memfd_create");
     size_t size = segment_bytes(sq_bytes, cq_entries);
-    if (ftruncate(fd.get(), static_cast<off_t>(size)) != 0) fail("ftruncate");
+    if (ftruncate(fd.get(), static_cast<off_t>(size)) != 0) throw_errno("ftruncate");
     if (posix_fallocate(fd.get(), 0, static_cast<off_t>(size)) != 0) throw std::bad_alloc();
-    if (fcntl(fd.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) fail("seal");
-    void* at = mmap(nullptr, kRingHeadBytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd.get(), 0);
-    if (at == MAP_FAILED) fail("mmap");
-    auto* head = static_cast<RingHead*>(at);  // a fresh segment is zeros, which is what every position begins with
+    if (fcntl(fd.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) throw_errno("fcntl(F_ADD_SEALS)");
+    void* at = mmap(nullptr, kRingHeaderBytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd.get(), 0);
+    if (at == MAP_FAILED) throw_errno("mmap");
+    auto* head = static_cast<RingHeader*>(at);  // A new memfd is zero-filled, so all positions start at 0.
     head->magic = kRingMagic;
     head->version = kRingVersion;
     head->sq_bytes = sq_bytes;
     head->cq_entries = cq_entries;
-    munmap(at, kRingHeadBytes);
+    munmap(at, kRingHeaderBytes);
     return fd;
 }
 
 RingMap::RingMap(int fd) {
     struct stat status;
     int seals = fcntl(fd, F_GET_SEALS);
-    if (fstat(fd, &status) != 0 || seals < 0 || !(seals & F_SEAL_SHRINK)) throw std::invalid_argument("a ring is a sealed memfd");
+    if (fstat(fd, &status) != 0 || seals < 0 || !(seals & F_SEAL_SHRINK))
+        throw std::invalid_argument("the ring descriptor must be a sealed memfd");
     size_ = static_cast<size_t>(status.st_size);
-    if (size_ < kRingHeadBytes || size_ > segment_bytes(kMostRingBytes, kMostAnswers)) throw std::invalid_argument("a ring of an unlikely size");
+    if (size_ < kRingHeaderBytes || size_ > segment_bytes(kMaxRingBytes, kMaxReplies))
+        throw std::invalid_argument("the size of the ring memfd is out of range");
     void* at = mmap(nullptr, size_, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
-    if (at == MAP_FAILED) fail("mmap");
+    if (at == MAP_FAILED) throw_errno("mmap");
     base_ = static_cast<uint8_t*>(at);
-    head_ = reinterpret_cast<RingHead*>(base_);
-    sq_bytes_ = head_->sq_bytes;  // read once: the other side can write here
+    head_ = reinterpret_cast<RingHeader*>(base_);
+    sq_bytes_ = head_->sq_bytes;  // Read once, because the peer can modify the header.
     cq_entries_ = head_->cq_entries;
-    bool ours = head_->magic == kRingMagic && head_->version == kRingVersion;
-    if (!ours || !sensible(sq_bytes_, cq_entries_) || segment_bytes(sq_bytes_, cq_entries_) != size_) {
+    bool compatible = head_->magic == kRingMagic && head_->version == kRingVersion;
+    if (!compatible || !valid_sizes(sq_bytes_, cq_entries_) || segment_bytes(sq_bytes_, cq_entries_) != size_) {
         munmap(base_, size_);
-        throw std::invalid_argument("not a ring of this version");
+        throw std::invalid_argument("the ring has an invalid header or an unsupported version");
     }
 }
 
@@ -65,9 +69,9 @@ RingMap::~RingMap() { munmap(base_, size_); }
 
 bool CommandWriter::has_room(uint64_t size) {
     uint64_t bytes = ring_.sq_bytes();
-    auto fits = [&] { return head_ - read_ <= bytes && size <= bytes - (head_ - read_); };
+    auto fits = [&] { return head_ - cached_tail_ <= bytes && size <= bytes - (head_ - cached_tail_); };
     if (fits()) return true;
-    read_ = ring_.head().sq_tail.load(std::memory_order_acquire);
+    cached_tail_ = ring_.head().sq_tail.load(std::memory_order_acquire);
     return fits();
 }
 
@@ -83,9 +87,9 @@ uint8_t* CommandWriter::reserve(size_t body) {
             pad.magic_or_size = static_cast<uint32_t>(padding);
             pad.kind = Kind::pad;
             memcpy(ring_.sq() + head_ % bytes, &pad, sizeof pad);
-        } else {  // too short for a command: a size alone, which the reader takes for what it is by its place
-            uint32_t size_alone = static_cast<uint32_t>(padding);
-            memcpy(ring_.sq() + head_ % bytes, &size_alone, sizeof size_alone);
+        } else {  // No room for a command: write only a size, which the reader treats as padding.
+            uint32_t pad_size = static_cast<uint32_t>(padding);
+            memcpy(ring_.sq() + head_ % bytes, &pad_size, sizeof pad_size);
         }
         head_ += padding;
     }
@@ -98,18 +102,18 @@ bool CommandWriter::publish() {
     memcpy(ring_.sq() + head_ % ring_.sq_bytes(), &size, sizeof size);
     head_ += reserved_;
     ring_.head().sq_head.store(head_, std::memory_order_release);
-    std::atomic_thread_fence(std::memory_order_seq_cst);  // the position is seen before we look whether somebody sleeps
+    std::atomic_thread_fence(std::memory_order_seq_cst);  // Publish the position before checking for a sleeper.
     return ring_.head().sq_waiting.load(std::memory_order_relaxed) != awake && ring_.head().sq_waiting.exchange(awake) != awake;
 }
 
-bool AnswerReader::take(Answer& answer) {
+bool ReplyReader::take(Reply& reply) {
     uint64_t head = ring_.head().cq_head.load(std::memory_order_acquire);
     if (head == tail_) return false;
     if (head - tail_ > ring_.cq_entries()) {
         broken_ = true;
         return false;
     }
-    memcpy(&answer, ring_.cq() + tail_ % ring_.cq_entries(), sizeof answer);
+    memcpy(&reply, ring_.cq() + tail_ % ring_.cq_entries(), sizeof reply);
     ring_.head().cq_tail.store(++tail_, std::memory_order_release);
     return true;
 }
@@ -136,29 +140,29 @@ CommandReader::Taken CommandReader::take(Command& command, std::vector<uint8_t>&
             command.magic_or_size = size;
             if (command.kind != Kind::pad) {
                 if (only_writes && command.kind != Kind::write) return Taken::none;
-                if (size > kMostEntryBytes + kMostNoteBytes) return Taken::malformed;
+                if (size > kMaxEntryBytes + kMaxNoteBytes) return Taken::malformed;
                 body.resize(size - sizeof command);
                 if (!body.empty()) memcpy(body.data(), ring_.sq() + at + sizeof command, body.size());
                 advance(size);
                 return Taken::command;
             }
         }
-        if (size != to_end) return Taken::malformed;  // only the end of the ring is filled up
+        if (size != to_end) return Taken::malformed;  // Padding must extend to the end of the ring.
         advance(size);
     }
 }
 
-bool AnswerWriter::put(const Answer& answer, bool last, bool& wake) {
-    RingHead& head = ring_.head();
-    if (head_ - read_ + 1 >= ring_.cq_entries() / 2) read_ = head.cq_tail.load(std::memory_order_acquire);
-    uint64_t unread = head_ - read_;
+bool ReplyWriter::put(const Reply& reply, bool last, bool& wake) {
+    RingHeader& head = ring_.head();
+    if (head_ - cached_tail_ + 1 >= ring_.cq_entries() / 2) cached_tail_ = head.cq_tail.load(std::memory_order_acquire);
+    uint64_t unread = head_ - cached_tail_;
     if (unread >= ring_.cq_entries()) return false;
-    memcpy(ring_.cq() + head_ % ring_.cq_entries(), &answer, sizeof answer);
+    memcpy(ring_.cq() + head_ % ring_.cq_entries(), &reply, sizeof reply);
     head.cq_head.store(++head_, std::memory_order_release);
     std::atomic_thread_fence(std::memory_order_seq_cst);
     uint32_t waiting = head.cq_waiting.load(std::memory_order_relaxed);
-    bool wanted = waiting == by_any || (waiting != awake && (last || unread + 1 >= ring_.cq_entries() / 2)) ||
-                  (waiting == by_count && head_ >= head.cq_wake_at.load(std::memory_order_relaxed));
+    bool wanted = waiting == on_any || (waiting != awake && (last || unread + 1 >= ring_.cq_entries() / 2)) ||
+                  (waiting == on_count && head_ >= head.cq_wake_at.load(std::memory_order_relaxed));
     wake = wanted && head.cq_waiting.exchange(awake) != awake;
     return true;
 }

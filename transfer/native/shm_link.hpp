@@ -1,4 +1,5 @@
-// A link to a target on this machine. Reads are copied here, out of the target's memory; writes are commanded by the ring.
+// The initiator side of a shared-memory link. It copies reads out of the target's memory and sends writes as ring
+// commands.
 #pragma once
 #include "link.hpp"
 #include "ring.hpp"
@@ -7,7 +8,7 @@ namespace kvferry {
 
 class ShmLink final : public Link {
 public:
-    ShmLink(std::shared_ptr<Core> core, Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories);
+    ShmLink(std::shared_ptr<Context> context, Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories);
     ~ShmLink() override { end(); }
 
     Status submit(const Request& request, std::vector<Extent> extents) override;
@@ -18,44 +19,44 @@ public:
     bool ended() const override { return ended_.load(); }
 
 private:
-    // Something that touches our memory, for as long as this lives: `end` waits for it.
-    class Task {
+    // An RAII guard around any access to local memory. end() waits until no guard remains.
+    class AccessGuard {
     public:
-        explicit Task(ShmLink& link);
-        ~Task();
-        Task(const Task&) = delete;
+        explicit AccessGuard(ShmLink& link);
+        ~AccessGuard();
+        AccessGuard(const AccessGuard&) = delete;
 
     private:
         ShmLink& link_;
     };
 
-    void give_up(uint64_t batch, Status status);
-    bool feed();
+    void abort_batch(uint64_t batch, Status status);
+    bool submit_slices();
     bool command(const Job& job);
-    bool take_answers();
+    bool take_replies();
     bool copy_one();
-    bool has_target() const;
+    bool is_target_alive() const;
     Status copy(const Request& request, uint8_t* to, const Extent* extents, size_t count);
-    Status read_now(const Request& request, const std::vector<Extent>& extents);
-    void share_reads();
-    void say_goodbye();
+    Status read_inline(const Request& request, const std::vector<Extent>& extents);
+    void offload_reads();
+    void send_bye();
     void sleep(double seconds);
 
     Fd sock_;
     RingMap ring_;
     CommandWriter commands_;
-    AnswerReader answers_;
+    ReplyReader replies_;
     std::mutex commands_mutex_;
-    std::mutex answers_mutex_;
+    std::mutex replies_mutex_;
     Fd sq_event_, cq_event_;
     PeerMemories memories_;
     Batches reads_{true, false};
     Batches writes_{false, false};
     std::atomic<bool> ended_{false};
-    std::atomic<bool> unfed_{false};  // slices found no room in the ring since whoever polls looked last
-    std::mutex tasks_mutex_;
-    std::condition_variable tasks_changed_;
-    std::atomic<int> tasks_{0};
+    std::atomic<bool> backlogged_{false};  // Slices did not fit in the ring since the poller last checked.
+    std::mutex guards_mutex_;
+    std::condition_variable guards_changed_;
+    std::atomic<int> num_guards_{0};
 };
 
 }  // namespace kvferry

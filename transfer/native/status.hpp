@@ -1,4 +1,4 @@
-// How a batch, a slice or a call ended. The numbers are those of kvferry.transfer.native.status.
+// Result codes for batches, slices and calls. The values match kvferry.transfer.native.status.
 #pragma once
 #include <cstdint>
 
@@ -20,8 +20,8 @@ enum class Status : uint8_t {
     source_lost = 12,
 };
 
-constexpr uint8_t kStatuses = 13;
-// Of a number that a peer sent.
-constexpr bool is_status(uint8_t number) { return number < kStatuses && number != static_cast<uint8_t>(Status::busy); }
+constexpr uint8_t kNumStatuses = 13;
+// Returns whether a peer may send this value as a status.
+constexpr bool is_status(uint8_t number) { return number < kNumStatuses && number != static_cast<uint8_t>(Status::busy); }
 
 }  // namespace kvferry

@@ -1,4 +1,4 @@
-"""The numbers that the native core and the twin both speak, and what an endpoint tells of."""
+"""Status codes, enums and the event type shared by the native core and the pure-Python fallback."""
 
 from __future__ import annotations
 
@@ -9,31 +9,31 @@ __all__ = ["Event", "EventKind", "Status", "TrafficNumber", "Verb"]
 
 
 class Status(IntEnum):
-    """How a batch ended, or why one was not taken."""
+    """The result of a batch, or the reason it was rejected."""
 
     OK = 0
-    BUSY = 1  # the link is at its bounds, nothing was taken: poll, then try again
+    BUSY = 1  # The link's queue is full and nothing was submitted. Poll, then retry.
     OUT_OF_RANGE = 2
-    NOT_REGISTERED = 3  # an unknown region, or one that is being deregistered
-    OVERLAP = 4  # two extents of the destination share a byte
-    STALE_WINDOW = 5  # unknown, closed, or of another epoch
+    NOT_REGISTERED = 3  # The region is unknown or being deregistered.
+    OVERLAP = 4  # Two destination extents overlap.
+    STALE_WINDOW = 5  # The window is unknown or closed, or its epoch differs.
     OUTSIDE_WINDOW = 6
     CANCELLED = 7
     DEADLINE = 8
     PEER_LOST = 9
-    MALFORMED = 10  # the other side broke the protocol
+    MALFORMED = 10  # The peer violated the protocol.
     NOT_READABLE = 11
-    SOURCE_LOST = 12  # the source's memory could not be read: its file was cut, or the kernel refused
+    SOURCE_LOST = 12  # The source is unreadable: its file was truncated or the kernel denied access.
 
 
 class EventKind(IntEnum):
-    """What an :class:`Event` tells."""
+    """The type of an :class:`Event`."""
 
-    ARRIVED = 1  # a WRITE batch has landed whole in its window
-    QUIET = 2  # no write lands in this closed window any more
-    PEER_LOST = 3  # a link that wrote to this window has ended; the window is still open
-    NOTE = 4  # ``data`` from the initiator of ``link``
-    LINK_ENDED = 5  # ``status`` and, as text in ``data``, why
+    ARRIVED = 1  # Every slice of a WRITE batch is in its window.
+    QUIET = 2  # A closed window has quiesced: no write can reach it any more.
+    PEER_LOST = 3  # A link that wrote to this window has ended. The window remains open.
+    NOTE = 4  # The initiator of ``link`` sent the control message in ``data``.
+    LINK_ENDED = 5  # ``link`` ended with ``status``; ``data`` holds the reason as text.
 
 
 class Verb(IntEnum):
@@ -44,7 +44,7 @@ class Verb(IntEnum):
 
 
 class TrafficNumber(IntEnum):
-    """Traffic classes, the most urgent first."""
+    """Traffic classes in descending order of priority."""
 
     HANDOFF = 0
     STORE = 1
@@ -52,7 +52,7 @@ class TrafficNumber(IntEnum):
 
 
 class Event(NamedTuple):
-    """One thing that happened to an endpoint. What does not belong to its kind is zero or empty."""
+    """Inbound activity reported by an endpoint. Fields that do not apply to ``kind`` are zero or empty."""
 
     kind: int
     link: int

@@ -6,11 +6,11 @@ namespace kvferry {
 
 namespace {
 
-// A link whose last stream broke may come back for so long.
-constexpr double kOrphanSeconds = 0.5;
-// A write is waited for so long where its window is closed already, whose memory is wanted back, or where it comes again.
+// How long a link may take to reconnect after losing its last stream.
+constexpr double kReconnectSeconds = 0.5;
+// How long to wait for a write whose window has closed or whose slice was retransmitted on another stream.
 constexpr double kStalledSeconds = 0.5;
-constexpr size_t kMostStreams = 64;
+constexpr size_t kMaxStreams = 64;
 
 }  // namespace
 
@@ -25,100 +25,102 @@ uint32_t StreamTarget::start(std::shared_ptr<Stream> stream) {
     uint32_t number;
     {
         std::lock_guard lock(mutex_);
-        if (over_ || streams_.size() >= kMostStreams) return 0;
+        if (done_ || streams_.size() >= kMaxStreams) return 0;
         number = stream->number = next_stream_++;
         streams_.insert(stream);
-        orphaned_ = 0;
+        disconnected_at_ = 0;
     }
     auto self = shared_from_this();
     try {
-        link->core->threads.start([self, stream] { self->run(stream); });
-    } catch (const std::system_error& none) {  // no more threads for now
-        leave(stream, none.what());
+        link->context->threads.start([self, stream] { self->run(stream); });
+    } catch (const std::system_error& error) {  // The thread limit is reached.
+        remove_stream(stream, error.what());
         throw;
     }
     return number;
 }
 
 void StreamTarget::run(const std::shared_ptr<Stream>& stream) {
-    std::string why = "the initiator closed its connection";
-    Status status = serve(*stream, why);
-    bool goodbye = status == Status::ok;
-    if (goodbye || status == Status::malformed) over(status, why);
+    std::string reason = "the initiator closed its connection";
+    Status status = serve(*stream, reason);
+    bool graceful = status == Status::ok;
+    if (graceful || status == Status::malformed) end_link(status, reason);
     shutdown(stream->sock.get(), SHUT_RDWR);
-    stream->told.before_sleep();
-    leave(stream, why);
+    stream->notifier.flush();
+    remove_stream(stream, reason);
 }
 
-void StreamTarget::leave(const std::shared_ptr<Stream>& stream, const std::string& why) {
-    link->may_repeat();
+void StreamTarget::remove_stream(const std::shared_ptr<Stream>& stream, const std::string& reason) {
+    link->expect_duplicates();
     std::lock_guard lock(mutex_);
     streams_.erase(stream);
     if (streams_.empty()) {
-        orphaned_ = now();
-        last_why_ = why;
-        link->core->events.nudge();
+        disconnected_at_ = now();
+        last_reason_ = reason;
+        link->context->events.recheck_timers();
     }
     changed_.notify_all();
 }
 
-void StreamTarget::over(Status status, const std::string& why) {
+void StreamTarget::end_link(Status status, const std::string& reason) {
     {
         std::lock_guard lock(mutex_);
-        if (over_) return;
-        over_ = true;
+        if (done_) return;
+        done_ = true;
         for (auto& stream : streams_) shutdown(stream->sock.get(), SHUT_RDWR);
     }
-    link->end(status, why);
+    link->end(status, reason);
 }
 
 void StreamTarget::stop() {
-    over(Status::cancelled, "the link was dropped");
+    end_link(Status::cancelled, "the link was dropped");
     std::unique_lock lock(mutex_);
     changed_.wait(lock, [&] { return streams_.empty(); });
 }
 
-double StreamTarget::look(double time) {
-    std::string why;
+double StreamTarget::check_timeouts(double time) {
+    std::string reason;
     {
         std::lock_guard lock(mutex_);
         double due = INFINITY;
         for (auto& stream : streams_) {
-            double closed_at = stream->landing ? stream->landing->closed_at.load() : INFINITY;
+            double closed_at = stream->window ? stream->window->closed_at.load() : INFINITY;
             if (time >= closed_at + kStalledSeconds) shutdown(stream->sock.get(), SHUT_RDWR);
             else due = std::min(due, closed_at + kStalledSeconds);
         }
-        if (over_ || !streams_.empty() || !orphaned_) return due;
-        if (time < orphaned_ + kOrphanSeconds) return orphaned_ + kOrphanSeconds;
-        why = last_why_;
+        if (done_ || !streams_.empty() || !disconnected_at_) return due;
+        if (time < disconnected_at_ + kReconnectSeconds) return disconnected_at_ + kReconnectSeconds;
+        reason = last_reason_;
     }
-    over(Status::peer_lost, why);
+    end_link(Status::peer_lost, reason);
     return INFINITY;
 }
 
 void StreamTarget::claim(Stream& stream, const Command& command) {
     std::unique_lock lock(mutex_);
     auto other = streams_.end();
-    auto alone = [&] {
+    auto unclaimed = [&] {
         other = std::find_if(streams_.begin(), streams_.end(),
                              [&](auto& any) { return any->op && any->op == command.op && any->slice == command.slice; });
         return other == streams_.end();
     };
-    while (!changed_.wait_for(lock, std::chrono::duration<double>(kStalledSeconds), alone)) shutdown((*other)->sock.get(), SHUT_RDWR);
+    while (!changed_.wait_for(lock, std::chrono::duration<double>(kStalledSeconds), unclaimed))
+        shutdown((*other)->sock.get(), SHUT_RDWR);
     stream.op = command.op;
     stream.slice = command.slice;
 }
 
-void StreamTarget::land(Stream& stream, std::shared_ptr<Window> window) {
+void StreamTarget::set_window(Stream& stream, std::shared_ptr<Window> window) {
     std::lock_guard lock(mutex_);
-    stream.landing = std::move(window);
-    if (stream.landing && std::isfinite(stream.landing->closed_at.load())) link->core->events.nudge();  // it was closed just now
+    stream.window = std::move(window);
+    // The window may have closed since the write was admitted.
+    if (stream.window && std::isfinite(stream.window->closed_at.load())) link->context->events.recheck_timers();
 }
 
-void StreamTarget::let_go(Stream& stream) {
+void StreamTarget::release_claim(Stream& stream) {
     std::lock_guard lock(mutex_);
     stream.op = 0;
-    stream.landing.reset();
+    stream.window.reset();
     changed_.notify_all();
 }
 

@@ -1,4 +1,5 @@
-// One peer that reaches us by several connections, each served by a thread of its own, and how it ends.
+// Base class for the target side of links with several connections (TCP streams or RDMA rails), each with its own
+// thread.
 #pragma once
 #include <memory>
 #include <set>
@@ -13,51 +14,51 @@ public:
     explicit StreamTarget(std::shared_ptr<TargetLink> link) : link(std::move(link)) {}
     virtual ~StreamTarget() = default;
 
-    // Ends all streams and returns when none of them touches memory any more.
+    // Closes all streams and waits until they have stopped accessing memory.
     void stop();
-    // Ends the link where its last stream broke so long ago, and streams whose write holds a closed window open for so long;
-    // returns when to look again.
-    double look(double time);
-    // The numbers of those that are served.
+    // Ends the link if it has had no stream for too long, and closes streams whose stalled write keeps a closed window
+    // from quiescing. Returns the time of the next check.
+    double check_timeouts(double time);
+    // Returns the IDs of the active streams.
     std::vector<uint32_t> streams();
 
     const std::shared_ptr<TargetLink> link;
 
 protected:
     struct Stream {
-        Stream(Fd sock, EventQueue& events) : sock(std::move(sock)), told(events) {}
+        Stream(Fd sock, EventQueue& events) : sock(std::move(sock)), notifier(events) {}
         virtual ~Stream() = default;
         uint32_t number = 0;
         Fd sock;
-        LazyTold told;
-        // The slice that it places, none without an op, and the window that is for; with the link's lock.
+        ArrivalNotifier notifier;
+        // The slice being received (op is 0 if none) and its window. Guarded by StreamTarget::mutex_.
         uint64_t op = 0;
         uint32_t slice = 0;
-        std::shared_ptr<Window> landing;
+        std::shared_ptr<Window> window;
     };
 
-    // The stream's number; 0 where the link has ended or has too many.
+    // Starts a thread for the stream. Returns the stream's ID, or 0 if the link has ended or has too many streams.
     uint32_t start(std::shared_ptr<Stream> stream);
-    // The thread's body: until the connection is over (then `why`), which is ok after a goodbye.
-    virtual Status serve(Stream& stream, std::string& why) = 0;
-    // A slice comes again when its stream broke, and what is left of that one may still be landing: one stream at a time places it, from
-    // `claim` to `let_go`, and in `window` from `land` on.
+    // Serves the stream until it closes and sets `reason`. Returns ok after a graceful close.
+    virtual Status serve(Stream& stream, std::string& reason) = 0;
+    // A retransmitted slice can arrive while the failed stream is still receiving the original. A stream therefore owns
+    // a slice exclusively from claim() to release_claim(). set_window() records the window it writes to.
     void claim(Stream& stream, const Command& command);
-    void land(Stream& stream, std::shared_ptr<Window> window);
-    void let_go(Stream& stream);
+    void set_window(Stream& stream, std::shared_ptr<Window> window);
+    void release_claim(Stream& stream);
 
 private:
     void run(const std::shared_ptr<Stream>& stream);
-    void leave(const std::shared_ptr<Stream>& stream, const std::string& why);
-    void over(Status status, const std::string& why);
+    void remove_stream(const std::shared_ptr<Stream>& stream, const std::string& reason);
+    void end_link(Status status, const std::string& reason);
 
     std::mutex mutex_;
     std::condition_variable changed_;
     std::set<std::shared_ptr<Stream>> streams_;
     uint32_t next_stream_ = 1;
-    double orphaned_ = 0;
-    std::string last_why_;
-    bool over_ = false;
+    double disconnected_at_ = 0;
+    std::string last_reason_;
+    bool done_ = false;
 };
 
 }  // namespace kvferry

@@ -1,4 +1,4 @@
-// Descriptors, clocks and pauses.
+// Wrappers for file descriptors, eventfds, the clock and poll().
 #pragma once
 #include <poll.h>
 #include <sys/eventfd.h>
@@ -17,14 +17,14 @@
 
 namespace kvferry {
 
-// Seconds of CLOCK_MONOTONIC, which is Python's time.monotonic().
+// Returns CLOCK_MONOTONIC in seconds, the same clock as Python's time.monotonic().
 inline double now() {
     timespec t;
     clock_gettime(CLOCK_MONOTONIC, &t);
     return static_cast<double>(t.tv_sec) + 1e-9 * static_cast<double>(t.tv_nsec);
 }
 
-inline void pause_briefly() {
+inline void cpu_relax() {
 #if defined(__x86_64__)
     __builtin_ia32_pause();
 #elif defined(__aarch64__)
@@ -32,11 +32,9 @@ inline void pause_briefly() {
 #endif
 }
 
-[[noreturn]] inline void fail(const char* what) {
-    throw std::system_error(errno, std::generic_category(), what);
-}
+[[noreturn]] inline void throw_errno(const char* what) { throw std::system_error(errno, std::generic_category(), what); }
 
-// Owns a descriptor.
+// Owns a file descriptor.
 class Fd {
 public:
     Fd() = default;
@@ -55,9 +53,9 @@ public:
     ~Fd() { reset(); }
 
     static Fd copy_of(int fd) {
-        int mine = fcntl(fd, F_DUPFD_CLOEXEC, 3);
-        if (mine < 0) fail("dup");
-        return Fd(mine);
+        int duplicate = fcntl(fd, F_DUPFD_CLOEXEC, 3);
+        if (duplicate < 0) throw_errno("dup");
+        return Fd(duplicate);
     }
     int get() const { return fd_; }
     int release() {
@@ -77,29 +75,29 @@ private:
 
 inline Fd make_event() {
     int fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    if (fd < 0) fail("eventfd");
+    if (fd < 0) throw_errno("eventfd");
     return Fd(fd);
 }
 
-inline void raise_event(int fd) {
+inline void signal_event(int fd) {
     uint64_t one = 1;
-    [[maybe_unused]] ssize_t done = write(fd, &one, sizeof one);  // full means raised
+    [[maybe_unused]] ssize_t done = write(fd, &one, sizeof one);  // A full eventfd is already signaled.
 }
 
-// An event that a peer has too, and may have made blocking and filled.
-inline void raise_shared_event(int fd) {
+// Signals an eventfd shared with a peer. Polls first, because the peer may have made it blocking and filled it.
+inline void signal_shared_event(int fd) {
     pollfd p{fd, POLLOUT, 0};
-    if (poll(&p, 1, 0) == 1) raise_event(fd);
+    if (poll(&p, 1, 0) == 1) signal_event(fd);
 }
 
-// Never waits, even on an event that a peer has made blocking and emptied.
+// Resets an eventfd without blocking, even if a peer has made it blocking and drained it.
 inline void clear_event(int fd) {
     uint64_t count;
     iovec into{&count, sizeof count};
     [[maybe_unused]] ssize_t done = preadv2(fd, &into, 1, -1, RWF_NOWAIT);
 }
 
-// Milliseconds for poll(2): rounded up, so that it never returns before the time; -1 for no limit.
+// Converts seconds to a poll(2) timeout, rounding up so that it never expires early. Infinity becomes -1.
 inline int poll_milliseconds(double seconds) {
     if (std::isinf(seconds)) return -1;
     if (seconds <= 0) return 0;
@@ -107,7 +105,7 @@ inline int poll_milliseconds(double seconds) {
     return static_cast<int>(std::ceil(seconds * 1e3));
 }
 
-inline timespec span_of(double seconds) {
+inline timespec to_timespec(double seconds) {
     if (seconds < 0) seconds = 0;
     timespec t;
     t.tv_sec = static_cast<time_t>(seconds);
@@ -115,14 +113,14 @@ inline timespec span_of(double seconds) {
     return t;
 }
 
-// ppoll: microsecond waits; infinity for no limit.
+// Polls with sub-millisecond resolution. Pass infinity to wait without a timeout.
 inline int wait_for(pollfd* fds, nfds_t count, double seconds) {
     if (std::isinf(seconds) || seconds > 1e6) return ppoll(fds, count, nullptr, nullptr);
-    timespec t = span_of(seconds);
+    timespec t = to_timespec(seconds);
     return ppoll(fds, count, &t, nullptr);
 }
 
-// Whether the other side has neither closed nor died.
+// Returns whether the socket's peer is still connected.
 inline bool is_open(int sock) {
     pollfd p{sock, POLLRDHUP, 0};
     return poll(&p, 1, 0) == 0;

@@ -1,4 +1,5 @@
-// One peer that writes to us or reads from us, whatever carries it: which of its batches have landed, and how it ends.
+// Transport-independent state of an inbound link: tracks and deduplicates slices, and reports arrivals and
+// disconnection.
 #pragma once
 #include <array>
 #include <atomic>
@@ -10,80 +11,83 @@
 #include <unordered_set>
 #include <vector>
 
-#include "core.hpp"
+#include "context.hpp"
 
 namespace kvferry {
 
 class TargetLink {
 public:
-    TargetLink(std::shared_ptr<Core> core, uint64_t id) : core(std::move(core)), id(id) {}
+    TargetLink(std::shared_ptr<Context> context, uint64_t id) : context(std::move(context)), id(id) {}
 
-    const std::shared_ptr<Core> core;
+    const std::shared_ptr<Context> context;
     const uint64_t id;
 
-    enum class Known { fresh, answered, malformed };
-    // A stream or rail has ended: from now on commands may come twice, the first ones late.
-    void may_repeat() { repeats_ = true; }
-    // Whether a slice is to be placed, or was already: `status` is then its answer.
-    Known look_up(const Command& command, Status& status);
-    // Whether all of a batch has ended, well or badly. Takes no lock: whoever answers has others.
-    bool is_over(uint64_t op) const { return op && finished_[op % kRemembered].op.load(std::memory_order_acquire) == op; }
-    // Whether a batch is whole.
-    bool has_landed(uint64_t op);
-    // A slice has ended. A batch is whole with the last one, and then it is to be told of. A batch is over with its first slice that ends badly:
-    // its initiator sends no more of it.
+    enum class SliceState { fresh, duplicate, malformed };
+    // Called when a stream or rail closes. From then on a command may arrive twice, and the original may arrive late.
+    void expect_duplicates() { expect_duplicates_ = true; }
+    // Classifies an incoming slice. For a duplicate, sets `status` to the reply to repeat.
+    SliceState look_up(const Command& command, Status& status);
+    // Returns whether the batch has succeeded or failed. Lock-free, because callers hold other locks while replying.
+    bool is_done(uint64_t op) const { return op && finished_[op % kHistorySize].op.load(std::memory_order_acquire) == op; }
+    // Returns whether every slice of the batch arrived successfully.
+    bool has_arrived(uint64_t op);
+    // The state of a batch after finish() records one slice. It has `arrived`, and must be reported, once all slices
+    // succeeded. It is also `done` after the first failed slice, because the initiator sends no more of it.
     struct Finished {
-        bool over;
-        bool whole;
+        bool done;
+        bool arrived;
         uint64_t nbytes;
     };
     Finished finish(const Command& command, Status status);
-    // What tells of a batch that has landed whole.
-    Event arrival(const Command& command, uint64_t nbytes) const;
-    // Queues that; `core->events.tell()` is to follow.
-    void arrive(const Command& command, uint64_t nbytes) { core->events.push(arrival(command, nbytes), false); }
-    // The window is being written by this link.
-    void touched(uint64_t window, uint32_t epoch);
-    // False: more wait than a correct initiator sends.
+    // Builds the event for a batch that has fully arrived.
+    Event make_arrival_event(const Command& command, uint64_t nbytes) const;
+    // Queues that event without a wake-up. The caller must notify the event queue afterwards.
+    void record_arrival(const Command& command, uint64_t nbytes) {
+        context->events.push(make_arrival_event(command, nbytes), false);
+    }
+    // Records that this link writes to the window.
+    void track_window(uint64_t window, uint32_t epoch);
+    // Queues a note event. Returns false if the initiator has exceeded the limit on queued notes.
     bool note(std::string data);
-    // Tells, once, of the end and of the windows that may have been left half written.
-    void end(Status status, std::string why);
+    // Reports peer_lost for each window that may be partly written, then link_ended. Later calls do nothing.
+    void end(Status status, std::string reason);
     bool ended();
 
 private:
     struct Op {
-        Command first;  // all slices of a batch agree in window, epoch, tag and number of slices
-        uint32_t landed = 0;
+        Command first;  // All slices of a batch must agree on window, epoch, tag and slice count.
+        uint32_t num_received = 0;
         uint64_t nbytes = 0;
         std::vector<bool> seen;
     };
 
-    void forget(uint64_t op, Status status);
+    void retire(uint64_t op, Status status);
 
     std::mutex mutex_;
     std::unordered_map<uint64_t, Op> ops_;
     std::deque<uint64_t> ops_order_;
-    uint64_t slices_known_ = 0;
-    // Batches that are over, by their numbers modulo as many. An initiator gives a slot to another when all of the one before is
-    // answered, so none that it may send again is forgotten.
-    struct Over {
-        std::atomic<uint64_t> op{0};  // also read without the lock
+    uint64_t num_tracked_slices_ = 0;
+    // Results of finished batches, indexed by op modulo kHistorySize. An initiator reuses a slot only after the
+    // previous batch in it is fully acknowledged, so a batch that may still be retransmitted is never overwritten.
+    struct Result {
+        std::atomic<uint64_t> op{0};  // Also read without the lock.
         Status status = Status::ok;
     };
-    static constexpr size_t kRemembered = 16 * kOpSlots;
-    std::array<Over, kRemembered> finished_{};
-    std::unordered_map<uint64_t, uint32_t> touched_;
+    static constexpr size_t kHistorySize = 16 * kOpSlots;
+    std::array<Result, kHistorySize> finished_{};
+    std::unordered_map<uint64_t, uint32_t> written_windows_;
     size_t prune_at_ = 256;
     bool ended_ = false;
-    std::atomic<bool> repeats_{false};
+    std::atomic<bool> expect_duplicates_{false};
 };
 
-// The extents of a WRITE against what it may touch, and their admission. `extents[i].dst` are the target's offsets.
-struct Landing {
-    RegionUse region;
+// The result of admit(), which checks a WRITE's `dst` ranges against its region and window. If `window` is set, the
+// caller must pass it to Windows::end_write().
+struct Admission {
+    RegionRef region;
     std::shared_ptr<Window> window;
     Status status = Status::ok;
 };
-Landing admit(TargetLink& link, const Command& command, const Extent* extents, size_t count);
+Admission admit(TargetLink& link, const Command& command, const Extent* extents, size_t count);
 
 }  // namespace kvferry

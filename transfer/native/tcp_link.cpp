@@ -7,39 +7,39 @@ namespace kvferry {
 
 namespace {
 
-constexpr size_t kMostNotes = 256;
-// Looks at a socket, which are system calls, before the core is left to others.
-constexpr int kSystemCalls = 4;
-// A batch of at most this is sent by the thread that submits it, where a stream is free.
+constexpr size_t kMaxNotes = 256;
+// Each socket poll is a system call, so yield after only a few.
+constexpr int kPollsPerYield = 4;
+// Batches up to this size are sent by the submitting thread if a stream is free.
 constexpr uint64_t kInlineBytes = 64 << 10;
-constexpr size_t kInlineExtents = 16;  // each costs the kernel 250 ns
-// While more than this is under way, whoever waits for it sleeps and leaves the core to who moves it.
-constexpr uint64_t kWatchedBytes = 64 << 10;
+constexpr size_t kInlineExtents = 16;  // Each extent costs about 250 ns in the kernel.
+// With more bytes outstanding, the poller sleeps and leaves the CPU to the stream threads.
+constexpr uint64_t kMaxSpinBytes = 64 << 10;
 
 }  // namespace
 
 void TcpLink::add_stream(Fd sock) {
     int flags = fcntl(sock.get(), F_GETFL);
     fcntl(sock.get(), F_SETFL, flags | O_NONBLOCK);
-    auto stream = std::make_shared<Stream>(std::move(sock), cores_);
+    auto stream = std::make_shared<Stream>(std::move(sock), balancer_);
     {
         std::lock_guard lock(streams_mutex_);
         if (ended_) throw std::invalid_argument("the link has ended");
         streams_.push_back(stream);
-        if (!tells_) tells_ = stream.get();
+        if (!note_stream_) note_stream_ = stream.get();
         ++running_;
     }
     try {
-        core_->threads.start([this, stream] { run(stream); });
+        context_->threads.start([this, stream] { run(stream); });
     } catch (...) {
         std::lock_guard lock(streams_mutex_);
         streams_.pop_back();
-        tells_ = streams_.empty() ? nullptr : streams_.front().get();
+        note_stream_ = streams_.empty() ? nullptr : streams_.front().get();
         --running_;
-        gone_.notify_all();
+        stream_exited_.notify_all();
         throw;
     }
-    engage(*stream);  // slices may be waiting for it
+    activate(*stream);  // Slices may already be queued.
 }
 
 size_t TcpLink::streams() {
@@ -67,91 +67,95 @@ Status TcpLink::submit(const Request& request, std::vector<Extent> extents) {
     status = batches_.add(std::move(batch), now());
     if (status != Status::ok) return status;
     if (batches_.has_completions()) notify();
-    if (!small || !send_inline(nullptr) || batches_.has_slices()) engage_for(slices);
+    if (!small || !send_inline(nullptr) || batches_.has_slices()) activate_for(slices);
     return Status::ok;
 }
 
-// Sends what there is by a stream that is free, or by a certain one if it is. False where none is.
-bool TcpLink::send_inline(Stream* by) {
+// Sends queued frames from the calling thread, on `required` or, if that is null, any stream. Returns false if none is
+// free.
+bool TcpLink::send_inline(Stream* required) {
     std::lock_guard lock(streams_mutex_);
     for (auto& stream : streams_) {
-        if (by && by != stream.get()) continue;
+        if (required && required != stream.get()) continue;
         std::unique_lock own(stream->mutex, std::try_to_lock);
         if (!own || stream->sending || stream->broken) continue;
         Step step = send(*stream);
         own.unlock();
-        if (step == Step::blocked || step == Step::broken) engage(*stream);
-        if (!stream->engaged) notify();  // whoever polls watches it from now on
+        if (step == Step::blocked || step == Step::broken) activate(*stream);
+        if (!stream->active) notify();  // The poller must now watch this stream.
         return true;
     }
     return false;
 }
 
 Status TcpLink::note(const std::string& data) {
-    if (data.size() > kMostNoteBytes) return Status::out_of_range;
+    if (data.size() > kMaxNoteBytes) return Status::out_of_range;
     if (ended_) return Status::peer_lost;
     {
         std::lock_guard lock(notes_mutex_);
-        if (notes_.size() >= kMostNotes) return Status::busy;
+        if (notes_.size() >= kMaxNotes) return Status::busy;
         notes_.push_back(data);
     }
-    if (!send_inline(tells_)) engage_all();
+    if (!send_inline(note_stream_)) activate_all();
     return Status::ok;
 }
 
-void TcpLink::cancel(uint64_t batch) { give_up(batch, Status::cancelled); }
+void TcpLink::cancel(uint64_t batch) { abort_batch(batch, Status::cancelled); }
 
-void TcpLink::give_up(uint64_t batch, Status status) {
+void TcpLink::abort_batch(uint64_t batch, Status status) {
     uint64_t op = 0;
-    if (!batches_.give_up(batch, status, now(), op)) return;
-    if (op) {  // a stream may wait for its peer with this batch in hand
+    if (!batches_.abort_batch(batch, status, now(), op)) return;
+    if (op) {  // A stream may be blocked on its peer while it pins this batch.
         std::lock_guard lock(streams_mutex_);
         for (auto& stream : streams_)
-            if (stream->engaged) raise_event(stream->wake.get());
+            if (stream->active) signal_event(stream->wake.get());
     }
     notify();
 }
 
-void TcpLink::engage(Stream& stream) {
-    stream.engaged.store(true, std::memory_order_seq_cst);
-    raise_event(stream.wake.get());
+void TcpLink::activate(Stream& stream) {
+    stream.active.store(true, std::memory_order_seq_cst);
+    signal_event(stream.wake.get());
 }
 
-// Wakes one idle stream for each slice, or all streams where there are fewer idle ones: those may be waiting for their peers.
-void TcpLink::engage_for(size_t slices) {
+// Wakes one idle stream per slice. If too few are idle, wakes all streams, since active ones may be blocked on the
+// peer.
+void TcpLink::activate_for(size_t slices) {
     std::atomic_thread_fence(std::memory_order_seq_cst);
     std::lock_guard lock(streams_mutex_);
-    auto idle = [](auto& stream) { return !stream->engaged && !stream->broken; };
-    bool some = slices <= static_cast<size_t>(std::count_if(streams_.begin(), streams_.end(), idle));
+    auto idle = [](auto& stream) { return !stream->active && !stream->broken; };
+    bool enough_idle = slices <= static_cast<size_t>(std::count_if(streams_.begin(), streams_.end(), idle));
     for (auto& stream : streams_) {
-        if (some && (!slices || !idle(stream))) continue;
-        engage(*stream);
-        if (some) --slices;
+        if (enough_idle && (!slices || !idle(stream))) continue;
+        activate(*stream);
+        if (enough_idle) --slices;
     }
 }
 
-void TcpLink::engage_all() {
+void TcpLink::activate_all() {
     std::atomic_thread_fence(std::memory_order_seq_cst);
     std::lock_guard lock(streams_mutex_);
-    for (auto& stream : streams_) engage(*stream);
+    for (auto& stream : streams_) activate(*stream);
 }
 
 void TcpLink::poll(double seconds, std::vector<Completion>& out) {
     double until = now() + seconds;
-    auto seen = [&] { return batches_.has_completions() || broken_.load() || woken_.load(std::memory_order_relaxed) || over_.load(); };
+    auto seen = [&] {
+        return batches_.has_completions() || broken_.load() || woken_.load(std::memory_order_relaxed) || done_.load();
+    };
     while (true) {
         double time = now();
-        for (uint64_t batch : batches_.expired(time)) give_up(batch, Status::deadline);
-        look_after_idle_streams();
+        for (uint64_t batch : batches_.expired(time)) abort_batch(batch, Status::deadline);
+        poll_idle_streams();
         if (seen() || time >= until) break;
         uint64_t outstanding = batches_.outstanding_bytes();
-        bool watched = outstanding && outstanding <= kWatchedBytes;
-        if (watched && patience_.look([&] { return look_after_idle_streams() || seen(); }, kSystemCalls)) continue;
+        bool should_spin = outstanding && outstanding <= kMaxSpinBytes;
+        if (should_spin && spinner_.spin([&] { return poll_idle_streams() || seen(); }, kPollsPerYield)) continue;
         sleeping_.store(true, std::memory_order_seq_cst);
         std::atomic_thread_fence(std::memory_order_seq_cst);
         if (!seen()) {
             sleep(std::min(until, batches_.next_deadline()) - now());
-            if (watched) patience_.slept();
+            if (should_spin) spinner_.record_sleep();
         }
         sleeping_.store(false, std::memory_order_relaxed);
     }
@@ -159,31 +163,31 @@ void TcpLink::poll(double seconds, std::vector<Completion>& out) {
     batches_.completions(out);
 }
 
-// Receives what came for streams that no thread drives. True: something did.
-bool TcpLink::look_after_idle_streams() {
+// Receives on the streams whose own threads are idle. Returns whether any had activity.
+bool TcpLink::poll_idle_streams() {
     bool any = false;
     std::lock_guard lock(streams_mutex_);
     for (auto& stream : streams_) {
-        if (stream->engaged || stream->broken || ended_) continue;
+        if (stream->active || stream->broken || ended_) continue;
         std::unique_lock own(stream->drive, std::try_to_lock);
-        if (!own || stream->engaged) continue;
+        if (!own || stream->active) continue;
         Step step = receive(*stream);
         any = any || step != Step::idle;
         if (step == Step::malformed) malformed_ = true;
         if (step != Step::broken && step != Step::malformed) continue;
         stream->broken = true;
-        raise_event(stream->wake.get());  // its thread gives back what it had, and goes
+        signal_event(stream->wake.get());  // The stream's thread requeues its slices and exits.
     }
     return any;
 }
 
 void TcpLink::sleep(double seconds) {
     std::vector<pollfd> fds{{wake_.get(), POLLIN, 0}};
-    std::vector<std::shared_ptr<Stream>> watched;  // keeps their descriptors while they are waited on
+    std::vector<std::shared_ptr<Stream>> watched;  // Keeps the descriptors open during the wait.
     {
         std::lock_guard lock(streams_mutex_);
         for (auto& stream : streams_)
-            if (!stream->engaged && !stream->broken) {
+            if (!stream->active && !stream->broken) {
                 fds.push_back({stream->sock.get(), POLLIN, 0});
                 watched.push_back(stream);
             }
@@ -192,46 +196,46 @@ void TcpLink::sleep(double seconds) {
 }
 
 void TcpLink::end() {
-    fail();
+    stop_streams();
     std::unique_lock lock(streams_mutex_);
-    gone_.wait(lock, [&] { return running_ == 0; });
+    stream_exited_.wait(lock, [&] { return running_ == 0; });
     lock.unlock();
-    lose();
+    fail_all();
     notify();
 }
 
-void TcpLink::lose() {
-    batches_.lose(malformed_ ? Status::malformed : Status::peer_lost, now());
-    over_ = true;
+void TcpLink::fail_all() {
+    batches_.fail_all(malformed_ ? Status::malformed : Status::peer_lost, now());
+    done_ = true;
 }
 
-// Lets all streams go; the last of them completes what is left.
-void TcpLink::fail() {
+// Asks all stream threads to exit. The last one fails the remaining batches.
+void TcpLink::stop_streams() {
     std::lock_guard lock(streams_mutex_);
     if (ended_.exchange(true)) return;
-    for (auto& stream : streams_) raise_event(stream->wake.get());
+    for (auto& stream : streams_) signal_event(stream->wake.get());
 }
 
 void TcpLink::run(const std::shared_ptr<Stream>& stream) {
     Stream& s = *stream;
     while (!ended_ && !s.broken) {
-        if (s.engaged) {
+        if (s.active) {
             Step step = drive(s);
-            s.worker.rest();
+            s.worker.mark_idle();
             if (step == Step::malformed) malformed_ = true;
             if (step != Step::idle) s.broken = true;
-            else notify();  // whoever polls watches it from now on
+            else notify();  // The poller must now watch this stream.
             continue;
         }
         pollfd fd{s.wake.get(), POLLIN, 0};
         ::poll(&fd, 1, -1);
         clear_event(s.wake.get());
     }
-    if (malformed_) fail();
-    leave(stream);
+    if (malformed_) stop_streams();
+    remove_stream(stream);
 }
 
-void TcpLink::leave(const std::shared_ptr<Stream>& stream) {
+void TcpLink::remove_stream(const std::shared_ptr<Stream>& stream) {
     Stream& s = *stream;
     bool broken = s.broken;
     {
@@ -245,77 +249,78 @@ void TcpLink::leave(const std::shared_ptr<Stream>& stream) {
             [[maybe_unused]] ssize_t done = ::send(s.sock.get(), &bye, sizeof bye, MSG_DONTWAIT | MSG_NOSIGNAL);
         }
         shutdown(s.sock.get(), broken ? SHUT_RDWR : SHUT_WR);
-        give_back(s);
+        requeue_all(s);
     }
     std::lock_guard lock(streams_mutex_);
     streams_.erase(std::find(streams_.begin(), streams_.end(), stream));
-    tells_ = streams_.empty() ? nullptr : streams_.front().get();
+    note_stream_ = streams_.empty() ? nullptr : streams_.front().get();
     if (broken) ++broken_;
-    for (auto& other : streams_) engage(*other);
-    if (!--running_ && ended_) lose();
+    for (auto& other : streams_) activate(*other);
+    if (!--running_ && ended_) fail_all();
     notify();
-    gone_.notify_all();
+    stream_exited_.notify_all();
 }
 
-// Whether a slice or a note came since the stream looked for one.
+// Returns whether a slice or note is queued that this stream could send.
 bool TcpLink::has_more(const Stream& s) {
     if (batches_.has_slices()) return true;
     std::lock_guard lock(notes_mutex_);
-    return !notes_.empty() && tells_ == &s;
+    return !notes_.empty() && note_stream_ == &s;
 }
 
-// Moves what there is to move, until nothing is left: idle. Else the stream is of no use any more.
+// Sends and receives until no work is left, then returns `idle`. Any other result means that the stream has failed.
 TcpLink::Step TcpLink::drive(Stream& s) {
     std::lock_guard driving(s.drive);
-    bool in_vain = false;  // it looked for a slice that was there, and found none to take
+    bool retried = false;  // Slices were queued, but the previous pass could not take one.
     while (!ended_) {
-        s.worker.work();
+        s.worker.mark_busy();
         Step got = receive(s), sent;
         bool finished;
         {
             std::lock_guard lock(s.mutex);
             sent = send(s);
-            finished = sent == Step::idle && got == Step::idle && s.unanswered.empty() && !s.in_payload;
-            if (finished) {  // with the lock: else a frame that another thread has begun here since would be nobody's
-                wake_for(s, 1);
-                s.engaged.store(false, std::memory_order_seq_cst);
+            finished = sent == Step::idle && got == Step::idle && s.unacked.empty() && !s.in_payload;
+            if (finished) {  // Deactivate under the lock, or a frame that another thread just began would be stranded.
+                set_low_watermark(s, 1);
+                s.active.store(false, std::memory_order_seq_cst);
             }
         }
         if (got == Step::malformed) return got;
         if (sent == Step::broken || got == Step::broken) return Step::broken;
         if (sent == Step::moved || got == Step::moved) {
-            in_vain = false;
+            retried = false;
             continue;
         }
         if (finished) {
             std::atomic_thread_fence(std::memory_order_seq_cst);
             if (!has_more(s)) return Step::idle;
-            s.engaged = true;
-            if (!std::exchange(in_vain, true)) continue;
+            s.active = true;
+            if (!std::exchange(retried, true)) continue;
         }
-        bool blocked = sent == Step::blocked, more = false, soon = true;
+        bool blocked = sent == Step::blocked, more = false, expect_soon = true;
         if (!blocked) {
             std::lock_guard lock(s.mutex);
-            more = s.unanswered_bytes < most_unacked_ && batches_.has_slices();
-            // The answer to much takes longer than a wake-up: to look for it costs a batch of 400 KiB a tenth of its CPU.
-            soon = s.in_payload || s.unanswered_bytes <= kWatchedBytes;
+            more = s.unacked_bytes < max_unacked_ && batches_.has_slices();
+            // The reply to a large send takes longer than a wake-up. Spinning for it would add 10% CPU time to a 400
+            // KiB batch.
+            expect_soon = s.in_payload || s.unacked_bytes <= kMaxSpinBytes;
         }
-        auto moves = [&] {
+        auto progresses = [&] {
             if ((got = receive(s)) != Step::idle) return true;
             if (!blocked) return false;
             std::lock_guard lock(s.mutex);
             return (sent = send(s)) != Step::blocked;
         };
-        if (soon && s.patience.look(moves, kSystemCalls)) {
+        if (expect_soon && s.spinner.spin(progresses, kPollsPerYield)) {
             if (got == Step::malformed) return got;
             if (sent == Step::broken || got == Step::broken) return Step::broken;
             continue;
         }
-        wake_for(s, blocked ? 1 : payload_left(s));
+        set_low_watermark(s, blocked ? 1 : payload_left(s));
         pollfd fds[] = {{s.sock.get(), static_cast<short>(POLLIN | (blocked ? POLLOUT : 0)), 0}, {s.wake.get(), POLLIN, 0}};
         ::poll(fds, 2, more ? 1 : -1);
         if (fds[1].revents) clear_event(s.wake.get());
-        if (soon) s.patience.slept();
+        if (expect_soon) s.spinner.record_sleep();
     }
     return Step::idle;
 }

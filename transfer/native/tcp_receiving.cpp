@@ -1,4 +1,4 @@
-// What one stream of a link receives: answers, and the payload of reads.
+// The receive path of a TcpLink stream: replies and read payloads.
 #include <algorithm>
 #include <cstring>
 
@@ -22,7 +22,7 @@ TcpLink::Step TcpLink::receive(Stream& s) {
             any = true;
             continue;
         }
-        if (s.to - s.from < sizeof(Answer)) {
+        if (s.to - s.from < sizeof(Reply)) {
             memmove(s.buffer, s.buffer + s.from, s.to - s.from);
             s.to -= s.from;
             s.from = 0;
@@ -37,55 +37,56 @@ TcpLink::Step TcpLink::receive(Stream& s) {
             any = true;
             continue;
         }
-        memcpy(&s.answer, s.buffer + s.from, sizeof s.answer);
-        s.from += sizeof s.answer;
-        if (!begin_answer(s)) return Step::malformed;
+        memcpy(&s.reply, s.buffer + s.from, sizeof s.reply);
+        s.from += sizeof s.reply;
+        if (!begin_reply(s)) return Step::malformed;
         any = true;
     }
 }
 
-// False where no correct target says that.
-bool TcpLink::begin_answer(Stream& s) {
-    const Answer& a = s.answer;
+// Handles a reply header and prepares to receive its payload, if any. Returns false on a protocol violation.
+bool TcpLink::begin_reply(Stream& s) {
+    const Reply& a = s.reply;
     if (a.magic != kMagic || !is_status(a.status)) return false;
     Job job;
     {
         std::lock_guard lock(s.mutex);
-        auto found = std::find_if(s.unanswered.begin(), s.unanswered.end(),
+        auto found = std::find_if(s.unacked.begin(), s.unacked.end(),
                                   [&](const Job& job) { return job.batch->op == a.op && job.slice == a.slice; });
-        if (found == s.unanswered.end()) return false;
+        if (found == s.unacked.end()) return false;
         job = *found;
     }
     bool read = job.batch->request.read;
     Status status = static_cast<Status>(a.status);
-    if (a.kind != (read ? Reply::data : Reply::ack)) return false;
-    if (!read || status != Status::ok) return (!read || a.nbytes == 0) && finish_answer(s, status);
-    if (a.nbytes != job.cut().nbytes) return false;
+    if (a.kind != (read ? ReplyKind::data : ReplyKind::ack)) return false;
+    if (!read || status != Status::ok) return (!read || a.nbytes == 0) && finish_reply(s, status);
+    if (a.nbytes != job.slice_info().nbytes) return false;
     s.in_payload = true;
     s.into.clear();
     s.into_at = 0;
     s.discard = 0;
-    s.batch = batches_.touch(a.op, a.slice, a.nbytes);
+    s.batch = batches_.pin(a.op, a.slice, a.nbytes);
     if (!s.batch) {
         s.discard = a.nbytes;
         return true;
     }
     const Extent* extents = job.extents();
-    for (uint32_t i = 0; i < job.cut().count; ++i) s.into.push_back({s.batch->local->base + extents[i].dst, extents[i].length});
+    for (uint32_t i = 0; i < job.slice_info().count; ++i)
+        s.into.push_back({s.batch->local->base + extents[i].dst, extents[i].length});
     return true;
 }
 
 TcpLink::Step TcpLink::receive_payload(Stream& s) {
-    if (s.batch && s.batch->given_up) {
+    if (s.batch && s.batch->aborted) {
         for (size_t i = s.into_at; i < s.into.size(); ++i) s.discard += s.into[i].iov_len;
-        batches_.untouch(s.batch, now());
+        batches_.unpin(s.batch, now());
         s.batch.reset();
         notify();
     }
     if (!s.batch) {
         if (!s.discard) {
             s.in_payload = false;
-            return finish_answer(s, Status::cancelled) ? Step::moved : Step::malformed;
+            return finish_reply(s, Status::cancelled) ? Step::moved : Step::malformed;
         }
         s.scratch.resize(64 << 10);
         s.into.assign(1, {s.scratch.data(), std::min<uint64_t>(s.discard, s.scratch.size())});
@@ -102,7 +103,7 @@ TcpLink::Step TcpLink::receive_payload(Stream& s) {
     if (s.into_at < s.into.size()) {
         msghdr message{};
         message.msg_iov = s.into.data() + s.into_at;
-        message.msg_iovlen = std::min(kMostIovecs, s.into.size() - s.into_at);
+        message.msg_iovlen = std::min(kMaxIovecs, s.into.size() - s.into_at);
         ssize_t more = recvmsg(s.sock.get(), &message, MSG_DONTWAIT);
         if (more == 0) return Step::broken;
         if (more < 0) {
@@ -120,33 +121,33 @@ TcpLink::Step TcpLink::receive_payload(Stream& s) {
     s.in_payload = false;
     auto batch = std::move(s.batch);
     s.batch.reset();
-    bool known = finish_answer(s, Status::ok);
-    batches_.untouch(batch, now());
+    bool known = finish_reply(s, Status::ok);
+    batches_.unpin(batch, now());
     if (batches_.has_completions()) notify();
     return known ? Step::moved : Step::malformed;
 }
 
-bool TcpLink::finish_answer(Stream& s, Status status) {
+bool TcpLink::finish_reply(Stream& s, Status status) {
     {
         std::lock_guard lock(s.mutex);
-        auto found = std::find_if(s.unanswered.begin(), s.unanswered.end(),
-                                  [&](const Job& job) { return job.batch->op == s.answer.op && job.slice == s.answer.slice; });
-        if (found == s.unanswered.end()) return false;
-        s.unanswered_bytes -= found->cut().nbytes;
-        s.moved += found->cut().nbytes;
-        s.unanswered.erase(found);
-        if (s.unanswered.empty() && !s.sending) s.busy += now() - s.busy_since;
+        auto found = std::find_if(s.unacked.begin(), s.unacked.end(),
+                                  [&](const Job& job) { return job.batch->op == s.reply.op && job.slice == s.reply.slice; });
+        if (found == s.unacked.end()) return false;
+        s.unacked_bytes -= found->slice_info().nbytes;
+        s.moved += found->slice_info().nbytes;
+        s.unacked.erase(found);
+        if (s.unacked.empty() && !s.sending) s.busy += now() - s.busy_since;
     }
-    batches_.answer(s.answer.op, s.answer.slice, status, now());
+    batches_.acknowledge(s.reply.op, s.reply.slice, status, now());
     if (batches_.has_completions()) notify();
     return true;
 }
 
-// Whoever waits for the stream is woken when so many bytes are there, up to a bound: for each few a wake-up would cost more than
-// taking them does.
-void TcpLink::wake_for(Stream& s, uint64_t nbytes) {
+// Sets SO_RCVLOWAT to `nbytes`, capped at kWakeBytes. Waking up for each small segment would cost more than receiving
+// it.
+void TcpLink::set_low_watermark(Stream& s, uint64_t nbytes) {
     int wanted = static_cast<int>(std::clamp<uint64_t>(nbytes, 1, kWakeBytes));
-    if (wanted == std::exchange(s.wakes_at, wanted)) return;
+    if (wanted == std::exchange(s.low_watermark, wanted)) return;
     setsockopt(s.sock.get(), SOL_SOCKET, SO_RCVLOWAT, &wanted, sizeof wanted);
 }
 

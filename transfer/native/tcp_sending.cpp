@@ -1,4 +1,4 @@
-// What one stream of a link sends: slices in turn, and notes.
+// The send path of a TcpLink stream: slices and notes.
 #include "iovecs.hpp"
 #include "tcp_link.hpp"
 
@@ -7,7 +7,7 @@ namespace kvferry {
 bool TcpLink::next_frame(Stream& s) {
     {
         std::lock_guard lock(notes_mutex_);
-        if (!notes_.empty() && tells_ == &s) {
+        if (!notes_.empty() && note_stream_ == &s) {
             s.note = std::move(notes_.front());
             notes_.pop_front();
             s.command = Command{};
@@ -20,15 +20,15 @@ bool TcpLink::next_frame(Stream& s) {
             return true;
         }
     }
-    if (s.unanswered_bytes >= most_unacked_ || !batches_.take(s.job)) return false;
-    frame_of(s, s.job);
+    if (s.unacked_bytes >= max_unacked_ || !batches_.take(s.job)) return false;
+    build_frame(s, s.job);
     s.is_slice = true;
     return true;
 }
 
-void TcpLink::frame_of(Stream& s, const Job& job) {
+void TcpLink::build_frame(Stream& s, const Job& job) {
     const Batch& batch = *job.batch;
-    const Slice& slice = job.cut();
+    const Slice& slice = job.slice_info();
     bool read = batch.request.read;
     s.command = job.command();
     const Extent* extents = job.extents();
@@ -42,62 +42,62 @@ void TcpLink::frame_of(Stream& s, const Job& job) {
     }
 }
 
-// Sends until the socket is full or there is nothing to send. With the stream's lock.
+// Sends until the socket is full or nothing is queued. The caller holds the stream's mutex.
 TcpLink::Step TcpLink::send(Stream& s) {
     bool any = false;
     while (true) {
         if (!s.sending) {
             if (ended_ || !next_frame(s)) return any ? Step::moved : Step::idle;
             s.sending = true;
-            s.begun = false;
+            s.started = false;
             s.at = 0;
-            if (s.unanswered.empty()) s.busy_since = now();
+            if (s.unacked.empty()) s.busy_since = now();
         }
         bool write = s.is_slice && !s.job.batch->request.read;
-        if (write && s.job.batch->given_up) {
-            if (s.begun) return Step::broken;  // the rest of the frame would be bytes that may have changed
-            batches_.put_back(s.job, true, now());
+        if (write && s.job.batch->aborted) {
+            if (s.started) return Step::broken;  // The rest of the payload may have changed, so drop the stream.
+            batches_.requeue(s.job, true, now());
             s.sending = false;
             s.job = {};
             continue;
         }
         msghdr message{};
         message.msg_iov = s.iov.data() + s.at;
-        message.msg_iovlen = std::min(kMostIovecs, s.iov.size() - s.at);
+        message.msg_iovlen = std::min(kMaxIovecs, s.iov.size() - s.at);
         ssize_t sent = sendmsg(s.sock.get(), &message, MSG_DONTWAIT | MSG_NOSIGNAL);
         if (sent < 0) {
             if (errno == EINTR) continue;
             return errno == EAGAIN ? Step::blocked : Step::broken;
         }
         any = true;
-        s.begun = true;
+        s.started = true;
         advance(s.iov, s.at, static_cast<size_t>(sent));
         if (s.at < s.iov.size()) continue;
         s.sending = false;
         if (!s.is_slice) continue;
-        s.unanswered_bytes += s.job.cut().nbytes;
+        s.unacked_bytes += s.job.slice_info().nbytes;
         auto batch = s.job.batch;
-        s.unanswered.push_back(std::move(s.job));
-        if (write) batches_.untouch(batch, now());
+        s.unacked.push_back(std::move(s.job));
+        if (write) batches_.unpin(batch, now());
         s.job = {};
         if (batches_.has_completions()) notify();
     }
 }
 
-// What the stream has in hand or on its way, for others to send again.
-void TcpLink::give_back(Stream& s) {
+// Requeues the stream's current frame and unacknowledged slices for the other streams to retransmit.
+void TcpLink::requeue_all(Stream& s) {
     double time = now();
-    if (s.sending && s.is_slice) batches_.put_back(s.job, !s.job.batch->request.read, time);
+    if (s.sending && s.is_slice) batches_.requeue(s.job, !s.job.batch->request.read, time);
     else if (s.sending) {
         std::lock_guard lock(notes_mutex_);
         notes_.push_front(std::move(s.note));
     }
     s.sending = false;
     s.job = {};
-    if (s.batch) batches_.untouch(s.batch, time);
+    if (s.batch) batches_.unpin(s.batch, time);
     s.batch.reset();
-    for (auto it = s.unanswered.rbegin(); it != s.unanswered.rend(); ++it) batches_.put_back(*it, false, time);
-    s.unanswered.clear();
+    for (auto it = s.unacked.rbegin(); it != s.unacked.rend(); ++it) batches_.requeue(*it, false, time);
+    s.unacked.clear();
 }
 
 }  // namespace kvferry

@@ -1,4 +1,4 @@
-// Serves one initiator by TCP: a thread a stream, which places what comes and answers.
+// The target side of a TCP link. One thread per stream receives commands, transfers their payload and replies.
 #pragma once
 #include <sys/uio.h>
 
@@ -14,17 +14,18 @@ class TcpTarget final : public StreamTarget {
 public:
     using StreamTarget::StreamTarget;
 
-    // One more connection; false where the link has ended or has too many.
+    // Adds a stream. Returns false if the link has ended or has too many streams.
     bool add(Fd sock);
 
 private:
-    Status serve(Stream& stream, std::string& why) override;
+    Status serve(Stream& stream, std::string& reason) override;
     bool write(Stream& stream, TcpStreamReader& in, const Command& command, const std::vector<RemoteExtent>& remote,
-               std::vector<Extent>& extents, Status& broke);
+               std::vector<Extent>& extents, Status& error);
     bool read(int sock, const Command& command, const std::vector<RemoteExtent>& remote);
-    bool answer(int sock, const Command& command, Reply kind, Status status, uint64_t nbytes, std::vector<iovec>* payload);
+    bool send_reply(int sock, const Command& command, ReplyKind kind, Status status, uint64_t nbytes,
+                    std::vector<iovec>* payload);
 
-    Cores cores_;  // of the streams' threads
+    CpuBalancer balancer_;  // Spreads the stream threads over the CPUs.
 };
 
 }  // namespace kvferry

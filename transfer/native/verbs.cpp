@@ -12,8 +12,8 @@ namespace kvferry {
 
 namespace {
 
-// What is no inline function of the header, out of the library that pyverbs has loaded: the core is not linked to it, so that it
-// loads where there is none.
+// The non-inline verbs, resolved from the libibverbs that pyverbs has loaded. The core does not link against the
+// library, so it also loads on hosts without it.
 struct Library {
     decltype(&ibv_query_qp) query_qp;
     decltype(&ibv_modify_qp) modify_qp;
@@ -33,7 +33,7 @@ private:
     template <typename Function>
     static void find(void* library, const char* name, Function& function) {
         function = reinterpret_cast<Function>(dlsym(library, name));
-        if (!function) throw std::runtime_error(std::string("libibverbs.so.1 has no ") + name);
+        if (!function) throw std::runtime_error(std::string("libibverbs.so.1 does not export ") + name);
     }
 };
 
@@ -42,9 +42,9 @@ const Library& library() {
     return loaded;
 }
 
-// The range that has all of the bytes, or null. `ranges` ascend, and are some. The compiler makes no branch of the choice: pages lie
-// anywhere, and among 256 ranges this takes 10 ns, where std::upper_bound takes 50.
-const RemoteRange* range_of(const std::vector<RemoteRange>& ranges, uint64_t offset, uint64_t length) {
+// Returns the range that contains all the bytes, or null. `ranges` must be sorted and non-empty. The search is
+// branchless because page order is unpredictable: over 256 ranges it takes 10 ns, against 50 ns for std::upper_bound.
+const RemoteRange* find_range(const std::vector<RemoteRange>& ranges, uint64_t offset, uint64_t length) {
     const RemoteRange* found = ranges.data();
     for (size_t left = ranges.size(); left > 1; left -= left / 2) {
         const RemoteRange* middle = found + left / 2;
@@ -58,38 +58,39 @@ const RemoteRange* range_of(const std::vector<RemoteRange>& ranges, uint64_t off
 
 bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_t count) {
     ibv_wr_opcode opcode = route.read ? IBV_WR_RDMA_READ : IBV_WR_RDMA_WRITE;
-    uint64_t follows = 0;  // the address behind the last request's bytes
+    uint64_t next_address = 0;  // The remote address just past the previous request.
     uint32_t key = 0;
     size_ = used_ = 0;
     if (route.ranges.empty()) return false;
     for (const Extent* e = extents; e != extents + count; ++e) {
         uint64_t remote = route.read ? e->src : e->dst, local = route.read ? e->dst : e->src;
-        const RemoteRange* range = range_of(route.ranges, remote, e->length);
+        const RemoteRange* range = find_range(route.ranges, remote, e->length);
         if (!range) return false;
         uint64_t address = range->address + (remote - range->offset);
-        if (!size_ || address != follows || range->key != key || static_cast<uint32_t>(last().num_sge) == route.most_elements) {
+        if (!size_ || address != next_address || range->key != key || static_cast<uint32_t>(last().num_sge) == route.max_sges) {
             ibv_send_wr& next = add(opcode, id);
             next.wr.rdma.remote_addr = address;
             next.wr.rdma.rkey = key = range->key;
         }
         attach(route.base + local, static_cast<uint32_t>(e->length), route.key);
-        follows = address + e->length;
+        next_address = address + e->length;
     }
     return true;
 }
 
-VerbsQueue::VerbsQueue(ibv_qp* pair) : pair_(pair) {
+VerbsQueue::VerbsQueue(ibv_qp* qp) : qp_(qp) {
     ibv_qp_attr state{};
-    ibv_qp_init_attr made{};
-    if (int why = library().query_qp(pair, &state, IBV_QP_CAP, &made)) throw std::system_error(why, std::generic_category(), "ibv_query_qp");
-    caps_ = made.cap;
-    if (!pair->send_cq->channel || pair->send_cq->channel != pair->recv_cq->channel)
-        throw std::invalid_argument("both completion queues have one channel");
+    ibv_qp_init_attr init_attr{};
+    if (int error = library().query_qp(qp, &state, IBV_QP_CAP, &init_attr))
+        throw std::system_error(error, std::generic_category(), "ibv_query_qp");
+    caps_ = init_attr.cap;
+    if (!qp->send_cq->channel || qp->send_cq->channel != qp->recv_cq->channel)
+        throw std::invalid_argument("the send and receive completion queues must share one completion channel");
     int flags = fcntl(channel(), F_GETFL);
     fcntl(channel(), F_SETFL, flags | O_NONBLOCK);
 }
 
-ibv_wc_status VerbsQueue::try_out(double seconds, ibv_sge page, uint64_t address, uint32_t key) {
+ibv_wc_status VerbsQueue::probe(double seconds, ibv_sge page, uint64_t address, uint32_t key) {
     ibv_send_wr request{};
     request.opcode = IBV_WR_RDMA_WRITE;
     request.send_flags = IBV_SEND_SIGNALED;
@@ -97,31 +98,31 @@ ibv_wc_status VerbsQueue::try_out(double seconds, ibv_sge page, uint64_t address
     request.num_sge = 1;
     request.wr.rdma.remote_addr = address;
     request.wr.rdma.rkey = key;
-    if (int why = post(&request)) throw std::system_error(why, std::generic_category(), "ibv_post_send");
-    ibv_wc ended;
+    if (int error = post(&request)) throw std::system_error(error, std::generic_category(), "ibv_post_send");
+    ibv_wc completion;
     for (double until = now() + seconds; now() < until;) {
-        if (sent(&ended, 1) == 1) return ended.status;
-        timespec nap = span_of(20e-6);
-        nanosleep(&nap, nullptr);
+        if (poll_send(&completion, 1) == 1) return completion.status;
+        timespec delay = to_timespec(20e-6);
+        nanosleep(&delay, nullptr);
     }
-    throw std::system_error(ETIMEDOUT, std::generic_category(), "a write of one packet");
+    throw std::system_error(ETIMEDOUT, std::generic_category(), "RDMA probe write");
 }
 
 void VerbsQueue::arm() {
-    ibv_req_notify_cq(pair_->send_cq, 0);
-    if (pair_->recv_cq != pair_->send_cq) ibv_req_notify_cq(pair_->recv_cq, 0);
+    ibv_req_notify_cq(qp_->send_cq, 0);
+    if (qp_->recv_cq != qp_->send_cq) ibv_req_notify_cq(qp_->recv_cq, 0);
 }
 
 void VerbsQueue::clear_channel() {
     ibv_cq* queue;
     void* context;
-    while (library().get_cq_event(pair_->send_cq->channel, &queue, &context) == 0) library().ack_cq_events(queue, 1);
+    while (library().get_cq_event(qp_->send_cq->channel, &queue, &context) == 0) library().ack_cq_events(queue, 1);
 }
 
 void VerbsQueue::fail() {
     ibv_qp_attr state{};
     state.qp_state = IBV_QPS_ERR;
-    library().modify_qp(pair_, &state, IBV_QP_STATE);
+    library().modify_qp(qp_, &state, IBV_QP_STATE);
 }
 
 }  // namespace kvferry

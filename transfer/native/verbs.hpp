@@ -1,4 +1,4 @@
-// A reliable connected queue pair that Python has set up with pyverbs, used natively: whole chains posted by one call.
+// Posts chains of work requests to a reliable-connected (RC) queue pair that Python has set up with pyverbs.
 #pragma once
 #include <infiniband/verbs.h>
 
@@ -9,7 +9,8 @@
 
 namespace kvferry {
 
-// Bytes of the peer's memory that a key lets us write or read. `offset` is that of its region; `address` and `key` are the device's.
+// A range of peer memory covered by one rkey. `offset` is relative to the region; `address` and `key` go into work
+// requests.
 struct RemoteRange {
     uint64_t offset;
     uint64_t length;
@@ -18,62 +19,65 @@ struct RemoteRange {
     uint32_t readable;
 };
 
-// 0, or the errno of the first request that was not taken; then none after it was.
-inline int post_chain(ibv_qp* pair, ibv_send_wr* chain) {
+// Posts a chain. Returns 0, or the errno of the first rejected request, in which case no later request was posted.
+inline int post_chain(ibv_qp* qp, ibv_send_wr* chain) {
     ibv_send_wr* bad = nullptr;
-    return pair->context->ops.post_send(pair, chain, &bad);
+    return qp->context->ops.post_send(qp, chain, &bad);
 }
 
 class VerbsQueue {
 public:
-    // `pair` is borrowed, connected, and nobody else's until `fail` has let it go quiet. Throws std::system_error.
-    explicit VerbsQueue(ibv_qp* pair);
+    // Borrows a connected queue pair for exclusive use until fail() has flushed it. Throws std::system_error.
+    explicit VerbsQueue(ibv_qp* qp);
     VerbsQueue(const VerbsQueue&) = delete;
 
     uint32_t send_depth() const { return caps_.max_send_wr; }
     uint32_t receive_depth() const { return caps_.max_recv_wr; }
-    uint32_t most_elements() const { return caps_.max_send_sge; }
+    uint32_t max_sges() const { return caps_.max_send_sge; }
     uint32_t inline_bytes() const { return caps_.max_inline_data; }
-    ibv_pd* domain() const { return pair_->pd; }
-    // Readable when a completion has come since `arm`.
-    int channel() const { return pair_->send_cq->channel->fd; }
+    ibv_pd* domain() const { return qp_->pd; }
+    // Returns the completion channel's descriptor, which becomes readable on the first completion after arm().
+    int channel() const { return qp_->send_cq->channel->fd; }
 
-    int post(ibv_send_wr* chain) { return post_chain(pair_, chain); }
-    // One receive, for the immediate of a write.
-    int expect() {
+    int post(ibv_send_wr* chain) { return post_chain(qp_, chain); }
+    // Posts one empty receive, to be consumed by a WRITE_WITH_IMM.
+    int post_receive() {
         ibv_recv_wr wr{}, *bad = nullptr;
-        return pair_->context->ops.post_recv(pair_, &wr, &bad);
+        return qp_->context->ops.post_recv(qp_, &wr, &bad);
     }
-    int sent(ibv_wc* out, int most) { return ibv_poll_cq(pair_->send_cq, most, out); }
-    int received(ibv_wc* out, int most) { return ibv_poll_cq(pair_->recv_cq, most, out); }
-    // How a write of `page` to the peer's `address` ends; for a pair that has nothing else to do. Throws where it does not end in time.
-    ibv_wc_status try_out(double seconds, ibv_sge page, uint64_t address, uint32_t key);
+    int poll_send(ibv_wc* out, int max_count) { return ibv_poll_cq(qp_->send_cq, max_count, out); }
+    int poll_recv(ibv_wc* out, int max_count) { return ibv_poll_cq(qp_->recv_cq, max_count, out); }
+    // Writes `page` to the peer's `address` on an otherwise idle queue pair and returns the completion status. Throws
+    // std::system_error on timeout.
+    ibv_wc_status probe(double seconds, ibv_sge page, uint64_t address, uint32_t key);
     void arm();
     void clear_channel();
-    // Everything posted is flushed, and nothing of the peer's is carried out any more once the flushes have been seen.
+    // Moves the queue pair to the error state. Once the flush completions are polled, no peer request can execute any
+    // more.
     void fail();
 
 private:
-    ibv_qp* pair_;
+    ibv_qp* qp_;
     ibv_qp_cap caps_{};
 };
 
-// Which bytes a slice moves: of our region at `base`, known to the device by `key`, and of the peer's `ranges`, which ascend.
+// Addressing for a slice: the local region's base address and lkey, and the peer's ranges in ascending order.
 struct Route {
     bool read;
     uint64_t base;
     uint32_t key;
     const std::vector<RemoteRange>& ranges;
-    uint32_t most_elements;
+    uint32_t max_sges;
 };
 
-// Requests of one chain, `most` at most, in memory that is kept between chains. A request has two cache lines, of which only memory
-// windows need the second: what a request does not need is never written, so that the others cost one.
+// A reusable buffer for a chain of up to `max_count` work requests. An ibv_send_wr spans two cache lines, and only
+// memory-window binds need the second. Unused fields are never written, so other requests touch one line.
 class Chain {
 public:
-    explicit Chain(size_t most) : requests_(most), elements_(most) {}
+    explicit Chain(size_t max_count) : requests_(max_count), elements_(max_count) {}
 
-    // Becomes the requests, all of number `id`, that move `extents`; false where the ranges do not have them all.
+    // Replaces the chain with requests for `extents`, all with wr_id `id`. Returns false if an extent is outside the
+    // ranges.
     bool fill(const Route& route, uint64_t id, const Extent* extents, uint32_t count);
     size_t size() const { return size_; }
     ibv_send_wr& add(ibv_wr_opcode opcode, uint64_t id) {
@@ -86,13 +90,13 @@ public:
         next.send_flags = 0;
         return next;
     }
-    // One more element of the last request.
+    // Appends a scatter/gather element to the last request.
     void attach(uint64_t local, uint32_t length, uint32_t key) {
         elements_[used_++] = {local, length, key};
         ++last().num_sge;
     }
     ibv_send_wr& last() { return requests_[size_ - 1]; }
-    // The chain; valid until the next change.
+    // Terminates the list and returns its head, which is valid until the chain is modified.
     ibv_send_wr* linked() {
         last().next = nullptr;
         return requests_.data();

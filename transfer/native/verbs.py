@@ -1,6 +1,6 @@
-"""What only the compiled core can do: move pages by RDMA, over queue pairs that pyverbs has set up.
+"""The native core's RDMA data path, which runs over queue pairs set up with pyverbs.
 
-Its twin in Python has no such part: a path of its own speed would help nobody who has such a device.
+The pure-Python fallback has no RDMA support, because it would be far too slow to benefit from an RDMA NIC.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ if TYPE_CHECKING:
 else:
     try:
         from kvferry.transfer.native._core import VerbsLink, connect_verbs, post_writes, serve_verbs, served_rails, try_pair
-    except ImportError:  # not built, or built without the header of libibverbs
+    except ImportError:  # The core is missing or was built without the libibverbs headers.
         VerbsLink = connect_verbs = post_writes = serve_verbs = served_rails = try_pair = None
 
 __all__ = ["VerbsLink", "connect_verbs", "post_writes", "require_core", "serve_verbs", "served_rails", "try_pair"]
 
 
 def require_core() -> None:
-    """Raises ConfigError where this part is missing."""
+    """Raise ConfigError unless the native core is in use and was built with RDMA support."""
     if VerbsLink is None or native.DETAIL != "native core":
         raise ConfigError(
-            "pages cannot travel by RDMA",
+            "RDMA transfers require the native core with libibverbs support",
             why="the native core was built without infiniband/verbs.h" if native.DETAIL == "native core" else native.DETAIL,
-            hint="Install libibverbs-dev and a C++ compiler, then install kvferry again.",
+            hint="Install libibverbs-dev and a C++ compiler, reinstall kvferry, and leave KVFERRY_NATIVE unset.",
         )

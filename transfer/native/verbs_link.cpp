@@ -9,31 +9,34 @@ namespace kvferry {
 
 namespace {
 
-// What a rail has in hand: enough to keep its device busy, and what an urgent batch waits for at most.
-constexpr uint64_t kMostOnWay = 8 << 20;
-// How fast a rail is shows from so many bytes on; less would tell of one slice's way there and back.
-constexpr uint64_t kTellingBytes = 256 << 10;
-// A rail that seems slower than this many of the fastest still gets a slice when that one is full, or nobody would learn better.
-constexpr double kMostSlower = 8;
-// What was given up has left the device after this, or its peer does not answer: then the rail is given up too.
-constexpr double kQuietSeconds = 0.2;
-// A device flushes a queue pair that has failed at once; more than this is none that works.
+// Per rail. Large enough to keep the NIC busy, while bounding how long a high-priority batch waits.
+constexpr uint64_t kMaxInFlightBytes = 8 << 20;
+// A smaller sample would measure round-trip latency instead of throughput.
+constexpr uint64_t kMinSampleBytes = 256 << 10;
+// Caps a rail's estimated slowdown relative to the fastest, so a slow rail still gets slices and its estimate can
+// recover.
+constexpr double kMaxSlowdown = 8;
+// If an aborted slice is still on the NIC after this long, the peer is unresponsive and the rail is failed.
+constexpr double kAbortSeconds = 0.2;
+// A working NIC flushes a failed queue pair immediately; this only bounds the wait for a broken one.
 constexpr double kFlushSeconds = 5;
-constexpr int kLooks = 16;
-// Windows whose keys a rail knows. A target that has left so many open forgets to say which are over; a new rail knows none.
-constexpr size_t kMostScopes = 4096;
-// While more than this is under way, whoever waits for it sleeps.
-constexpr uint64_t kWatchedBytes = 64 << 10;
+constexpr int kPollsPerYield = 16;
+// Bounds a rail's rkey cache against a target that never sends CLOSED. At the limit the rail fails, and its replacement
+// starts with an empty cache.
+constexpr size_t kMaxScopes = 4096;
+// With more bytes outstanding, the poller sleeps instead of spinning.
+constexpr uint64_t kMaxSpinBytes = 64 << 10;
 constexpr int kCompletions = 32;
 constexpr uint64_t kMarker = 0;
 
-// The last request of a slice has an odd number, those before it the even one below.
-constexpr uint64_t request_of(uint64_t id, bool last) { return 2 * id + last; }
-inline uint32_t requests_for(const Job& job) { return job.cut().count + 1; }
+// The last work request of a slice has an odd wr_id; the others use the even number below it.
+constexpr uint64_t make_wr_id(uint64_t id, bool last) { return 2 * id + last; }
+inline uint32_t requests_for(const Job& job) { return job.slice_info().count + 1; }
 
-// What a request that failed says of its own slice; ok where the rail is to blame, or its peer.
-Status blame(ibv_wc_status why, bool read) {
-    switch (why) {
+// Maps a failed completion to the slice's status. Returns ok if the rail or peer is at fault and the slice can be
+// retried.
+Status classify_error(ibv_wc_status reason, bool read) {
+    switch (reason) {
         case IBV_WC_REM_ACCESS_ERR: return read ? Status::not_registered : Status::stale_window;
         case IBV_WC_LOC_PROT_ERR: return Status::not_registered;
         default: return Status::ok;
@@ -42,25 +45,25 @@ Status blame(ibv_wc_status why, bool read) {
 
 }  // namespace
 
-uint32_t VerbsLink::add_rail(Fd sock, ibv_qp* pair, std::vector<uint32_t> local, Mailbox mailbox, std::vector<RemoteRange> remote) {
+uint32_t VerbsLink::add_rail(Fd sock, ibv_qp* qp, std::vector<uint32_t> local, Mailbox mailbox, std::vector<RemoteRange> remote) {
     std::lock_guard lock(mutex_);
     if (ended_) throw std::invalid_argument("the link has ended");
-    auto rail = std::make_shared<Rail>(next_rail_++, std::move(sock), pair);
+    auto rail = std::make_shared<Rail>(next_rail_++, std::move(sock), qp);
     if (rail->queue.inline_bytes() < sizeof(Command) || rail->queue.send_depth() < kSliceExtents + 2)
-        throw std::invalid_argument("the queue pair is too small");
+        throw std::invalid_argument("the queue pair's max_send_wr or max_inline_data is too small");
     rail->local = std::move(local);
     rail->mailbox = mailbox;
     rail->remote = std::move(remote);
     rails_.push_back(rail);
-    feed();
-    notify();  // whoever polls watches it from now on
+    submit_slices();
+    notify();  // The poller must now watch this rail.
     return rail->number;
 }
 
-std::vector<VerbsLink::Gone> VerbsLink::gone() {
+std::vector<VerbsLink::RetiredRail> VerbsLink::take_retired() {
     std::lock_guard lock(mutex_);
     broken_ = false;
-    return std::exchange(gone_, {});
+    return std::exchange(retired_, {});
 }
 
 size_t VerbsLink::rails() {
@@ -68,9 +71,9 @@ size_t VerbsLink::rails() {
     return rails_.size();
 }
 
-std::map<uint32_t, uint64_t> VerbsLink::carried() {
+std::map<uint32_t, uint64_t> VerbsLink::take_byte_counts() {
     std::lock_guard lock(mutex_);
-    return std::exchange(carried_, {});
+    return std::exchange(byte_counts_, {});
 }
 
 Status VerbsLink::submit(const Request& request, std::vector<Extent> extents) {
@@ -82,76 +85,78 @@ Status VerbsLink::submit(const Request& request, std::vector<Extent> extents) {
     if (status != Status::ok) return status;
     {
         std::lock_guard lock(mutex_);
-        feed();
+        submit_slices();
     }
     if (batches_.has_completions()) notify();
     return Status::ok;
 }
 
-void VerbsLink::feed() {
+void VerbsLink::submit_slices() {
     Job job;
     while (!ended_) {
-        Rail* rail = quickest();
+        Rail* rail = choose_rail();
         if (!rail || !batches_.take(job)) return;
-        rail->bytes += job.cut().nbytes;
+        rail->bytes += job.slice_info().nbytes;
         rail->requests += requests_for(job);
-        place(*rail, std::move(job));
+        dispatch(*rail, std::move(job));
     }
 }
 
-// The rail that would be through with one more slice first, of those that have room; null where none has.
-VerbsLink::Rail* VerbsLink::quickest() {
+// Returns the rail with spare capacity that would finish one more slice first, or null if all are full.
+VerbsLink::Rail* VerbsLink::choose_rail() {
     double best = INFINITY, soonest = INFINITY;
     for (auto& rail : rails_)
-        if (rail->pace > 0) best = std::min(best, rail->pace);
-    if (best == INFINITY) best = 1;  // none is known: the one with the least in hand
+        if (rail->seconds_per_byte > 0) best = std::min(best, rail->seconds_per_byte);
+    if (best == INFINITY) best = 1;  // No measurements yet: choose the least loaded rail.
     Rail* found = nullptr;
     for (auto& rail : rails_) {
-        if (rail->failing || rail->bytes >= kMostOnWay || rail->requests + kSliceExtents + 2 > rail->queue.send_depth()) continue;
-        double pace = rail->pace > 0 ? std::min(rail->pace, kMostSlower * best) : best;
-        double through = static_cast<double>(rail->bytes + kSliceBytes) * pace;
-        if (through < soonest) found = rail.get(), soonest = through;
+        if (rail->failing || rail->bytes >= kMaxInFlightBytes || rail->requests + kSliceExtents + 2 > rail->queue.send_depth())
+            continue;
+        double seconds_per_byte = rail->seconds_per_byte > 0 ? std::min(rail->seconds_per_byte, kMaxSlowdown * best) : best;
+        double finish_time = static_cast<double>(rail->bytes + kSliceBytes) * seconds_per_byte;
+        if (finish_time < soonest) found = rail.get(), soonest = finish_time;
     }
     return found;
 }
 
-// `moved` more bytes of a rail have been seen to end.
+// Updates the rail's throughput estimate with `moved` newly completed bytes.
 void VerbsLink::measure(Rail& rail, uint64_t moved) {
     rail.moved += moved;
-    if (rail.moved < kTellingBytes) return;
-    double time = now(), pace = (time - rail.measured_at) / static_cast<double>(rail.moved);
-    rail.pace = rail.pace > 0 ? (3 * rail.pace + pace) / 4 : pace;
+    if (rail.moved < kMinSampleBytes) return;
+    double time = now(), seconds_per_byte = (time - rail.measured_at) / static_cast<double>(rail.moved);
+    rail.seconds_per_byte = rail.seconds_per_byte > 0 ? (3 * rail.seconds_per_byte + seconds_per_byte) / 4 : seconds_per_byte;
     rail.measured_at = time;
     rail.moved = 0;
 }
 
-void VerbsLink::place(Rail& rail, Job job) {
+void VerbsLink::dispatch(Rail& rail, Job job) {
     const Request& request = job.batch->request;
-    if (job.batch->given_up || rail.failing) return put_back(rail, job);
+    if (job.batch->aborted || rail.failing) return requeue(rail, job);
     if (request.local_region >= rail.local.size()) return finish(rail, job, Status::not_registered);
     if (request.read) {
-        if (request.remote_region >= rail.remote.size() || !rail.remote[request.remote_region].length) return finish(rail, job, Status::not_registered);
+        if (request.remote_region >= rail.remote.size() || !rail.remote[request.remote_region].length)
+            return finish(rail, job, Status::not_registered);
         const RemoteRange& region = rail.remote[request.remote_region];
         if (!region.readable) return finish(rail, job, Status::not_readable);
         return post(rail, job, {region});
     }
     ScopeId id{request.window, request.epoch};
-    if (rail.scopes.size() >= kMostScopes && !rail.scopes.count(id)) {
+    if (rail.scopes.size() >= kMaxScopes && !rail.scopes.count(id)) {
         fail(rail);
-        return put_back(rail, job);
+        return requeue(rail, job);
     }
     Scope& scope = rail.scopes[id];
     if (scope.known) return post(rail, job, scope.ranges);
-    if (!scope.asked) {  // not even where those that waited were given up
-        scope.asked = job.batch->op;
-        Command ask{};
-        ask.op = scope.asked;
-        ask.magic_or_size = kMagic;
-        ask.kind = Kind::scope;
-        ask.window = request.window;
-        ask.epoch = request.epoch;
-        ask.region = request.remote_region;
-        if (!rail.talk.say(ask) || !rail.talk.flush()) fail(rail);
+    if (!scope.requested_op) {  // Request only once, even if all waiting slices were aborted.
+        scope.requested_op = job.batch->op;
+        Command command{};
+        command.op = scope.requested_op;
+        command.magic_or_size = kMagic;
+        command.kind = Kind::scope;
+        command.window = request.window;
+        command.epoch = request.epoch;
+        command.region = request.remote_region;
+        if (!rail.control.enqueue(command) || !rail.control.flush()) fail(rail);
     }
     scope.waiting.push_back(std::move(job));
 }
@@ -160,15 +165,17 @@ void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>&
     const Batch& batch = *job.batch;
     bool read = batch.request.read;
     uint64_t id = rail.next_id;
-    Route route{read, reinterpret_cast<uint64_t>(batch.local->base), rail.local[batch.request.local_region], ranges, rail.queue.most_elements()};
-    if (!chain_.fill(route, request_of(id, false), job.extents(), job.cut().count)) return finish(rail, job, read ? Status::out_of_range : Status::outside_window);
+    Route route{read, reinterpret_cast<uint64_t>(batch.local->base), rail.local[batch.request.local_region], ranges,
+                rail.queue.max_sges()};
+    if (!chain_.fill(route, make_wr_id(id, false), job.extents(), job.slice_info().count))
+        return finish(rail, job, read ? Status::out_of_range : Status::outside_window);
     Command command = job.command();
     if (read) {
-        chain_.last().wr_id = request_of(id, true);
+        chain_.last().wr_id = make_wr_id(id, true);
         chain_.last().send_flags = IBV_SEND_SIGNALED;
     } else {
         uint32_t slot = static_cast<uint32_t>(rail.commands++ % rail.mailbox.slots);
-        ibv_send_wr& last = chain_.add(IBV_WR_RDMA_WRITE_WITH_IMM, request_of(id, true));
+        ibv_send_wr& last = chain_.add(IBV_WR_RDMA_WRITE_WITH_IMM, make_wr_id(id, true));
         last.wr.rdma.remote_addr = rail.mailbox.address + slot * uint64_t{kSlotBytes};
         last.wr.rdma.rkey = rail.mailbox.key;
         last.imm_data = htobe32(slot);
@@ -181,51 +188,53 @@ void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>&
     if (rail.queue.post(chain_.linked())) fail(rail);
 }
 
-// The slice is over: a request of ours is on no device for it any more.
+// Records a slice's result. None of its work requests may still be on a NIC.
 void VerbsLink::finish(Rail& rail, const Job& job, Status status) {
-    rail.bytes -= job.cut().nbytes;
+    rail.bytes -= job.slice_info().nbytes;
     rail.requests -= requests_for(job);
     double time = now();
-    batches_.answer(job.batch->op, job.slice, status, time);
-    batches_.untouch(job.batch, time);
+    batches_.acknowledge(job.batch->op, job.slice, status, time);
+    batches_.unpin(job.batch, time);
 }
 
-void VerbsLink::put_back(Rail& rail, const Job& job) {
-    rail.bytes -= job.cut().nbytes;
+void VerbsLink::requeue(Rail& rail, const Job& job) {
+    rail.bytes -= job.slice_info().nbytes;
     rail.requests -= requests_for(job);
-    batches_.put_back(job, true, now());
+    batches_.requeue(job, true, now());
 }
 
 Status VerbsLink::note(const std::string& data) {
-    if (data.size() > kMostNoteBytes) return Status::out_of_range;
+    if (data.size() > kMaxNoteBytes) return Status::out_of_range;
     if (ended_) return Status::peer_lost;
     std::lock_guard lock(mutex_);
     Command command{};
     command.magic_or_size = kMagic;
     command.kind = Kind::note;
     command.nbytes = data.size();
-    if (rails_.empty() || !rails_.front()->talk.say(command, data.data())) return Status::busy;
-    if (!rails_.front()->talk.flush()) fail(*rails_.front());
-    notify();  // it may be for whoever polls to say the rest
+    if (rails_.empty() || !rails_.front()->control.enqueue(command, data.data())) return Status::busy;
+    if (!rails_.front()->control.flush()) fail(*rails_.front());
+    notify();  // The poller may have to flush the rest.
     return Status::ok;
 }
 
-void VerbsLink::cancel(uint64_t batch) { give_up(batch, Status::cancelled); }
+void VerbsLink::cancel(uint64_t batch) { abort_batch(batch, Status::cancelled); }
 
-void VerbsLink::give_up(uint64_t batch, Status status) {
+void VerbsLink::abort_batch(uint64_t batch, Status status) {
     uint64_t op = 0;
-    if (!batches_.give_up(batch, status, now(), op)) return;
+    if (!batches_.abort_batch(batch, status, now(), op)) return;
     if (op) {
         std::lock_guard lock(mutex_);
         for (auto& rail : rails_) {
             for (auto& [id, scope] : rail->scopes) {
-                auto dropped = std::stable_partition(scope.waiting.begin(), scope.waiting.end(), [&](const Job& job) { return job.batch->op != op; });
-                std::for_each(dropped, scope.waiting.end(), [&](const Job& job) { put_back(*rail, job); });
+                auto dropped = std::stable_partition(scope.waiting.begin(), scope.waiting.end(),
+                                                     [&](const Job& job) { return job.batch->op != op; });
+                std::for_each(dropped, scope.waiting.end(), [&](const Job& job) { requeue(*rail, job); });
                 scope.waiting.erase(dropped, scope.waiting.end());
             }
-            double by = now() + kQuietSeconds;
+            double deadline = now() + kAbortSeconds;
             for (Posted& posted : rail->posted)
-                if (posted.job.batch->op == op) posted.quiet_by = by, rail->quiet_by = std::min(rail->quiet_by, by);
+                if (posted.job.batch->op == op)
+                    posted.abort_deadline = deadline, rail->abort_deadline = std::min(rail->abort_deadline, deadline);
         }
     }
     notify();
@@ -233,21 +242,23 @@ void VerbsLink::give_up(uint64_t batch, Status status) {
 
 void VerbsLink::poll(double seconds, std::vector<Completion>& out) {
     double until = now() + seconds;
-    auto seen = [&] { return batches_.has_completions() || broken_.load() || woken_.load(std::memory_order_relaxed) || over_.load(); };
+    auto seen = [&] {
+        return batches_.has_completions() || broken_.load() || woken_.load(std::memory_order_relaxed) || done_.load();
+    };
     while (true) {
         double time = now();
-        for (uint64_t batch : batches_.expired(time)) give_up(batch, Status::deadline);
-        work();
+        for (uint64_t batch : batches_.expired(time)) abort_batch(batch, Status::deadline);
+        progress();
         if (seen() || time >= until) break;
         uint64_t outstanding = batches_.outstanding_bytes();
-        bool watched = outstanding && outstanding <= kWatchedBytes;
-        if (watched && patience_.look([&] { return work() || seen(); }, kLooks)) continue;
+        bool should_spin = outstanding && outstanding <= kMaxSpinBytes;
+        if (should_spin && spinner_.spin([&] { return progress() || seen(); }, kPollsPerYield)) continue;
         sleeping_.store(true, std::memory_order_seq_cst);
         std::atomic_thread_fence(std::memory_order_seq_cst);
         arm();
-        if (!work() && !seen()) {
+        if (!progress() && !seen()) {
             sleep(std::min(until, batches_.next_deadline()));
-            if (watched) patience_.slept();
+            if (should_spin) spinner_.record_sleep();
         }
         sleeping_.store(false, std::memory_order_relaxed);
     }
@@ -267,54 +278,56 @@ void VerbsLink::sleep(double until) {
         std::lock_guard lock(mutex_);
         watched = rails_;
         for (auto& rail : watched) {
-            until = std::min(until, rail->quiet_by);
+            until = std::min(until, rail->abort_deadline);
             fds.push_back({rail->queue.channel(), POLLIN, 0});
-            fds.push_back({rail->sock.get(), static_cast<short>(POLLIN | (rail->talk.has_more_to_say() ? POLLOUT : 0)), 0});
+            fds.push_back({rail->sock.get(), static_cast<short>(POLLIN | (rail->control.has_unsent() ? POLLOUT : 0)), 0});
         }
     }
     if (wait_for(fds.data(), fds.size(), until - now()) <= 0) return;
     if (fds[0].revents) clear_event(wake_.get());
     std::lock_guard lock(mutex_);
     for (size_t i = 0; i < watched.size(); ++i)
-        if (fds[2 * i + 1].revents && std::find(rails_.begin(), rails_.end(), watched[i]) != rails_.end()) watched[i]->queue.clear_channel();
+        if (fds[2 * i + 1].revents && std::find(rails_.begin(), rails_.end(), watched[i]) != rails_.end())
+            watched[i]->queue.clear_channel();
 }
 
-// Sees what has come, and posts what there is room for. True: something had come.
-bool VerbsLink::work() {
+// Processes control messages and completions, then posts more slices. Returns whether anything was received.
+bool VerbsLink::progress() {
     std::lock_guard lock(mutex_);
-    if (over_) return false;
+    if (done_) return false;
     bool any = false;
     for (size_t i = 0; i < rails_.size();) {
         Rail& rail = *rails_[i];
-        any = hear(rail) || any;
-        any = see_completions(rail) || any;
-        if (double time = now(); time >= rail.quiet_by) {
-            rail.quiet_by = INFINITY;
-            for (const Posted& posted : rail.posted) rail.quiet_by = std::min(rail.quiet_by, posted.quiet_by);
-            if (time >= rail.quiet_by) rail.quiet_by = INFINITY, fail(rail);
+        any = poll_control(rail) || any;
+        any = poll_completions(rail) || any;
+        if (double time = now(); time >= rail.abort_deadline) {
+            rail.abort_deadline = INFINITY;
+            for (const Posted& posted : rail.posted) rail.abort_deadline = std::min(rail.abort_deadline, posted.abort_deadline);
+            if (time >= rail.abort_deadline) rail.abort_deadline = INFINITY, fail(rail);
         }
-        if (rail.quiet) bury(i);
+        if (rail.flushed) retire(i);
         else ++i;
     }
-    feed();
+    submit_slices();
     return any;
 }
 
-// What the target says beside the queue pair. True: something.
-bool VerbsLink::hear(Rail& rail) {
+// Processes the target's messages on the control channel. Returns whether there was any activity.
+bool VerbsLink::poll_control(Rail& rail) {
     if (rail.failing) return false;
-    if (!rail.talk.listen() || !rail.talk.flush()) {
+    if (!rail.control.receive() || !rail.control.flush()) {
         fail(rail);
         return true;
     }
-    Answer answer;
+    Reply reply;
     std::string body;
     bool any = false;
     while (!rail.failing) {
-        auto heard = rail.talk.hear(answer, body);
-        if (heard == Talk::Heard::nothing) break;
+        auto parsed = rail.control.parse(reply, body);
+        if (parsed == ControlChannel::ParseResult::incomplete) break;
         any = true;
-        if (heard == Talk::Heard::nonsense || answer.magic != kMagic || !is_status(answer.status) || !learn(rail, answer, body)) {
+        if (parsed == ControlChannel::ParseResult::malformed || reply.magic != kMagic || !is_status(reply.status) ||
+            !handle_reply(rail, reply, body)) {
             malformed_ = true;
             fail(rail);
         }
@@ -322,32 +335,32 @@ bool VerbsLink::hear(Rail& rail) {
     return any;
 }
 
-// False where no correct target says that.
-bool VerbsLink::learn(Rail& rail, const Answer& answer, const std::string& body) {
-    ScopeId id{answer.op, answer.slice};
+// Applies one control message. Returns false on a protocol violation.
+bool VerbsLink::handle_reply(Rail& rail, const Reply& reply, const std::string& body) {
+    ScopeId id{reply.op, reply.slice};
     auto found = rail.scopes.find(id);
-    if (answer.kind == Reply::closed) {
+    if (reply.kind == ReplyKind::closed) {
         if (found != rail.scopes.end() && found->second.known) rail.scopes.erase(found);
         return true;
     }
-    if (answer.kind == Reply::landed && found != rail.scopes.end() && !found->second.known && body.empty()) {
+    if (reply.kind == ReplyKind::landed && found != rail.scopes.end() && !found->second.known && body.empty()) {
         Scope scope = std::move(found->second);
         rail.scopes.erase(found);
         for (Job& job : scope.waiting) {
-            if (job.batch->op == scope.asked) finish(rail, job, Status::ok);
-            else place(rail, std::move(job));  // which asks for itself
+            if (job.batch->op == scope.requested_op) finish(rail, job, Status::ok);
+            else dispatch(rail, std::move(job));  // This sends a new SCOPE request for the other batch.
         }
         return true;
     }
-    bool fits = body.size() % sizeof(RemoteRange) == 0 && body.size() <= kMostKeys * sizeof(RemoteRange);
-    if (answer.kind != Reply::scope || !fits || found == rail.scopes.end() || found->second.known) return false;
-    Status status = static_cast<Status>(answer.status);
+    bool fits = body.size() % sizeof(RemoteRange) == 0 && body.size() <= kMaxKeys * sizeof(RemoteRange);
+    if (reply.kind != ReplyKind::scope || !fits || found == rail.scopes.end() || found->second.known) return false;
+    Status status = static_cast<Status>(reply.status);
     auto waiting = std::exchange(found->second.waiting, {});
     if (status == Status::ok) {
         found->second.known = true;
         found->second.ranges.resize(body.size() / sizeof(RemoteRange));
         if (!body.empty()) memcpy(found->second.ranges.data(), body.data(), body.size());
-        for (Job& job : waiting) place(rail, std::move(job));
+        for (Job& job : waiting) dispatch(rail, std::move(job));
     } else {
         rail.scopes.erase(found);
         for (const Job& job : waiting) finish(rail, job, status);
@@ -355,38 +368,38 @@ bool VerbsLink::learn(Rail& rail, const Answer& answer, const std::string& body)
     return true;
 }
 
-bool VerbsLink::see_completions(Rail& rail) {
+bool VerbsLink::poll_completions(Rail& rail) {
     ibv_wc seen[kCompletions];
     bool any = false;
     uint64_t moved = 0;
-    while (int count = rail.queue.sent(seen, kCompletions)) {
+    while (int count = rail.queue.poll_send(seen, kCompletions)) {
         if (count < 0) {
             fail(rail);
             return true;
         }
         any = true;
         for (int i = 0; i < count; ++i) {
-            if (seen[i].wr_id == kMarker) rail.quiet = true;
+            if (seen[i].wr_id == kMarker) rail.flushed = true;
             else if (seen[i].status == IBV_WC_SUCCESS) {
                 Job job = std::move(rail.posted.front().job);
                 rail.posted.pop_front();
-                moved += job.cut().nbytes;
+                moved += job.slice_info().nbytes;
                 finish(rail, job, Status::ok);
             } else if (!rail.failing) {
-                rail.culprit = seen[i].wr_id / 2;
-                rail.why = seen[i].status;
+                rail.failed_id = seen[i].wr_id / 2;
+                rail.reason = seen[i].status;
                 fail(rail);
             }
         }
     }
     if (moved) {
-        carried_[rail.number] += moved;
+        byte_counts_[rail.number] += moved;
         measure(rail, moved);
     }
     return any;
 }
 
-// Gives a rail up. Its device carries out nothing more when the marker, behind all else, has come back.
+// Starts flushing a rail. A marker is posted behind all other requests; its completion proves that the NIC is done.
 void VerbsLink::fail(Rail& rail) {
     if (rail.failing) return;
     rail.failing = true;
@@ -395,28 +408,29 @@ void VerbsLink::fail(Rail& rail) {
     marker.wr_id = kMarker;
     marker.opcode = IBV_WR_RDMA_WRITE;
     marker.send_flags = IBV_SEND_SIGNALED;
-    if (rail.queue.post(&marker)) rail.quiet = true;  // a device that takes nothing has nothing
+    if (rail.queue.post(&marker)) rail.flushed = true;  // A NIC that rejects the marker has nothing outstanding.
     notify();
 }
 
-// The rail is quiet: what it had is for others to move.
-void VerbsLink::bury(size_t index) {
+// Removes a flushed rail and requeues its slices for the other rails.
+void VerbsLink::retire(size_t index) {
     auto rail = std::move(rails_[index]);
     rails_.erase(rails_.begin() + static_cast<ptrdiff_t>(index));
     for (auto posted = rail->posted.rbegin(); posted != rail->posted.rend(); ++posted) {
-        Status status = posted->id == rail->culprit ? blame(rail->why, posted->job.batch->request.read) : Status::ok;
-        if (status == Status::ok) put_back(*rail, posted->job);
+        Status status =
+            posted->id == rail->failed_id ? classify_error(rail->reason, posted->job.batch->request.read) : Status::ok;
+        if (status == Status::ok) requeue(*rail, posted->job);
         else finish(*rail, posted->job, status);
     }
     for (auto& [id, scope] : rail->scopes)
-        for (const Job& job : scope.waiting) put_back(*rail, job);
+        for (const Job& job : scope.waiting) requeue(*rail, job);
     shutdown(rail->sock.get(), SHUT_RDWR);
-    gone_.push_back({rail->number, rail->why});
+    retired_.push_back({rail->number, rail->reason});
     broken_ = true;
 }
 
 void VerbsLink::end() {
-    if (over_) return;  // the queue pairs may be gone
+    if (done_) return;  // The queue pairs may already be destroyed.
     {
         std::lock_guard lock(mutex_);
         ended_ = true;
@@ -424,17 +438,17 @@ void VerbsLink::end() {
             Command bye{};
             bye.magic_or_size = kMagic;
             bye.kind = Kind::bye;
-            if (!rail->failing && rail->talk.say(bye)) rail->talk.flush();
+            if (!rail->failing && rail->control.enqueue(bye)) rail->control.flush();
             fail(*rail);
         }
     }
     for (double until = now() + kFlushSeconds; rails() && now() < until;) {
-        work();
-        timespec nap = span_of(20e-6);
-        if (rails()) nanosleep(&nap, nullptr);
+        progress();
+        timespec delay = to_timespec(20e-6);
+        if (rails()) nanosleep(&delay, nullptr);
     }
-    batches_.lose(malformed_ ? Status::malformed : Status::peer_lost, now());
-    over_ = true;
+    batches_.fail_all(malformed_ ? Status::malformed : Status::peer_lost, now());
+    done_ = true;
     notify();
 }
 

@@ -1,6 +1,7 @@
-// A link by RDMA: the device of each rail moves slices. The next one goes where it will be over first, by how fast each rail was.
+// The initiator side of an RDMA link. Each slice goes to the rail expected to finish it first, based on measured
+// throughput.
 //
-// Nobody but the caller of `submit` and `poll` does anything: requests are posted, completions seen.
+// The link has no threads. The callers of submit() and poll() post the work requests and process the completions.
 #pragma once
 #include <deque>
 #include <map>
@@ -8,45 +9,45 @@
 #include <vector>
 
 #include "link.hpp"
-#include "talk.hpp"
+#include "control_channel.hpp"
 #include "verbs.hpp"
 
 namespace kvferry {
 
 class VerbsLink final : public Link {
 public:
-    explicit VerbsLink(std::shared_ptr<Core> core) : Link(std::move(core)) {}
+    explicit VerbsLink(std::shared_ptr<Context> context) : Link(std::move(context)) {}
     ~VerbsLink() override { end(); }
 
-    // Where the target takes the commands of writes that have ended: `slots` of kSlotBytes.
+    // The target's buffer for the commands that follow writes: `slots` entries of kSlotBytes each.
     struct Mailbox {
         uint64_t address;
         uint32_t key;
         uint32_t slots;
     };
-    // `sock`: the connection that was greeted; `local`: the device's keys of our regions; `remote`: those of the target that may be read.
-    // Returns the rail's number, which `gone` tells when its queue pair is not used any more.
-    uint32_t add_rail(Fd sock, ibv_qp* pair, std::vector<uint32_t> local, Mailbox mailbox, std::vector<RemoteRange> remote);
-    struct Gone {
+    // Adds a rail and returns its ID. `sock` is the handshake socket, `local` holds the lkeys of the local regions and
+    // `remote` describes the target's regions. The queue pair must stay open until take_retired() reports the rail.
+    uint32_t add_rail(Fd sock, ibv_qp* qp, std::vector<uint32_t> local, Mailbox mailbox, std::vector<RemoteRange> remote);
+    struct RetiredRail {
         uint32_t number;
-        ibv_wc_status why;  // how its first request failed; success where none did
+        ibv_wc_status reason;  // Status of the first failed request, or IBV_WC_SUCCESS.
     };
-    std::vector<Gone> gone();
+    std::vector<RetiredRail> take_retired();
     size_t rails();
-    // Bytes that each rail has moved since the last call, by its number; those of rails that are gone too.
-    std::map<uint32_t, uint64_t> carried();
+    // Returns the bytes transferred since the previous call by rail ID, including retired rails.
+    std::map<uint32_t, uint64_t> take_byte_counts();
 
     Status submit(const Request& request, std::vector<Extent> extents) override;
     void cancel(uint64_t batch) override;
     Status note(const std::string& data) override;
     void poll(double seconds, std::vector<Completion>& out) override;
     void end() override;
-    bool ended() const override { return over_.load(); }
+    bool ended() const override { return done_.load(); }
 
 private:
-    // The keys of one window, or slices that wait for them.
+    // The rkeys of one window, or the slices that are waiting for them.
     struct Scope {
-        uint64_t asked = 0;  // for the batch of which op; 0 before
+        uint64_t requested_op = 0;  // The op for which the rkeys were requested, or 0.
         bool known = false;
         std::vector<RemoteRange> ranges;
         std::vector<Job> waiting;
@@ -55,64 +56,65 @@ private:
     struct Posted {
         Job job;
         uint64_t id;
-        double quiet_by = INFINITY;  // where it was given up: it has left the device by then
+        double abort_deadline = INFINITY;  // If the batch was aborted: when the NIC must be done with this slice.
     };
     struct Rail {
-        Rail(uint32_t number, Fd sock, ibv_qp* pair) : number(number), sock(std::move(sock)), talk(this->sock.get()), queue(pair) {}
+        Rail(uint32_t number, Fd sock, ibv_qp* qp)
+            : number(number), sock(std::move(sock)), control(this->sock.get()), queue(qp) {}
 
         const uint32_t number;
         Fd sock;
-        Talk talk;
+        ControlChannel control;
         VerbsQueue queue;
-        std::vector<uint32_t> local;  // keys of our regions
+        std::vector<uint32_t> local;  // The lkeys of the local regions.
         Mailbox mailbox{};
-        std::vector<RemoteRange> remote;  // the target's regions
+        std::vector<RemoteRange> remote;  // The target's regions.
         std::map<ScopeId, Scope> scopes;
-        std::deque<Posted> posted;  // the oldest first
+        std::deque<Posted> posted;  // Oldest first.
         uint64_t next_id = 1;
         uint64_t commands = 0;
-        uint32_t requests = 0;  // of slices in hand, posted or waiting for their keys
-        uint64_t bytes = 0;     // likewise
-        double pace = 0;         // seconds a byte, lately; 0 while unknown
-        double measured_at = 0;  // `moved` bytes have gone since, without a pause
+        uint32_t requests = 0;        // Work requests of assigned slices, posted or waiting for rkeys.
+        uint64_t bytes = 0;           // Bytes of the same slices.
+        double seconds_per_byte = 0;  // Moving average; 0 until measured.
+        double measured_at = 0;       // Start of the busy interval in which `moved` bytes completed.
         uint64_t moved = 0;
-        double quiet_by = INFINITY;  // the earliest of those posted, or before
+        double abort_deadline = INFINITY;  // A lower bound on the deadlines in `posted`.
         bool failing = false;
-        bool quiet = false;
-        uint64_t culprit = 0;  // whose request failed first, and how
-        ibv_wc_status why = IBV_WC_SUCCESS;
+        bool flushed = false;
+        uint64_t failed_id = 0;  // Posted::id of the first slice that failed.
+        ibv_wc_status reason = IBV_WC_SUCCESS;
     };
 
-    // With the lock:
-    void feed();
-    Rail* quickest();
+    // The methods in this group require mutex_.
+    void submit_slices();
+    Rail* choose_rail();
     void measure(Rail& rail, uint64_t moved);
-    void place(Rail& rail, Job job);
+    void dispatch(Rail& rail, Job job);
     void post(Rail& rail, const Job& job, const std::vector<RemoteRange>& ranges);
     void finish(Rail& rail, const Job& job, Status status);
-    void put_back(Rail& rail, const Job& job);
-    bool hear(Rail& rail);
-    bool learn(Rail& rail, const Answer& answer, const std::string& body);
-    bool see_completions(Rail& rail);
+    void requeue(Rail& rail, const Job& job);
+    bool poll_control(Rail& rail);
+    bool handle_reply(Rail& rail, const Reply& reply, const std::string& body);
+    bool poll_completions(Rail& rail);
     void fail(Rail& rail);
-    void bury(size_t index);
+    void retire(size_t index);
 
-    bool work();
+    bool progress();
     void arm();
     void sleep(double until);
-    void give_up(uint64_t batch, Status status);
+    void abort_batch(uint64_t batch, Status status);
 
     Batches batches_{true, true};
-    std::mutex mutex_;  // of the rails
+    std::mutex mutex_;  // Guards the rails.
     std::vector<std::shared_ptr<Rail>> rails_;
-    std::vector<Gone> gone_;
-    std::map<uint32_t, uint64_t> carried_;
+    std::vector<RetiredRail> retired_;
+    std::map<uint32_t, uint64_t> byte_counts_;
     uint32_t next_rail_ = 1;
-    Chain chain_{kSliceExtents + 1};  // a slice and its command
+    Chain chain_{kSliceExtents + 1};  // One slice plus its command.
     std::atomic<bool> broken_{false};
     std::atomic<bool> malformed_{false};
-    std::atomic<bool> ended_{false};  // nothing is begun any more
-    std::atomic<bool> over_{false};   // and all is complete
+    std::atomic<bool> ended_{false};  // No new work is accepted.
+    std::atomic<bool> done_{false};   // In addition, every batch has completed.
 };
 
 }  // namespace kvferry

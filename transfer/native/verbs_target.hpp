@@ -1,8 +1,9 @@
-// Serves one initiator by RDMA: its device writes into our memory by itself, as far as the keys of open windows let it.
+// The target side of an RDMA link. The initiator writes directly into local memory, restricted by the rkeys of open
+// windows.
 //
-// A key is that of a memory window of type 2: it is bound to bytes of a grant when the initiator asks for them, works on its queue
-// pair only, and is invalidated when the grant's window closes. The window is quiet when the device says that this is done, or
-// when the queue pair has failed and was flushed.
+// Each rkey belongs to a type 2 memory window. It is bound to a grant's bytes when the initiator requests it, works
+// only on that queue pair, and is invalidated when the grant's window closes. The window has quiesced once the
+// invalidation completes or the queue pair has failed and been flushed.
 #pragma once
 #include <map>
 #include <memory>
@@ -10,7 +11,7 @@
 #include <vector>
 
 #include "stream_target.hpp"
-#include "talk.hpp"
+#include "control_channel.hpp"
 #include "verbs.hpp"
 
 namespace kvferry {
@@ -19,62 +20,69 @@ class VerbsTarget final : public StreamTarget {
 public:
     using StreamTarget::StreamTarget;
 
-    // One more rail; its number, 0 where the link has ended or has too many. `regions`: ours, by id, as its device knows them, null where it
-    // does not; `mailbox`: `slots` of kSlotBytes, at most as many as the pair takes receives. Both, and the queue pair, stay until the link has ended.
-    uint32_t add(Fd sock, ibv_qp* pair, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots);
+    // Adds a rail. Returns its ID, or 0 if the link has ended or has too many rails. `regions` holds the MRs by region
+    // ID, with null for regions not registered on this device. `mailbox` has `slots` entries of kSlotBytes, no more
+    // than the receive queue depth. The MRs, the mailbox and the queue pair must stay valid until the link has ended.
+    uint32_t add(Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots);
 
 private:
     using ScopeId = std::pair<uint64_t, uint32_t>;  // window, epoch
-    struct Held {
-        RegionUse region;  // stays registered while keys to it are out
+    struct Binding {
+        RegionRef region;  // Keeps the region registered while its rkeys are valid.
         std::shared_ptr<Window> window;
         std::vector<ibv_mw*> keys;
     };
-    struct Rail final : Stream, Holder, std::enable_shared_from_this<Rail> {
-        Rail(const std::shared_ptr<Core>& core, Fd sock, ibv_qp* pair, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots)
-            : Stream(std::move(sock), core->events), core(core), regions(std::move(regions)), mailbox(mailbox), slots(slots), talk(this->sock.get()),
-              queue(pair) {}
+    struct Rail final : Stream, AccessHolder, std::enable_shared_from_this<Rail> {
+        Rail(const std::shared_ptr<Context>& context, Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox,
+             uint32_t slots)
+            : Stream(std::move(sock), context->events),
+              context(context),
+              regions(std::move(regions)),
+              mailbox(mailbox),
+              slots(slots),
+              control(this->sock.get()),
+              queue(qp) {}
 
-        void closed(uint64_t window, uint32_t epoch) override;
-        bool has_more_to_say() {
+        void revoke(uint64_t window, uint32_t epoch) override;
+        bool has_unsent() {
             std::lock_guard lock(mutex);
-            return talk.has_more_to_say();
+            return control.has_unsent();
         }
         bool flush() {
             std::lock_guard lock(mutex);
-            return talk.flush();
+            return control.flush();
         }
-        // Of the serving thread.
-        void end(Status status, std::string why);
+        // Only the serving thread may call this.
+        void end(Status status, std::string reason);
 
-        const std::shared_ptr<Core> core;
+        const std::shared_ptr<Context> context;
         const std::vector<ibv_mr*> regions;
         uint8_t* const mailbox;
         const uint32_t slots;
 
-        // Sending, on the connection and by the queue pair, and what was bound by it.
+        // Guards sending on the socket and on the queue pair, and the bound memory windows.
         std::mutex mutex;
-        Talk talk;
+        ControlChannel control;
         VerbsQueue queue;
-        std::map<ScopeId, Held> held;
+        std::map<ScopeId, Binding> held;
         std::vector<ibv_mw*> spare;
-        Patience patience{kCommandPatience};
-        uint32_t expected = 0;  // receives that are posted
-        bool over = false;
+        SpinWait spinner{kCommandSpinSeconds};
+        uint32_t num_posted_receives = 0;
+        bool done = false;
         Status status = Status::peer_lost;
-        std::string why;
+        std::string reason;
     };
 
-    Status serve(Stream& stream, std::string& why) override;
-    // Each returns whether there was something to do, or the rail is over.
-    bool look(Rail& rail) { return take_arrivals(rail) | hear(rail); }
-    static bool expect(Rail& rail);
+    Status serve(Stream& stream, std::string& reason) override;
+    // progress(), take_arrivals() and poll_control() return true if they did any work or the rail has ended.
+    bool progress(Rail& rail) { return take_arrivals(rail) | poll_control(rail); }
+    static bool post_receive(Rail& rail);
     bool take_arrivals(Rail& rail);
-    bool hear(Rail& rail);
-    void arrive(Rail& rail, const Command& command);
-    void answer_scope(Rail& rail, const Command& command);
-    Status bind(Rail& rail, const Window& window, Held& held, std::vector<RemoteRange>& ranges);
-    void silence(Rail& rail);
+    bool poll_control(Rail& rail);
+    void record_arrival(Rail& rail, const Command& command);
+    void handle_scope(Rail& rail, const Command& command);
+    Status bind(Rail& rail, const Window& window, Binding& held, std::vector<RemoteRange>& ranges);
+    void quiesce(Rail& rail);
 };
 
 }  // namespace kvferry

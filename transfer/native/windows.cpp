@@ -8,9 +8,9 @@ namespace kvferry {
 
 namespace {
 
-// Fewer bytes a bit make sets of bits larger than their pages are worth.
-constexpr unsigned kLeastShift = 8;
-// Set bits of a few extents far apart would cost more to make and to look through than the list of these.
+// Granules below 256 bytes would make the bitmap too large for the pages it describes.
+constexpr unsigned kMinShift = 8;
+// For a few widely spaced extents, a sorted list is cheaper to build and scan than a bitmap.
 constexpr uint64_t kFewGranules = 1 << 16;
 constexpr uint64_t kGranulesPerExtent = 512;
 
@@ -27,7 +27,7 @@ ByteSet::ByteSet(const uint64_t* offsets, const uint64_t* lengths, size_t count)
     if (!high) return;
     unsigned shift = static_cast<unsigned>(__builtin_ctzll(all));
     uint64_t granules = (high >> shift) - (low >> shift);
-    if (shift >= kLeastShift && granules <= std::max(kFewGranules, kGranulesPerExtent * count)) {
+    if (shift >= kMinShift && granules <= std::max(kFewGranules, kGranulesPerExtent * count)) {
         shift_ = shift;
         first_granule_ = low >> shift;
         bits_.assign(granules / 64 + 1, 0);
@@ -48,18 +48,20 @@ ByteSet::ByteSet(const uint64_t* offsets, const uint64_t* lengths, size_t count)
     }
 }
 
-bool ByteSet::holds(uint64_t offset, uint64_t length) const {
+bool ByteSet::contains(uint64_t offset, uint64_t length) const {
     if (!length) return true;
     if (offset > UINT64_MAX - length) return false;
     if (!bits_.empty()) {
         uint64_t first = offset >> shift_, last = (offset + length - 1) >> shift_;
-        return first >= first_granule_ && last - first_granule_ < bits_.size() * 64 && bits_hold(first - first_granule_, last - first_granule_);
+        return first >= first_granule_ && last - first_granule_ < bits_.size() * 64 &&
+               all_bits_set(first - first_granule_, last - first_granule_);
     }
-    auto after = std::upper_bound(runs_.begin(), runs_.end(), offset, [](uint64_t at, const auto& run) { return at < run.first; });
+    auto after =
+        std::upper_bound(runs_.begin(), runs_.end(), offset, [](uint64_t at, const auto& run) { return at < run.first; });
     return after != runs_.begin() && offset + length <= std::prev(after)->second;
 }
 
-std::vector<std::pair<uint64_t, uint64_t>> ByteSet::runs(size_t most) const {
+std::vector<std::pair<uint64_t, uint64_t>> ByteSet::runs(size_t max_count) const {
     std::vector<std::pair<uint64_t, uint64_t>> found;  // begin, end
     for (size_t i = 0; i < bits_.size(); ++i)
         for (uint64_t word = bits_[i]; word; word &= word - 1) {
@@ -69,12 +71,13 @@ std::vector<std::pair<uint64_t, uint64_t>> ByteSet::runs(size_t most) const {
             else found.emplace_back(begin, end);
         }
     if (bits_.empty()) found = runs_;
-    if (found.size() > most) {
+    if (found.size() > max_count) {
         std::vector<uint64_t> gaps;
         for (size_t i = 1; i < found.size(); ++i) gaps.push_back(found[i].first - found[i - 1].second);
-        std::nth_element(gaps.begin(), gaps.end() - static_cast<ptrdiff_t>(most - 1), gaps.end());
-        uint64_t kept = gaps[gaps.size() - (most - 1)];  // gaps larger than this stay, and as many of its size as there is room for
-        size_t equal = most - 1 - static_cast<size_t>(std::count_if(gaps.begin(), gaps.end(), [&](uint64_t gap) { return gap > kept; }));
+        std::nth_element(gaps.begin(), gaps.end() - static_cast<ptrdiff_t>(max_count - 1), gaps.end());
+        uint64_t kept = gaps[gaps.size() - (max_count - 1)];  // Keep all larger gaps, and as many of this size as fit.
+        size_t equal = max_count - 1 -
+                       static_cast<size_t>(std::count_if(gaps.begin(), gaps.end(), [&](uint64_t gap) { return gap > kept; }));
         std::vector<std::pair<uint64_t, uint64_t>> joined{found[0]};
         for (size_t i = 1; i < found.size(); ++i) {
             uint64_t gap = found[i].first - found[i - 1].second;
@@ -88,7 +91,7 @@ std::vector<std::pair<uint64_t, uint64_t>> ByteSet::runs(size_t most) const {
     return found;
 }
 
-bool ByteSet::bits_hold(uint64_t first, uint64_t last) const {
+bool ByteSet::all_bits_set(uint64_t first, uint64_t last) const {
     for (uint64_t g = first; g <= last;) {
         if (g % 64 == 0 && last - g >= 63) {
             if (bits_[g / 64] != ~uint64_t{0}) return false;
@@ -115,14 +118,14 @@ int Windows::close(uint64_t id) {
         if (found == windows_.end() || !found->second->open) return -1;
         window = found->second;
         window->open = false;
-        ++window->landing;  // so that nobody else tells of its quiet
+        ++window->num_writers;  // Keeps the holders' end_write() from emitting a quiet event.
     }
     for (auto& weak : window->holders)
-        if (auto holder = weak.lock()) holder->closed(window->id, window->epoch);
+        if (auto holder = weak.lock()) holder->revoke(window->id, window->epoch);
     std::lock_guard lock(mutex_);
-    if (--window->landing) {
+    if (--window->num_writers) {
         window->closed_at = now();
-        events_.nudge();  // whoever looks after writes that do not come to an end has a time to keep
+        events_.recheck_timers();  // The timeout for stalled writes starts now.
         return 0;
     }
     windows_.erase(id);
@@ -136,19 +139,19 @@ Status Windows::admit(uint64_t id, uint32_t epoch, uint32_t region, const Extent
         auto found = windows_.find(id);
         if (found == windows_.end() || !found->second->open || found->second->epoch != epoch) return Status::stale_window;
         window = found->second;
-        ++window->landing;
+        ++window->num_writers;
     }
     bool inside = window->region == region;
-    for (size_t i = 0; inside && i < count; ++i) inside = window->bytes.holds(extents[i].dst, extents[i].length);
+    for (size_t i = 0; inside && i < count; ++i) inside = window->bytes.contains(extents[i].dst, extents[i].length);
     if (inside) return Status::ok;
-    landed(window);
+    end_write(window);
     window.reset();
     return Status::outside_window;
 }
 
-void Windows::landed(const std::shared_ptr<Window>& window) {
+void Windows::end_write(const std::shared_ptr<Window>& window) {
     std::lock_guard lock(mutex_);
-    if (--window->landing || window->open) return;
+    if (--window->num_writers || window->open) return;
     windows_.erase(window->id);
     Event quiet(EventKind::quiet);
     quiet.window = window->id;
@@ -156,13 +159,14 @@ void Windows::landed(const std::shared_ptr<Window>& window) {
     events_.push(std::move(quiet));
 }
 
-Status Windows::hold(uint64_t id, uint32_t epoch, uint32_t region, const std::shared_ptr<Holder>& holder, std::shared_ptr<Window>& window) {
+Status Windows::hold(uint64_t id, uint32_t epoch, uint32_t region, const std::shared_ptr<AccessHolder>& holder,
+                     std::shared_ptr<Window>& window) {
     std::lock_guard lock(mutex_);
     auto found = windows_.find(id);
     if (found == windows_.end() || !found->second->open || found->second->epoch != epoch) return Status::stale_window;
     if (found->second->region != region) return Status::outside_window;
     window = found->second;
-    ++window->landing;
+    ++window->num_writers;
     auto& holders = window->holders;
     holders.erase(std::remove_if(holders.begin(), holders.end(), [](auto& weak) { return weak.expired(); }), holders.end());
     holders.push_back(holder);

@@ -1,4 +1,5 @@
-// Windows: the extents that a peer may write, and how many of its writes are landing there.
+// A window is the set of extents that a peer may write under one grant. It counts the writes in progress, and has
+// quiesced once it is closed and that count is zero.
 #pragma once
 #include <atomic>
 #include <cmath>
@@ -13,63 +14,67 @@
 
 namespace kvferry {
 
-// A set of bytes of one region. Made once, then only read.
+// An immutable set of byte ranges within one region.
 class ByteSet {
 public:
-    // Extents in any order; they may touch or overlap.
+    // The extents may be unordered, adjacent or overlapping.
     ByteSet(const uint64_t* offsets, const uint64_t* lengths, size_t count);
-    bool holds(uint64_t offset, uint64_t length) const;
-    // The set as (offset, length), ascending. More than `most` are joined across the smallest gaps, which then are in it.
-    std::vector<std::pair<uint64_t, uint64_t>> runs(size_t most) const;
+    bool contains(uint64_t offset, uint64_t length) const;
+    // Returns the set as sorted (offset, length) runs. To stay within `max_count`, runs are merged across the smallest
+    // gaps, so the result can cover bytes outside the set.
+    std::vector<std::pair<uint64_t, uint64_t>> runs(size_t max_count) const;
 
 private:
-    bool bits_hold(uint64_t first, uint64_t last) const;
+    bool all_bits_set(uint64_t first, uint64_t last) const;
 
-    // Extents that all begin and end at multiples of a large enough granule are kept as bits, which is one look-up a page
-    // whatever the order of pages; others as sorted runs.
+    // Dense extents aligned to a large enough granule are stored as a bitmap, which costs one lookup per page in any
+    // order. Other sets are stored as sorted runs.
     unsigned shift_ = 0;
     uint64_t first_granule_ = 0;
     std::vector<uint64_t> bits_;
     std::vector<std::pair<uint64_t, uint64_t>> runs_;
 };
 
-// Somebody who has let a peer write into a window by itself.
-class Holder {
+// A transport that has given a peer direct write access to a window.
+class AccessHolder {
 public:
-    virtual ~Holder() = default;
-    // Takes that back; `landed` when it is done, as a rule before this returns.
-    virtual void closed(uint64_t window, uint32_t epoch) = 0;
+    virtual ~AccessHolder() = default;
+    // Revokes that access and then calls Windows::end_write(), normally before returning.
+    virtual void revoke(uint64_t window, uint32_t epoch) = 0;
 };
 
 struct Window {
-    Window(uint64_t id, uint32_t epoch, uint32_t region, ByteSet bytes) : id(id), epoch(epoch), region(region), bytes(std::move(bytes)) {}
+    Window(uint64_t id, uint32_t epoch, uint32_t region, ByteSet bytes)
+        : id(id), epoch(epoch), region(region), bytes(std::move(bytes)) {}
 
     const uint64_t id;
     const uint32_t epoch;
     const uint32_t region;
     const ByteSet bytes;
     bool open = true;
-    int landing = 0;
-    std::atomic<double> closed_at{INFINITY};  // CLOCK_MONOTONIC; also looked at without the lock
-    std::vector<std::weak_ptr<Holder>> holders;  // those that are gone have landed
+    int num_writers = 0;
+    std::atomic<double> closed_at{INFINITY};           // CLOCK_MONOTONIC. Also read without the lock.
+    std::vector<std::weak_ptr<AccessHolder>> holders;  // An expired holder needs no revocation.
 };
 
 class Windows {
 public:
     explicit Windows(EventQueue& events) : events_(events) {}
 
-    // False where a window of this id is there already.
+    // Opens a window. Returns false if the ID is in use.
     bool open(uint64_t id, uint32_t epoch, uint32_t region, ByteSet bytes);
-    // 1: closed and quiet; 0: closed, a quiet event follows; -1: unknown.
+    // Closes a window. Returns 1 if it has quiesced, 0 if a quiet event will follow, and -1 if it was not open.
     int close(uint64_t id);
 
-    // A write of these extents (offset of the target in `dst`) may land: each success is followed by one `landed`.
-    Status admit(uint64_t id, uint32_t epoch, uint32_t region, const Extent* extents, size_t count, std::shared_ptr<Window>& window);
-    void landed(const std::shared_ptr<Window>& window);
-    // Writes may land, unseen by us, until `holder` says `landed`, which it is asked for when the window is closed.
-    Status hold(uint64_t id, uint32_t epoch, uint32_t region, const std::shared_ptr<Holder>& holder, std::shared_ptr<Window>& window);
+    // Admits a write if all `dst` ranges are inside the open window. Pair each success with one end_write().
+    Status admit(uint64_t id, uint32_t epoch, uint32_t region, const Extent* extents, size_t count,
+                 std::shared_ptr<Window>& window);
+    void end_write(const std::shared_ptr<Window>& window);
+    // Admits one-sided writes until `holder` calls end_write(). Closing the window asks the holder to revoke them.
+    Status hold(uint64_t id, uint32_t epoch, uint32_t region, const std::shared_ptr<AccessHolder>& holder,
+                std::shared_ptr<Window>& window);
 
-    // Whether the window is still there, open or not.
+    // Returns whether the window is open or still quiescing, and if so sets `epoch`.
     bool is_live(uint64_t id, uint32_t& epoch);
 
 private:

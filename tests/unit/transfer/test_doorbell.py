@@ -20,14 +20,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvferry.transfer.doorbell import Announcement, Kind, announcements
-from kvferry.transfer.native.twin import doorbell as twin
+from kvferry.transfer.native.fallback import doorbell as fallback
 
 ROOT = Path(__file__).parents[3]
 HEAD, TAIL = 64, 128
 
 
 def _implementations() -> dict[str, Any]:
-    found: dict[str, Any] = {"twin": twin}
+    found: dict[str, Any] = {"fallback": fallback}
     with contextlib.suppress(ImportError):
         found["core"] = importlib.import_module("kvferry.transfer.native._core")
     return found

@@ -1,4 +1,4 @@
-"""That core and twin have one API, and which of the two is taken where something of the core is missing."""
+"""That core and fallback have one API, and which of the two is taken where something of the core is missing."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 from kvferry.options import native_allowed, native_required
 from kvferry.transfer import native
-from kvferry.transfer.native import twin
+from kvferry.transfer.native import fallback
 
 # Imports kvferry.transfer.native where the core cannot be loaded, as where it was not built, and says what was taken.
 _WITHOUT_CORE = """
@@ -32,8 +32,8 @@ for name in ("Doorbell", "Endpoint", "Link", "copy", "create_doorbell", "create_
     setattr(core, name, object())
 sys.modules[core.__name__] = core
 from kvferry.transfer import native
-from kvferry.transfer.native import twin
-assert native.copy is core.copy and native.checksums is twin.checksums
+from kvferry.transfer.native import fallback
+assert native.copy is core.copy and native.checksums is fallback.checksums
 print(native.DETAIL)
 """
 
@@ -54,7 +54,7 @@ def test_the_core_carries_the_bytes_where_it_is_required() -> None:
     assert ("native core" if native_allowed() else "python twin (KVFERRY_NATIVE=off)") == native.DETAIL
 
 
-def test_without_the_core_its_twin_is_taken_and_says_why() -> None:
+def test_without_the_core_its_fallback_is_taken_and_says_why() -> None:
     done = imported(_WITHOUT_CORE)
     assert done.stdout.startswith("python twin (the native core cannot be loaded: "), done
 
@@ -65,12 +65,12 @@ def test_a_required_core_that_is_not_there_is_an_error() -> None:
     assert "_core" in done.stderr
 
 
-def test_asking_for_the_twin_goes_before_requiring_the_core() -> None:
+def test_asking_for_the_fallback_goes_before_requiring_the_core() -> None:
     done = imported("from kvferry.transfer import native; print(native.DETAIL)", KVFERRY_NATIVE="off", KVFERRY_REQUIRE_CORE="1")
     assert done.stdout == "python twin (KVFERRY_NATIVE=off)\n", done
 
 
-def test_a_core_without_checksums_takes_the_twins() -> None:
+def test_a_core_without_checksums_takes_the_fallbacks() -> None:
     done = imported(_WITHOUT_CHECKSUM)
     assert done.stdout == "native core\n", done
 
@@ -113,12 +113,12 @@ def parameters(thing: Any) -> list[str]:
 def test_functions_have_the_same_parameters(core: ModuleType, name: str) -> None:
     if name == "checksums" and not hasattr(core, name):
         pytest.skip("the core was built without xxhash.h")
-    assert parameters(getattr(core, name)) == parameters(getattr(twin, name))
+    assert parameters(getattr(core, name)) == parameters(getattr(fallback, name))
 
 
 @pytest.mark.parametrize("name", ["Doorbell", "Endpoint", "Link"])
 def test_classes_have_the_same_methods(core: ModuleType, name: str) -> None:
-    ours, theirs = public(getattr(twin, name)), public(getattr(core, name))
+    ours, theirs = public(getattr(fallback, name)), public(getattr(core, name))
     assert set(theirs) == set(ours)
     for method, thing in ours.items():
         if isinstance(thing, property):
@@ -129,4 +129,4 @@ def test_classes_have_the_same_methods(core: ModuleType, name: str) -> None:
 
 @pytest.mark.parametrize("name", ["Doorbell", "Endpoint"])
 def test_constructors_have_the_same_parameters(core: ModuleType, name: str) -> None:
-    assert parameters(getattr(core, name).__init__) == parameters(getattr(twin, name).__init__)
+    assert parameters(getattr(core, name).__init__) == parameters(getattr(fallback, name).__init__)

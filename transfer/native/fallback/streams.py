@@ -1,4 +1,4 @@
-"""Bytes in and out of a TCP connection, a system call a step, none of which waits."""
+"""Non-blocking scatter/gather I/O on a TCP connection."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from collections.abc import Callable, Generator
 
 __all__ = ["Fill", "Outgoing", "Parser", "StreamReader", "StreamWriter", "take_over"]
 
-_IOVECS = 1024
+_MAX_IOVECS = 1024
 _SCRATCH = memoryview(bytearray(256 << 10))
 
 
 class Fill:
-    """Memory to be filled from the stream. ``wanted`` is asked before every step; once it says no, the rest is thrown away.
+    """A pending receive into a list of buffers.
 
-    After it, ``diverted`` says whether that happened. ``owner`` tells fills apart whose memory may be given up.
+    Attributes:
+        wanted: Called before each system call. Once it returns False, the remaining bytes are discarded.
+        diverted: Whether the remaining bytes are being discarded.
+        owner: The batch or region that owns the buffers, as passed to :meth:`StreamReader.divert`.
     """
 
     __slots__ = ("diverted", "first", "left", "owner", "views", "wanted")
@@ -29,7 +32,7 @@ class Fill:
 
     @classmethod
     def nowhere(cls, nbytes: int) -> Fill:
-        """Bytes that nobody wants."""
+        """Return a receive that discards ``nbytes``."""
         fill = cls([])
         fill.left = nbytes
         fill.divert()
@@ -40,10 +43,10 @@ class Fill:
             self.divert()
         if self.diverted:
             return [_SCRATCH[: self.left]]
-        return self.views[self.first : self.first + _IOVECS]
+        return self.views[self.first : self.first + _MAX_IOVECS]
 
     def divert(self) -> None:
-        """Throw away what is still to come."""
+        """Release the buffers and discard the remaining bytes."""
         self.diverted = True
         self.views = []
         self.owner = None
@@ -55,11 +58,11 @@ class Fill:
 
 
 Parser = Generator[Fill, None, None]
-"""Yields what is to be filled next, and goes on when it is."""
+"""A generator that yields the next buffers to fill and is resumed once they are full."""
 
 
 class StreamReader:
-    """Feeds ``parser`` from ``sock``."""
+    """Fills the buffers that ``parser`` yields with bytes from ``sock``."""
 
     def __init__(self, sock: socket.socket, parser: Parser) -> None:
         self._sock = sock
@@ -67,7 +70,7 @@ class StreamReader:
         self._fill = next(parser)
 
     def step(self) -> bool:
-        """One receive. False: nothing is there. Raises OSError where the stream has broken, and what the parser raises."""
+        """Receive once and return whether data was available. Raises OSError if the stream failed, or the parser's error."""
         while not self._fill.left:
             self._fill = next(self._parser)
         try:
@@ -75,20 +78,20 @@ class StreamReader:
         except BlockingIOError:
             return False
         if not received:
-            raise ConnectionResetError("the other side closed the connection")
+            raise ConnectionResetError("the peer closed the connection")
         self._fill.advance(received)
         while not self._fill.left:
             self._fill = next(self._parser)
         return True
 
     def divert(self, owner: object) -> None:
-        """``owner``'s memory is given up: what is still to come for it is thrown away."""
+        """Discard the rest of the current receive if its buffers belong to ``owner``."""
         if self._fill.left and self._fill.owner is owner:
             self._fill.divert()
 
 
 class Outgoing:
-    """A frame on its way out. ``owner`` tells frames apart whose memory may be given up."""
+    """A frame being sent. ``owner`` is the batch or region that owns its buffers."""
 
     __slots__ = ("first", "owner", "views")
 
@@ -98,14 +101,14 @@ class Outgoing:
         self.owner = owner
 
     def detach(self) -> None:
-        """Copy what is not sent yet, so that the memory it is in may change: the frame must end as it said."""
+        """Copy the unsent bytes, so that the frame can finish intact after its source memory is reused."""
         self.views = [memoryview(b"".join(self.views[self.first :]))]
         self.first = 0
         self.owner = None
 
 
 class StreamWriter:
-    """Sends the frames that ``pull`` gives, None where there is none."""
+    """Sends the frames that ``pull`` returns, pausing when it returns None."""
 
     def __init__(self, sock: socket.socket, pull: Callable[[], Outgoing | None]) -> None:
         self._sock = sock
@@ -117,7 +120,7 @@ class StreamWriter:
         return self._frame is not None
 
     def pump(self) -> bool:
-        """Send what can be sent. True: the stream takes no more for now. Raises OSError where it has broken."""
+        """Send queued frames and return True if the socket is full. Raises OSError if the stream failed."""
         while True:
             if self._frame is None:
                 self._frame = self._pull()
@@ -126,7 +129,7 @@ class StreamWriter:
             frame = self._frame
             try:
                 flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
-                sent = self._sock.sendmsg(frame.views[frame.first : frame.first + _IOVECS], (), flags)
+                sent = self._sock.sendmsg(frame.views[frame.first : frame.first + _MAX_IOVECS], (), flags)
             except BlockingIOError:
                 return True
             frame.first = _advance(frame.views, frame.first, sent)
@@ -134,22 +137,22 @@ class StreamWriter:
                 self._frame = None
 
     def detach(self, owner: object) -> None:
-        """``owner``'s memory is given up: the rest of its frame is sent from a copy."""
+        """Send the rest of the current frame from a copy if its buffers belong to ``owner``."""
         if self._frame is not None and self._frame.owner is owner:
             self._frame.detach()
 
 
 def take_over(sock_fd: int) -> socket.socket:
-    """A socket of our own for the connection behind ``sock_fd``. Raises OSError where it is none."""
-    with socket.socket(fileno=sock_fd) as theirs:
+    """Return a socket that owns a duplicate of ``sock_fd``. Raises OSError if the descriptor is not a socket."""
+    with socket.socket(fileno=sock_fd) as borrowed:
         try:
-            return theirs.dup()
+            return borrowed.dup()
         finally:
-            theirs.detach()
+            borrowed.detach()
 
 
 def _advance(views: list[memoryview], first: int, nbytes: int) -> int:
-    """Index of the first view that has bytes left after ``nbytes`` more are done; shortens that view to them."""
+    """Consume ``nbytes`` starting at ``views[first]``. Trim the first unfinished view and return its index."""
     while first < len(views) and nbytes >= len(views[first]):
         nbytes -= len(views[first])
         first += 1

@@ -1,4 +1,4 @@
-"""What the parts of one endpoint share: its lock, its thread, its memory, its windows, its events."""
+"""An endpoint's epoll loop and the state that its links share: the lock, regions, windows and event queue."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
+from kvferry.transfer.native.fallback.frames import NO_TAG
+from kvferry.transfer.native.fallback.memory import Region
+from kvferry.transfer.native.fallback.windows import Windows
 from kvferry.transfer.native.status import Event, EventKind, Status
-from kvferry.transfer.native.twin.frames import NO_TAG
-from kvferry.transfer.native.twin.memory import Region
-from kvferry.transfer.native.twin.windows import Windows
 
 __all__ = ["FairLock", "Hub", "Member", "event"]
 
@@ -39,7 +39,7 @@ def event(
 
 
 class FairLock:
-    """A lock that is given in the order of asking: the endpoint's thread, which asks all the time, starves nobody."""
+    """A lock that lets a waiting thread in before the holder can reacquire it, so the busy I/O thread cannot starve callers."""
 
     def __init__(self) -> None:
         self._next = threading.Lock()
@@ -62,23 +62,23 @@ class FairLock:
 
 
 class Member(Protocol):
-    """Who takes part in the endpoint's thread. All is called under the lock; no call waits or works for long."""
+    """A handler driven by the endpoint's I/O thread. Its methods run under the lock and must return quickly."""
 
     def ready(self, fd: int, mask: int) -> bool:
-        """``fd`` is, or an older owner of its number was, ready. True: :meth:`work` has something to do."""
+        """Handle an epoll event and return whether :meth:`work` should run. The event may be stale if ``fd`` was reused."""
 
     def work(self) -> bool:
-        """One step. True: there is more."""
+        """Do one bounded step of work and return whether more remains."""
 
     def tick(self, now: float) -> float:
-        """Do what is due; when to call again at the latest."""
+        """Run expired timers and return the latest monotonic time for the next call."""
 
     def defect(self, error: Exception) -> None:
-        """One of the above raised: end."""
+        """Shut down after another handler method raised an unexpected exception."""
 
 
 class Hub:
-    """One an endpoint. ``lock`` guards everything of it and of its links."""
+    """The event loop and shared state of one endpoint. ``lock`` guards this object and all of the endpoint's links."""
 
     def __init__(self) -> None:
         self.lock = FairLock()
@@ -108,22 +108,22 @@ class Hub:
         self.events_changed.notify_all()
 
     def join(self, member: Member) -> None:
-        """``member`` is called from now on, first for a step of work."""
+        """Register a handler and schedule its first step, starting the I/O thread if necessary."""
         self._members.add(member)
         self.busy(member)
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="kvferry-twin", daemon=True)
+            self._thread = threading.Thread(target=self._run, name="kvferry-fallback", daemon=True)
             self._thread.start()
 
     def leave(self, member: Member, fds: Iterable[int]) -> None:
-        """``member`` is not called any more. Before its descriptors are closed."""
+        """Unregister a handler and its descriptors. Call this before closing them."""
         for fd in fds:
             self.forget(fd)
         self._members.discard(member)
         self._busy.discard(member)
 
     def watch(self, fd: int, mask: int, member: Member) -> None:
-        """Raises OSError where ``fd`` cannot be watched."""
+        """Deliver epoll events for ``fd`` to ``member``. Raises OSError if the descriptor cannot be polled."""
         self._epoll.register(fd, mask)
         self._owners[fd] = member
 
@@ -135,17 +135,17 @@ class Hub:
             self._epoll.unregister(fd)
 
     def busy(self, member: Member) -> None:
-        """``member`` has work, or a due time that is nearer than it said."""
+        """Schedule ``member.work``, recompute the timers and wake the I/O thread."""
         self._busy.add(member)
         self._due = 0.0
         os.eventfd_write(self._wake, 1)
 
     def look_again(self, member: Member) -> None:
-        """As :meth:`busy`, from within a member's own tick."""
+        """Schedule ``member.work`` from within its own ``tick``, where no wake-up is needed."""
         self._busy.add(member)
 
     def stop(self) -> None:
-        """End the thread. Not under the lock; nobody joins any more."""
+        """Stop the I/O thread and wait for it. The caller must not hold the lock, and no handler may join afterwards."""
         with self.lock:
             self._closing = True
             os.eventfd_write(self._wake, 1)
@@ -182,17 +182,17 @@ class Hub:
             self._busy.add(member)
 
     def _tick(self, now: float) -> float:
-        """Seconds to sleep."""
+        """Run the handlers' timers if they are due and return the epoll timeout in seconds."""
         if now >= self._due:
             self._due = math.inf
             for member in list(self._members):
                 self._due = min(self._due, self._call(member, partial(member.tick, now), math.inf))
         return 0.0 if self._busy else max(0.0, self._due - now)
 
-    def _call(self, member: Member, step: Callable[[], T], otherwise: T) -> T:
+    def _call(self, member: Member, step: Callable[[], T], default: T) -> T:
         try:
             return step()
-        except Exception as error:  # the thread's edge: nobody else would hear of a defect, and other links go on
-            log.exception("a link failed")
+        except Exception as error:  # Report an internal error and keep serving the other links.
+            log.exception("closing a link after an internal error")
             member.defect(error)
-            return otherwise
+            return default

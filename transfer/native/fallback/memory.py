@@ -1,4 +1,4 @@
-"""Memory that transfers touch: our regions, and what peers on this machine let us read."""
+"""The memory that transfers access: local regions and read-only views of the regions of peers on this host."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ from typing import Protocol
 
 import numpy as np
 
-from kvferry.transfer.native.twin.copying import Bytes, Words, copy_rows
+from kvferry.transfer.native.fallback.copying import Bytes, Words, copy_rows
 
 __all__ = ["PeerMemory", "Region", "Source", "SourceLostError", "open_sources", "region_views"]
 
 PeerMemory = tuple[int, int, int, int, int, bool]
-"""A region of a peer on this machine: kind, fd, pid, address, size, readable. Kind 0 is a sealed memfd to map, 1 a file to
-read, 2 the memory of process ``pid`` at ``address``."""
+"""Describes a peer's region on this host as (kind, fd, pid, address, size, readable).
 
-_IOVECS = 512
+Kind 0 is a sealed memfd to map, 1 is a file to read, and 2 is the memory of process ``pid`` at ``address``.
+"""
+
+_MAX_IOVECS = 512
 
 
 class Region:
-    """Registered memory. ``users`` counts the batches of ours that touch it."""
+    """A registered local buffer. ``users`` counts the pending outbound batches that access it."""
 
     __slots__ = ("closed", "memory", "number", "remote_read", "size", "users", "view")
 
@@ -38,41 +40,41 @@ class Region:
         self.users = 0
 
     def forget(self) -> None:
-        """Let the memory go, whoever still knows the region."""
+        """Release the buffer, even if other objects still refer to this region."""
         self.memory = np.empty(0, dtype=np.uint8)
         self.view = self.memory.data
         self.size = 0
 
 
 def region_views(region: Region, offsets: Words, lengths: Words) -> list[memoryview]:
-    """The extents, those that are not empty, for scatter/gather system calls."""
+    """Return a view of each non-empty extent, for scatter/gather system calls."""
     rows = zip(offsets.tolist(), (offsets + lengths).tolist(), strict=True)
     return [region.view[start:end] for start, end in rows if start < end]
 
 
 class SourceLostError(Exception):
-    """A peer's memory cannot be read: its file was cut, its process has gone, or the kernel refuses."""
+    """A peer's memory is unreadable because its file was truncated, its process exited or the kernel denied access."""
 
 
 class Source(Protocol):
-    """A peer's region, to be copied from."""
+    """A read-only view of a peer's region."""
 
     size: int
     readable: bool
 
     def copy(self, target: Region, to: Words, of: Words, lengths: Words) -> None:
-        """Extents that both sides hold. Raises SourceLostError."""
+        """Copy validated extents from offsets ``of`` to offsets ``to`` in ``target``. Raises SourceLostError on failure."""
 
     def close(self) -> None: ...
 
 
 def open_sources(memories: Sequence[PeerMemory]) -> list[Source]:
-    """Raises ValueError where a region cannot be as it is described, OSError where it cannot be mapped."""
+    """Open a peer's regions. Raises ValueError if a description is invalid, or OSError if a region cannot be mapped."""
     sources: list[Source] = []
     try:
         for kind, fd, pid, address, size, readable in memories:
             if size < 0 or address < 0:
-                raise ValueError("a region's size and address are not negative")
+                raise ValueError("a region's size and address must not be negative")
             match _Kind(kind):
                 case _Kind.MAPPED:
                     sources.append(_Mapped(fd, size, readable))
@@ -99,10 +101,10 @@ class _Mapped:
         self.readable = readable
         length = os.fstat(fd).st_size
         if length < size:
-            raise ValueError(f"a file of {length} bytes for a region of {size}")
-        if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:  # cut later, it would kill us with SIGBUS
-            raise ValueError("a file that is mapped is sealed against shrinking")
-        # All of the file: a mapping of huge pages can only be unmapped whole.
+            raise ValueError(f"the peer's file is smaller than its region ({length} < {size} bytes)")
+        if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:  # Truncation would cause SIGBUS.
+            raise ValueError("a mapped peer region must be a memfd sealed against shrinking")
+        # Map the whole file, because a huge-page mapping cannot be unmapped at an arbitrary length.
         self._mapping = mmap.mmap(fd, length, flags=mmap.MAP_SHARED, prot=mmap.PROT_READ) if length else None
         self._bytes: Bytes | None = np.frombuffer(self._mapping or b"", dtype=np.uint8)
 
@@ -119,7 +121,7 @@ class _Mapped:
 
 
 class _File:
-    """Read by system call: where the file was cut, a read is short, and nobody gets a SIGBUS."""
+    """A peer's file, read with ``preadv`` so that truncation causes a short read instead of SIGBUS."""
 
     def __init__(self, fd: int, size: int, readable: bool) -> None:
         self.size = size
@@ -127,8 +129,8 @@ class _File:
         self._fd = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3)
 
     def copy(self, target: Region, to: Words, of: Words, lengths: Words) -> None:
-        for place, offset, length in zip(to.tolist(), of.tolist(), lengths.tolist(), strict=True):
-            self._read(target.view[place : place + length], offset)
+        for start, offset, length in zip(to.tolist(), of.tolist(), lengths.tolist(), strict=True):
+            self._read(target.view[start : start + length], offset)
 
     def _read(self, view: memoryview, offset: int) -> None:
         while view:
@@ -137,7 +139,7 @@ class _File:
             except OSError as error:
                 raise SourceLostError(f"the peer's file cannot be read: {error}") from error
             if not done:
-                raise SourceLostError("the peer's file ends before its pages")
+                raise SourceLostError("the peer's file ends before the requested pages")
             view, offset = view[done:], offset + done
 
     def close(self) -> None:
@@ -151,7 +153,7 @@ class _Iovec(ctypes.Structure):
 
 
 class _Process:
-    """Memory of another process that shares no file with us."""
+    """A peer's private memory, read with ``process_vm_readv``."""
 
     def __init__(self, pid: int, address: int, size: int, readable: bool) -> None:
         self.size = size
@@ -165,15 +167,15 @@ class _Process:
 
     def copy(self, target: Region, to: Words, of: Words, lengths: Words) -> None:
         base = target.memory.ctypes.data
-        for at in range(0, len(to), _IOVECS):
-            some = lengths[at : at + _IOVECS]
-            local = _iovecs(to[at : at + _IOVECS] + np.uint64(base), some)
-            remote = _iovecs(of[at : at + _IOVECS] + np.uint64(self._address), some)
-            done = self._read(self._pid, local.ctypes.data, len(some), remote.ctypes.data, len(some), 0)
+        for at in range(0, len(to), _MAX_IOVECS):
+            chunk = lengths[at : at + _MAX_IOVECS]
+            local = _iovecs(to[at : at + _MAX_IOVECS] + np.uint64(base), chunk)
+            remote = _iovecs(of[at : at + _MAX_IOVECS] + np.uint64(self._address), chunk)
+            done = self._read(self._pid, local.ctypes.data, len(chunk), remote.ctypes.data, len(chunk), 0)
             if done < 0:
-                raise SourceLostError(f"process {self._pid} cannot be read: {os.strerror(ctypes.get_errno())}")
-            if done != int(some.sum()):
-                raise SourceLostError(f"process {self._pid} has not all of the memory it announced")
+                raise SourceLostError(f"cannot read the memory of process {self._pid}: {os.strerror(ctypes.get_errno())}")
+            if done != int(chunk.sum()):
+                raise SourceLostError(f"part of the region announced by process {self._pid} is not mapped")
 
     def close(self) -> None:
         return

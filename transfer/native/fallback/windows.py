@@ -1,4 +1,4 @@
-"""Windows: the extents that a peer may write. Guarded by the endpoint's lock, under which every byte lands."""
+"""Windows are the sets of extents that peers may write. The endpoint's lock guards both the windows and the writes."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from kvferry.transfer.native.fallback.copying import Words, hold
+from kvferry.transfer.native.fallback.memory import Region
 from kvferry.transfer.native.status import Status
-from kvferry.transfer.native.twin.copying import Words, hold
-from kvferry.transfer.native.twin.memory import Region
 
 __all__ = ["ByteSet", "Window", "Windows"]
 
 
 class ByteSet:
-    """A set of bytes, from extents in any order that neither leave 64 bits nor need be disjoint."""
+    """An immutable set of byte ranges. The extents may be unordered or overlapping, but must not overflow 64 bits."""
 
     def __init__(self, offsets: Words, lengths: Words) -> None:
-        some = lengths > 0
-        starts = offsets[some]
+        nonempty = lengths > 0
+        starts = offsets[nonempty]
         order = np.argsort(starts, kind="stable")
         starts = starts[order]
-        reach = np.maximum.accumulate((offsets + lengths)[some][order]) if len(starts) else starts
-        # A run begins where an extent begins after the end of all before it.
+        reach = np.maximum.accumulate((offsets + lengths)[nonempty][order]) if len(starts) else starts
+        # An extent starts a new run if it begins beyond the end of all earlier extents.
         first = np.ones(len(starts), dtype=bool)
         first[1:] = starts[1:] > reach[:-1]
         last = np.ones(len(starts), dtype=bool)
@@ -31,11 +31,11 @@ class ByteSet:
         self._ends = reach[last]
 
     def holds(self, offsets: Words, lengths: Words) -> bool:
-        """Whether every byte of the extents is in the set. They do not leave 64 bits."""
-        some = lengths > 0
-        if not some.any():
+        """Return whether the set contains every byte of the extents, which must not overflow 64 bits."""
+        nonempty = lengths > 0
+        if not nonempty.any():
             return True
-        starts, ends = offsets[some], (offsets + lengths)[some]
+        starts, ends = offsets[nonempty], (offsets + lengths)[nonempty]
         runs = np.searchsorted(self._starts, starts, side="right")
         return bool(runs.all() and (ends <= self._ends[runs - 1]).all())
 
@@ -48,30 +48,30 @@ class Window:
 
 
 class Windows:
-    """The open ones by id. A closed one is forgotten: under the lock it is quiet at once."""
+    """The open windows by ID. Writes happen under the lock, so a window quiesces and is removed as soon as it closes."""
 
     def __init__(self) -> None:
         self._open: dict[int, Window] = {}
 
     def open(self, window: int, epoch: int, region: Region, offsets: Words, lengths: Words) -> None:
-        """Raises ValueError where it is open already or leaves its region."""
+        """Open a window. Raises ValueError if it is already open or extends beyond its region."""
         if window in self._open:
-            raise ValueError(f"window {window} is open already")
+            raise ValueError(f"window {window} is already open")
         if len(offsets) != len(lengths) or not hold(region.size, offsets, lengths):
-            raise ValueError("a window leaves its region")
+            raise ValueError("the window extends beyond its region")
         self._open[window] = Window(epoch, region, ByteSet(offsets, lengths))
 
     def close(self, window: int) -> None:
-        """Raises KeyError where it is not open."""
+        """Close a window. Raises KeyError if it is not open."""
         del self._open[window]
 
     def epoch(self, window: int) -> int | None:
-        """None: not open."""
+        """Return the window's epoch, or None if it is not open."""
         found = self._open.get(window)
         return None if found is None else found.epoch
 
     def find(self, window: int, epoch: int, region: int) -> Window | Status:
-        """The window a write names, or why it must not land."""
+        """Return the window that a write addresses, or the status with which to reject the write."""
         found = self._open.get(window)
         if found is None or found.epoch != epoch:
             return Status.STALE_WINDOW
@@ -80,5 +80,5 @@ class Windows:
         return found if found.region.number == region else Status.OUTSIDE_WINDOW
 
     def is_open(self, window: int, entry: Window) -> bool:
-        """Whether ``entry``, found before, may still be written."""
+        """Return whether ``entry``, an earlier result of :meth:`find`, is still writable."""
         return self._open.get(window) is entry and not entry.region.closed

@@ -1,4 +1,4 @@
-"""A peer on this machine that commands writes by a ring: we copy out of its memory, which we map read-only."""
+"""The target side of a shared-memory link. It takes write commands from the ring and copies from the initiator's memory."""
 
 from __future__ import annotations
 
@@ -7,40 +7,40 @@ import select
 import socket
 from collections.abc import Callable, Sequence
 
+from kvferry.transfer.native.fallback.copying import Words, hold
+from kvferry.transfer.native.fallback.frames import Answer, Command, Kind, MalformedError
+from kvferry.transfer.native.fallback.hub import Hub
+from kvferry.transfer.native.fallback.memory import PeerMemory, Region, SourceLostError, open_sources
+from kvferry.transfer.native.fallback.ring import AnswerWriter, CommandReader, Ring, RingEvent
+from kvferry.transfer.native.fallback.streams import take_over
+from kvferry.transfer.native.fallback.target_link import ServedLink, columns
+from kvferry.transfer.native.fallback.windows import Window
 from kvferry.transfer.native.status import Status
-from kvferry.transfer.native.twin.copying import Words, hold
-from kvferry.transfer.native.twin.frames import Answer, Command, Kind, MalformedError
-from kvferry.transfer.native.twin.hub import Hub
-from kvferry.transfer.native.twin.memory import PeerMemory, Region, SourceLostError, open_sources
-from kvferry.transfer.native.twin.ring import AnswerWriter, CommandReader, Ring, RingEvent
-from kvferry.transfer.native.twin.served import ServedLink, columns
-from kvferry.transfer.native.twin.streams import take_over
-from kvferry.transfer.native.twin.windows import Window
 
 __all__ = ["ServedShm", "hung_up"]
 
 log = logging.getLogger(__name__)
 
-_STEPS = 4
-_MOST_LAST_WORDS = 4096
-_GOODBYE = "the initiator said goodbye"
-_NAP_SECONDS = 0.05
-_FULL_NAP_SECONDS = 0.002
+_MAX_STEPS = 4
+_MAX_DRAINED_COMMANDS = 4096
+_BYE_REASON = "the initiator closed the link gracefully"
+_POLL_SECONDS = 0.05
+_FULL_POLL_SECONDS = 0.002
 
 
 def hung_up(sock: socket.socket) -> bool:
-    """Whether the other side has closed or died by now."""
+    """Return whether the socket's peer has closed the connection or exited."""
     poll = select.poll()
     poll.register(sock, select.POLLRDHUP)
     return bool(poll.poll(0))
 
 
-class _GoneError(Exception):
-    """The initiator has gone or gave up: what was just copied may be anything."""
+class _InitiatorLostError(Exception):
+    """The initiator exited or abandoned the link, so the data just copied may be corrupt."""
 
 
 class ServedShm(ServedLink):
-    """Takes over copies of the descriptors. Raises ValueError or OSError where they are not what they should be."""
+    """An inbound shared-memory link. Duplicates the descriptors, and raises ValueError or OSError if one is invalid."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class ServedShm(ServedLink):
             self._close()
             raise
         self._commands = CommandReader(self.ring)
-        self._answers = AnswerWriter(self.ring)
+        self._replies = AnswerWriter(self.ring)
         for region in hub.closed_regions:
             self.ring.close_region(region)
         hub.join(self)
@@ -79,49 +79,49 @@ class ServedShm(ServedLink):
     def ready(self, fd: int, mask: int) -> bool:
         if fd != self._sock.fileno():
             return True
-        if hung_up(self._sock):  # and not an older owner of this descriptor
+        if hung_up(self._sock):  # The event may be stale if the descriptor number was reused.
             self._end_without_peer()
         return False
 
     def work(self) -> bool:
         try:
-            steps = _STEPS
+            steps = _MAX_STEPS
             while steps and not self.ended and self._step():
                 steps -= 1
             return not steps
         except MalformedError as error:
             self.end(Status.MALFORMED, str(error))
-        except _GoneError:
+        except _InitiatorLostError:
             self._end_without_peer()
         return False
 
     def tick(self, now: float) -> float:
-        """A command whose event went missing waits no longer than a nap."""
+        """Poll the ring periodically, to recover from a lost wake-up."""
         self.hub.look_again(self)
-        return now + (_NAP_SECONDS if self._answers.has_room else _FULL_NAP_SECONDS)
+        return now + (_POLL_SECONDS if self._replies.has_room else _FULL_POLL_SECONDS)
 
     def defect(self, error: Exception) -> None:
         self.end(Status.PEER_LOST, f"{type(error).__name__}: {error}")
 
     def end(self, status: Status, why: str) -> None:
-        """When it returns nothing of this link lands any more."""
+        """Close the link. None of its writes modifies memory after this returns."""
         if self.ended:
             return
         self.tell_end(status, why)
         try:
             self._sock.shutdown(socket.SHUT_RDWR)
-        except OSError:  # not connected any more, which is what was wanted
-            log.debug("link %d had hung up", self.number)
+        except OSError:
+            log.debug("link %d had already disconnected", self.number)
         self._close()
         self.hub.users_changed.notify_all()
 
     def release(self, region: Region) -> None:
-        """``region`` is given up. Our own copies are done under the lock; the initiator's reads see it in the ring."""
+        """Stop the initiator from reading a region that is being deregistered. The lock already excludes local copies."""
         self.ring.close_region(region.number)
 
     @property
     def is_read(self) -> bool:
-        """Whether the initiator says that it copies out of a region of ours."""
+        """Whether the initiator reports a read of local memory in progress."""
         return not self.ended and self.ring.readers > 0
 
     def _close(self) -> None:
@@ -133,13 +133,13 @@ class ServedShm(ServedLink):
         self._closers.clear()
 
     def _end_without_peer(self) -> None:
-        """What it said last still counts, but for writes."""
-        status, why = Status.PEER_LOST, "the initiator has gone"
+        """End the link after the initiator has left, honoring its queued notes and BYE but discarding its writes."""
+        status, why = Status.PEER_LOST, "the initiator closed its connection"
         try:
-            for _ in range(_MOST_LAST_WORDS):
+            for _ in range(_MAX_DRAINED_COMMANDS):
                 entry = self._commands.take()
                 if entry is None or entry[0].kind is Kind.BYE:
-                    status, why = (Status.OK, _GOODBYE) if entry else (status, why)
+                    status, why = (Status.OK, _BYE_REASON) if entry else (status, why)
                     break
                 if entry[0].kind is Kind.NOTE:
                     self._note(*entry)
@@ -149,12 +149,12 @@ class ServedShm(ServedLink):
 
     def _note(self, command: Command, body: bytes) -> None:
         if len(body) < command.nbytes:
-            raise MalformedError("a note that is shorter than it says")
+            raise MalformedError("a NOTE command is shorter than its declared size")
         self.note(body[: command.nbytes])
 
     def _step(self) -> bool:
-        """Serve one command. False: there is none, or no room for its answer."""
-        if not self._answers.has_room:
+        """Serve one command. Return False if none is queued, the reply queue is full or the link has ended."""
+        if not self._replies.has_room:
             return False
         entry = self._commands.take()
         if entry is None:
@@ -166,44 +166,45 @@ class ServedShm(ServedLink):
         match command.kind:
             case Kind.WRITE:
                 status = self._write(command, body)
-                self._answers.put(Answer(command.op, command.slice, status, command.nbytes if status is Status.OK else 0))
+                self._replies.put(Answer(command.op, command.slice, status, command.nbytes if status is Status.OK else 0))
                 self._cq_event.raise_it()
             case Kind.NOTE:
                 self._note(command, body)
             case Kind.BYE:
-                self.end(Status.OK, _GOODBYE)
+                self.end(Status.OK, _BYE_REASON)
                 return False
             case _:
-                raise MalformedError(f"{command.kind.name} in a ring")
+                raise MalformedError(f"unexpected {command.kind.name} command in a shared-memory ring")
         return True
 
     def _write(self, command: Command, body: bytes) -> Status:
-        of, to, lengths = columns(body, command, 3)
-        window = self.admit(command, to, lengths)
+        src_offsets, dst_offsets, lengths = columns(body, command, 3)
+        window = self.admit(command, dst_offsets, lengths)
         if isinstance(window, Status):
             return window
-        status = self._copy(command, of, to, lengths, window)
+        status = self._copy(command, src_offsets, dst_offsets, lengths, window)
         self.finish(command, status)
         return status
 
-    def _copy(self, command: Command, of: Words, to: Words, lengths: Words, window: Window) -> Status:
+    def _copy(self, command: Command, src_offsets: Words, dst_offsets: Words, lengths: Words, window: Window) -> Status:
         if command.source >= len(self._sources):
             return Status.NOT_REGISTERED
         source = self._sources[command.source]
-        if not hold(source.size, of, lengths):
+        if not hold(source.size, src_offsets, lengths):
             return Status.OUT_OF_RANGE
         if self.ring.is_cancelled(command.op):
             return Status.CANCELLED
         try:
-            source.copy(window.region, to, of, lengths)
+            source.copy(window.region, dst_offsets, src_offsets, lengths)
         except SourceLostError as error:
-            log.warning("pages of link %d were not copied: %s", self.number, error)
+            log.warning("failed to copy pages on link %d: %s", self.number, error)
             return Status.SOURCE_LOST
-        # An initiator that gives up says so first and lets its memory change after: what was copied by then may be anything.
+        # An initiator publishes a cancellation before it reuses the source, so checking after the copy catches corrupt
+        # data.
         self._require_peer()
         return Status.CANCELLED if self.ring.is_cancelled(command.op) else Status.OK
 
     def _require_peer(self) -> None:
         self.ring.fence()
         if self.ring.abandoned or hung_up(self._sock):
-            raise _GoneError
+            raise _InitiatorLostError

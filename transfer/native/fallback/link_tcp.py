@@ -1,4 +1,4 @@
-"""A link to a target anywhere, over any number of TCP streams."""
+"""The initiator side of a TCP link, which spreads slices over any number of streams."""
 
 from __future__ import annotations
 
@@ -10,52 +10,60 @@ from collections import deque
 
 import numpy as np
 
+from kvferry.transfer.native.fallback.batches import Batch, Job
+from kvferry.transfer.native.fallback.copying import Words
+from kvferry.transfer.native.fallback.frames import (
+    REPLY_BYTES,
+    Answer,
+    Command,
+    Kind,
+    MalformedError,
+    decode_answer,
+    encode_command,
+)
+from kvferry.transfer.native.fallback.hub import Hub
+from kvferry.transfer.native.fallback.link import Link
+from kvferry.transfer.native.fallback.memory import region_views
+from kvferry.transfer.native.fallback.streams import Fill, Outgoing, Parser, StreamReader, StreamWriter, take_over
 from kvferry.transfer.native.status import Status, Verb
-from kvferry.transfer.native.twin.batches import Batch, Job
-from kvferry.transfer.native.twin.copying import Words
-from kvferry.transfer.native.twin.frames import REPLY_BYTES, Answer, Command, Kind, MalformedError, decode_answer, encode_command
-from kvferry.transfer.native.twin.hub import Hub
-from kvferry.transfer.native.twin.link import Link
-from kvferry.transfer.native.twin.memory import region_views
-from kvferry.transfer.native.twin.streams import Fill, Outgoing, Parser, StreamReader, StreamWriter, take_over
 
 __all__ = ["TcpLink"]
 
 log = logging.getLogger(__name__)
 
-_STEPS = 16
-_MOST_NOTES = 64
-_GOODBYE_STEPS = 64
+_MAX_STEPS = 16
+_MAX_NOTES = 64
+_MAX_DRAIN_READS = 64
 
 
 class _Stream:
-    """One connection: slices that were sent by it and are not answered yet."""
+    """One TCP connection and its unacknowledged slices."""
 
     def __init__(self, link: TcpLink, sock: socket.socket) -> None:
         self._link = link
         self.sock = sock
-        self.on_way: dict[tuple[int, int], Job] = {}
+        self.in_flight: dict[tuple[int, int], Job] = {}
         self.moved = 0
         self.seconds = 0.0
         self._busy_since = 0.0
         self.reader = StreamReader(sock, self._parse())
         self.writer = StreamWriter(sock, self._pull)
         self.mask = select.EPOLLIN
-        self.note: bytes | None = None  # on its way out
+        self.note: bytes | None = None  # The note being sent, kept for retransmission.
 
     def receive(self) -> None:
-        """Take what is there. Raises OSError and MalformedError."""
-        for _ in range(_STEPS):
+        """Process the available replies. Raises OSError if the stream failed, or MalformedError on a protocol violation."""
+        for _ in range(_MAX_STEPS):
             if not self.reader.step():
                 return
 
-    def give(self, job: Job, now: float) -> None:
-        if not self.on_way:
+    def record_sent(self, job: Job, now: float) -> None:
+        if not self.in_flight:
             self._busy_since = now
-        self.on_way[job.batch.op, job.slice] = job
+        self.in_flight[job.batch.op, job.slice] = job
 
-    def take_back(self, answer: Answer, now: float) -> None:
-        job = self.on_way.pop((answer.op, answer.slice))
+    def record_reply(self, answer: Answer, now: float) -> None:
+        job = self.in_flight.pop((answer.op, answer.slice))
         self.seconds += now - self._busy_since
         self._busy_since = now
         self.moved += job.batch.slice_bytes(job.slice) if answer.status is Status.OK else 0
@@ -68,21 +76,21 @@ class _Stream:
         while True:
             yield Fill([head])
             answer = decode_answer(bytes(head))
-            job = self.on_way.get((answer.op, answer.slice))
+            job = self.in_flight.get((answer.op, answer.slice))
             if job is None:
-                raise MalformedError(f"a reply about slice {answer.slice} of {answer.op}, which is not on its way")
+                raise MalformedError(f"received a reply for slice {answer.slice} of batch {answer.op}, which is not in flight")
             if answer.data != (job.batch.verb is Verb.READ):
-                raise MalformedError("a reply of the other kind")
+                raise MalformedError("the reply type does not match its command")
             if answer.data:
                 yield from self._payload(answer, job)
             self._link.answered(self, answer)
 
     def _payload(self, answer: Answer, job: Job) -> Parser:
         if answer.nbytes != (job.batch.slice_bytes(job.slice) if answer.status is Status.OK else 0):
-            raise MalformedError(f"{answer.nbytes} bytes in answer to a read of others")
+            raise MalformedError(f"a read reply has an unexpected size of {answer.nbytes} bytes")
         if not answer.nbytes:
             return
-        if job.batch.complete:  # given up: nobody wants them
+        if job.batch.complete:  # The batch was aborted, so discard the payload.
             yield Fill.nowhere(answer.nbytes)
         else:
             local, _, lengths = job.batch.extents(job.slice)
@@ -90,11 +98,11 @@ class _Stream:
 
 
 class TcpLink(Link):
-    """Has no stream yet. At most ``max_unacked`` bytes are under way, or one slice."""
+    """An outbound TCP link, initially without streams. Sending pauses while ``max_unacked`` bytes are unacknowledged."""
 
     def __init__(self, hub: Hub, max_unacked: int) -> None:
         if max_unacked < 1:
-            raise ValueError("some bytes must be allowed to be under way")
+            raise ValueError("max_unacked must be at least 1")
         super().__init__(hub)
         self._max_unacked = max_unacked
         self._unacked = 0
@@ -129,11 +137,12 @@ class TcpLink(Link):
         with self._hub.lock:
             return [(stream.moved, stream.seconds) for stream in self._streams.values()]
 
-    # For streams.
+    # Callbacks for _Stream.
 
     def next_frame(self, stream: _Stream) -> Outgoing | None:
         stream.note = None
-        if self._notes and stream is next(iter(self._streams.values())):  # all by one stream, so that they keep their order
+        # One stream carries all notes, to keep them in order.
+        if self._notes and stream is next(iter(self._streams.values())):
             stream.note = data = self._notes.popleft()
             return Outgoing([memoryview(encode_command(Command(Kind.NOTE, slices=0, nbytes=len(data))) + data)])
         if self._unacked >= self._max_unacked:
@@ -142,16 +151,16 @@ class TcpLink(Link):
         if job is None:
             return None
         self._unacked += job.batch.slice_bytes(job.slice)
-        stream.give(job, self._hub.now())
-        return _frame(job)
+        stream.record_sent(job, self._hub.now())
+        return _build_frame(job)
 
     def answered(self, stream: _Stream, answer: Answer) -> None:
         now = self._hub.now()
-        stream.take_back(answer, now)
+        stream.record_reply(answer, now)
         batch = self._batches.answer(answer.op, answer.slice, answer.status, now)
         self._unacked -= batch.slice_bytes(answer.slice)
 
-    # A member of the hub.
+    # Member protocol.
 
     def ready(self, fd: int, mask: int) -> bool:
         stream = self._streams.get(fd)
@@ -160,11 +169,11 @@ class TcpLink(Link):
         try:
             stream.receive()
         except MalformedError as error:
-            log.warning("a target broke the protocol: %s", error)
+            log.warning("the target violated the protocol: %s", error)
             self._end(Status.MALFORMED)
             return False
         except OSError as error:
-            self._break(fd, error)
+            self._remove_stream(fd, error)
         self._pump()
         return False
 
@@ -177,80 +186,80 @@ class TcpLink(Link):
     def defect(self, error: Exception) -> None:
         self._end(Status.PEER_LOST)
 
-    # A link.
+    # Link hooks.
 
-    def _refuse(self, verb: Verb, remote_region: int, remote: Words, lengths: Words) -> Status | None:
+    def _check_remote(self, verb: Verb, remote_region: int, remote: Words, lengths: Words) -> Status | None:
         return None
 
-    def _submitted(self) -> None:
+    def _on_submit(self) -> None:
         self._pump()
 
     def _progress(self) -> bool:
         return False
 
-    def _answers(self) -> None:
+    def _process_replies(self) -> None:
         for fd in list(self._streams):
             self.ready(fd, select.EPOLLIN)
 
     def _note(self, data: bytes) -> Status:
-        if len(self._notes) >= _MOST_NOTES:
+        if len(self._notes) >= _MAX_NOTES:
             return Status.BUSY
         self._notes.append(data)
         self._pump()
         return Status.OK
 
-    def _gave_up(self, batch: Batch) -> None:
-        """Slices that have begun end as they said; a batch that lacks one never arrives."""
+    def _on_abort(self, batch: Batch) -> None:
+        """Do nothing: partly sent slices finish from a copy, and the target never reports a batch with missing slices."""
 
-    def _told(self, batch: Batch) -> None:
+    def _on_complete(self, batch: Batch) -> None:
         for stream in self._streams.values():
             stream.writer.detach(batch)
             stream.reader.divert(batch)
-        super()._told(batch)
+        super()._on_complete(batch)
 
     def _disconnect(self) -> None:
         streams = list(self._streams.values())
         self._hub.leave(self, self._streams)
         self._streams.clear()
         self._notes.clear()
-        goodbye = encode_command(Command(Kind.BYE, slices=0))
+        bye = encode_command(Command(Kind.BYE, slices=0))
         for stream in streams:
             try:
                 if not stream.writer.within_frame:
-                    stream.sock.send(goodbye, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                    stream.sock.send(bye, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
                 stream.sock.shutdown(socket.SHUT_WR)
-                # Bytes that lie unread would make the kernel throw the goodbye away.
-                for _ in range(_GOODBYE_STEPS):
+                # Closing with unread data would reset the connection and discard the BYE.
+                for _ in range(_MAX_DRAIN_READS):
                     if not stream.sock.recv(1 << 20, socket.MSG_DONTWAIT):
                         break
-            except OSError:  # nothing more to read, or it has gone
-                log.debug("a stream had nothing more to say")
+            except OSError:
+                log.debug("closing a TCP stream that is drained or disconnected")
             stream.sock.close()
 
     def _pump(self) -> None:
-        """Send what can be sent, stream by stream."""
+        """Send on each stream until it would block or nothing is queued."""
         for fd, stream in list(self._streams.items()):
             try:
                 full = stream.writer.pump()
             except OSError as error:
-                self._break(fd, error)
-                self._pump()  # what it had goes by the others
+                self._remove_stream(fd, error)
+                self._pump()  # Retransmit its slices on the other streams.
                 return
             mask = select.EPOLLIN | (select.EPOLLOUT if full else 0)
             if mask != stream.mask:
                 stream.mask = mask
                 self._hub.change(fd, mask)
 
-    def _break(self, fd: int, error: OSError) -> None:
-        """Its slices are taken again, by other streams or, with none left, by one that is added."""
-        log.debug("a stream broke: %s", error)
+    def _remove_stream(self, fd: int, error: OSError) -> None:
+        """Remove a failed stream and requeue its slices for the remaining streams or one that is added later."""
+        log.debug("a TCP stream failed: %s", error)
         self._hub.forget(fd)
         stream = self._streams.pop(fd)
         stream.sock.close()
         if stream.note is not None:
             self._notes.appendleft(stream.note)
         now = self._hub.now()
-        for job in reversed(stream.on_way.values()):
+        for job in reversed(stream.in_flight.values()):
             self._unacked -= job.batch.slice_bytes(job.slice)
             self._batches.put_back(job, now)
         self._broken += 1
@@ -258,7 +267,7 @@ class TcpLink(Link):
         self._changed.notify_all()
 
 
-def _frame(job: Job) -> Outgoing:
+def _build_frame(job: Job) -> Outgoing:
     batch = job.batch
     local, remote, lengths = batch.extents(job.slice)
     kind = Kind.WRITE if batch.verb is Verb.WRITE else Kind.READ

@@ -1,4 +1,4 @@
-#include "limits.hpp"
+#include "baselines.hpp"
 
 #include <sys/socket.h>
 #include <sys/uio.h>
@@ -14,13 +14,13 @@
 #include <immintrin.h>
 #endif
 
-namespace kvferry::limits {
+namespace kvferry::baselines {
 
 namespace {
 
 #if defined(__x86_64__)
 
-// One page of any length; the middle of it by 64-byte lines that bypass the cache.
+// Copies a page of any length, using non-temporal stores for its aligned middle part.
 __attribute__((target("avx2"))) void stream_page(uint8_t* dst, const uint8_t* src, size_t length) {
     const size_t head = std::min(length, (32 - (reinterpret_cast<uintptr_t>(dst) & 31)) & 31);
     memcpy(dst, src, head);
@@ -35,10 +35,10 @@ __attribute__((target("avx2"))) void stream_page(uint8_t* dst, const uint8_t* sr
 }
 
 bool can_stream() { return __builtin_cpu_supports("avx2"); }
-void drain() { _mm_sfence(); }
+void store_fence() { _mm_sfence(); }
 
-// The hardware's prefetcher stops at the end of a page: the next page's first lines are asked for while this one is copied.
-void look_ahead(const uint8_t* src, size_t length) {
+// Prefetches the start of the next page, because the hardware prefetcher stops at page boundaries.
+void prefetch(const uint8_t* src, size_t length) {
     for (size_t at = 0; at < std::min<size_t>(length, 512); at += 64) {
         _mm_prefetch(reinterpret_cast<const char*>(src + at), _MM_HINT_T0);
     }
@@ -48,28 +48,28 @@ void look_ahead(const uint8_t* src, size_t length) {
 
 void stream_page(uint8_t* dst, const uint8_t* src, size_t length) { memcpy(dst, src, length); }
 bool can_stream() { return false; }
-void drain() {}
-void look_ahead(const uint8_t*, size_t) {}
+void store_fence() {}
+void prefetch(const uint8_t*, size_t) {}
 
 #endif
 
-void copy_part(uint8_t* dst, const uint8_t* src, const uint64_t* dst_offsets, const uint64_t* src_offsets, const uint64_t* lengths,
-               size_t begin, size_t end, bool streamed) {
+void copy_part(uint8_t* dst, const uint8_t* src, const uint64_t* dst_offsets, const uint64_t* src_offsets,
+               const uint64_t* lengths, size_t begin, size_t end, bool streamed) {
     for (size_t page = begin; page < end; ++page) {
         if (!streamed) {
             memcpy(dst + dst_offsets[page], src + src_offsets[page], lengths[page]);
             continue;
         }
-        if (page + 1 < end) look_ahead(src + src_offsets[page + 1], lengths[page + 1]);
+        if (page + 1 < end) prefetch(src + src_offsets[page + 1], lengths[page + 1]);
         stream_page(dst + dst_offsets[page], src + src_offsets[page], lengths[page]);
     }
-    if (streamed) drain();
+    if (streamed) store_fence();
 }
 
 constexpr size_t kVectors = 1024;
 constexpr size_t kCallBytes = 1 << 20;
 
-// Pages as iovecs, taken off as the kernel takes bytes.
+// A cursor that presents the remaining pages as iovecs.
 class Pages {
 public:
     Pages(uint8_t* memory, const uint64_t* offsets, const uint64_t* lengths, size_t count)
@@ -77,7 +77,7 @@ public:
         vectors_.reserve(kVectors);
     }
 
-    // The next vectors to hand to the kernel; none when all pages are through.
+    // Returns the iovecs for the next system call, or none once all pages are transferred.
     std::vector<iovec>& next() {
         vectors_.clear();
         size_t bytes = 0, within = within_;
@@ -113,7 +113,7 @@ private:
 };
 
 template <class Call>
-void move_all(Pages pages, Call call, const char* what) {
+void transfer_all(Pages pages, Call call, const char* what) {
     while (true) {
         std::vector<iovec>& vectors = pages.next();
         if (vectors.empty()) return;
@@ -144,13 +144,15 @@ void copy(uint8_t* dst, const uint8_t* src, const uint64_t* dst_offsets, const u
 }
 
 void send(int fd, const uint8_t* memory, const uint64_t* offsets, const uint64_t* lengths, size_t count) {
-    move_all(Pages(const_cast<uint8_t*>(memory), offsets, lengths, count),
-             [fd](const msghdr& message) { return ::sendmsg(fd, &message, MSG_NOSIGNAL); }, "send");
+    transfer_all(
+        Pages(const_cast<uint8_t*>(memory), offsets, lengths, count),
+        [fd](const msghdr& message) { return ::sendmsg(fd, &message, MSG_NOSIGNAL); }, "send");
 }
 
 void receive(int fd, uint8_t* memory, const uint64_t* offsets, const uint64_t* lengths, size_t count) {
-    move_all(Pages(memory, offsets, lengths, count), [fd](msghdr& message) { return ::recvmsg(fd, &message, MSG_WAITALL); },
-             "receive");
+    transfer_all(
+        Pages(memory, offsets, lengths, count), [fd](msghdr& message) { return ::recvmsg(fd, &message, MSG_WAITALL); },
+        "receive");
 }
 
-}  // namespace kvferry::limits
+}  // namespace kvferry::baselines

@@ -1,4 +1,4 @@
-"""A peer that writes and reads by TCP, over any number of streams."""
+"""The target side of a TCP link, which serves reads and writes over any number of streams."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from collections import deque
 from collections.abc import Callable, Generator
 from functools import partial
 
-from kvferry.transfer.native.status import Status
-from kvferry.transfer.native.twin.copying import Words, hold
-from kvferry.transfer.native.twin.frames import (
+from kvferry.transfer.native.fallback.copying import Words, hold
+from kvferry.transfer.native.fallback.frames import (
     COMMAND_BYTES,
     PAIR_BYTES,
     Answer,
@@ -22,30 +21,31 @@ from kvferry.transfer.native.twin.frames import (
     decode_command,
     encode_answer,
 )
-from kvferry.transfer.native.twin.hub import Hub
-from kvferry.transfer.native.twin.memory import Region, region_views
-from kvferry.transfer.native.twin.served import ServedLink, columns
-from kvferry.transfer.native.twin.streams import Fill, Outgoing, Parser, StreamReader, StreamWriter, take_over
-from kvferry.transfer.native.twin.windows import Window
+from kvferry.transfer.native.fallback.hub import Hub
+from kvferry.transfer.native.fallback.memory import Region, region_views
+from kvferry.transfer.native.fallback.streams import Fill, Outgoing, Parser, StreamReader, StreamWriter, take_over
+from kvferry.transfer.native.fallback.target_link import ServedLink, columns
+from kvferry.transfer.native.fallback.windows import Window
+from kvferry.transfer.native.status import Status
 
 __all__ = ["ServedTcp"]
 
 log = logging.getLogger(__name__)
 
-_ORPHAN_SECONDS = 0.5
-"""A link whose last stream broke may come back for so long."""
+_RECONNECT_SECONDS = 0.5
+"""How long a link may take to reconnect after losing its last stream."""
 
-_STEPS = 16
-_MOST_REPLIES = 256
-"""So many wait at most: then nothing more is read until the initiator takes some."""
+_MAX_STEPS = 16
+_MAX_REPLIES = 256
+"""With this many replies queued, a stream stops reading commands until the initiator receives some."""
 
 
-class _GoodbyeError(Exception):
-    """The initiator ends the link."""
+class _ByeError(Exception):
+    """The initiator sent BYE to close the link gracefully."""
 
 
 class _Stream:
-    """One connection: the state of reading commands, and the replies that wait to be sent."""
+    """One inbound TCP connection, with its command parser and its queue of unsent replies."""
 
     def __init__(self, link: ServedTcp, sock: socket.socket) -> None:
         self._link = link
@@ -56,19 +56,19 @@ class _Stream:
         self._mask = select.EPOLLIN
 
     def step(self) -> None:
-        """Read and answer what is there. Raises OSError, MalformedError and _GoodbyeError."""
-        for _ in range(_STEPS):
-            if len(self._replies) >= _MOST_REPLIES or not self._reader.step():
+        """Read the available commands and send replies. Raises OSError, MalformedError or _ByeError if the stream must close."""
+        for _ in range(_MAX_STEPS):
+            if len(self._replies) >= _MAX_REPLIES or not self._reader.step():
                 break
         full = self._writer.pump()
-        reads = len(self._replies) < _MOST_REPLIES
+        reads = len(self._replies) < _MAX_REPLIES
         mask = (select.EPOLLOUT if full else 0) | (select.EPOLLIN if reads else 0)
         if mask != self._mask:
             self._mask = mask
             self._link.hub.change(self.sock.fileno(), mask)
 
     def release(self, region: Region) -> None:
-        """``region`` is given up: what comes for it is thrown away; a reply that is half sent goes on from a copy."""
+        """Stop accessing ``region``: discard incoming payload for it, and finish a partly sent reply from a copy."""
         self._writer.detach(region)
         self._reader.divert(region)
 
@@ -81,7 +81,7 @@ class _Stream:
             yield Fill([head])
             command = decode_command(bytes(head))
             if command.kind is Kind.BYE:
-                raise _GoodbyeError
+                raise _ByeError
             if command.kind is Kind.NOTE:
                 data = bytearray(command.nbytes)
                 yield Fill([memoryview(data)])
@@ -89,27 +89,30 @@ class _Stream:
                 continue
             body = bytearray(PAIR_BYTES * command.count)
             yield Fill([memoryview(body)])
-            to, lengths = columns(body, command, 2)
+            offsets, lengths = columns(body, command, 2)
             if command.kind is Kind.WRITE:
-                yield from self._write(command, to, lengths)
+                yield from self._write(command, offsets, lengths)
             elif command.kind is Kind.READ:
-                self._replies.append(partial(self._read, command, to, lengths))
+                self._replies.append(partial(self._read, command, offsets, lengths))
             else:
-                raise MalformedError(f"{command.kind.name} on a stream")
+                raise MalformedError(f"unexpected {command.kind.name} command on a TCP stream")
 
-    def _write(self, command: Command, to: Words, lengths: Words) -> Parser:
-        window = self._link.admit(command, to, lengths)
+    def _write(self, command: Command, offsets: Words, lengths: Words) -> Parser:
+        window = self._link.admit(command, offsets, lengths)
         if isinstance(window, Status):
             status = window
             yield Fill.nowhere(command.nbytes)
         else:
-            status = yield from self._place(command, to, lengths, window)
+            status = yield from self._receive_payload(command, offsets, lengths, window)
         self._replies.append(lambda: Outgoing([memoryview(encode_answer(Answer(command.op, command.slice, status)))]))
 
-    def _place(self, command: Command, to: Words, lengths: Words, window: Window) -> Generator[Fill, None, Status]:
-        """The payload, into the window for as long as it is open and no other stream brought it. Returns the status."""
+    def _receive_payload(self, command: Command, offsets: Words, lengths: Words, window: Window) -> Generator[Fill, None, Status]:
+        """Receive a slice into its window and return its status.
+
+        The rest of the payload is discarded if the window closes or another stream delivers the slice first.
+        """
         windows = self._link.hub.windows
-        views = region_views(window.region, to, lengths)
+        views = region_views(window.region, offsets, lengths)
 
         def wanted() -> bool:
             return windows.is_open(command.window, window) and self._link.known(command) is None
@@ -126,32 +129,34 @@ class _Stream:
         self._link.finish(command, status)
         return status
 
-    def _read(self, command: Command, of: Words, lengths: Words) -> Outgoing:
-        """The reply to a READ, made when its turn to be sent has come."""
+    def _read(self, command: Command, offsets: Words, lengths: Words) -> Outgoing:
+        """Build the reply to a READ. This runs just before sending, so it sees the region's current state."""
         region = self._link.hub.regions.get(command.region)
         if region is None or region.closed:
             status = Status.NOT_REGISTERED
         elif not region.remote_read:
             status = Status.NOT_READABLE
-        elif not hold(region.size, of, lengths):
+        elif not hold(region.size, offsets, lengths):
             status = Status.OUT_OF_RANGE
         else:
             head = encode_answer(Answer(command.op, command.slice, Status.OK, command.nbytes, data=True))
-            return Outgoing([memoryview(head), *region_views(region, of, lengths)], region)
+            return Outgoing([memoryview(head), *region_views(region, offsets, lengths)], region)
         self._link.hub.refused[status] += 1
         return Outgoing([memoryview(encode_answer(Answer(command.op, command.slice, status, data=True)))])
 
 
 class ServedTcp(ServedLink):
+    """An inbound TCP link. It outlives its last stream briefly, so that the initiator can reconnect."""
+
     def __init__(self, hub: Hub, number: int) -> None:
         super().__init__(hub, number)
         self._streams: dict[int, _Stream] = {}
-        self._orphan_until = math.inf
-        self._why = ""
+        self._reconnect_deadline = math.inf
+        self._last_error = ""
         hub.join(self)
 
     def add(self, sock_fd: int) -> None:
-        """One more stream, by a descriptor of our own. Raises OSError where it is no socket."""
+        """Add a duplicate of ``sock_fd`` as another stream. Raises OSError if it is not a socket."""
         sock = take_over(sock_fd)
         try:
             self.hub.watch(sock.fileno(), select.EPOLLIN, self)
@@ -159,7 +164,7 @@ class ServedTcp(ServedLink):
             sock.close()
             raise
         self._streams[sock.fileno()] = _Stream(self, sock)
-        self._orphan_until = math.inf
+        self._reconnect_deadline = math.inf
 
     def ready(self, fd: int, mask: int) -> bool:
         stream = self._streams.get(fd)
@@ -167,30 +172,30 @@ class ServedTcp(ServedLink):
             return False
         try:
             stream.step()
-        except _GoodbyeError:
-            self.end(Status.OK, "the initiator said goodbye")
+        except _ByeError:
+            self.end(Status.OK, "the initiator closed the link gracefully")
         except MalformedError as error:
             self.end(Status.MALFORMED, str(error))
         except OSError as error:
-            self._break(fd, str(error))
+            self._remove_stream(fd, str(error))
         return False
 
     def work(self) -> bool:
         return False
 
     def tick(self, now: float) -> float:
-        if math.isinf(self._orphan_until) or self._streams:
+        if math.isinf(self._reconnect_deadline) or self._streams:
             return math.inf
-        if now >= self._orphan_until:
-            self.end(Status.PEER_LOST, self._why)
+        if now >= self._reconnect_deadline:
+            self.end(Status.PEER_LOST, self._last_error)
             return math.inf
-        return self._orphan_until
+        return self._reconnect_deadline
 
     def defect(self, error: Exception) -> None:
         self.end(Status.PEER_LOST, f"{type(error).__name__}: {error}")
 
     def end(self, status: Status, why: str) -> None:
-        """When it returns nothing of this link lands any more."""
+        """Close the link. None of its writes modifies memory after this returns."""
         if self.ended:
             return
         self.tell_end(status, why)
@@ -198,8 +203,8 @@ class ServedTcp(ServedLink):
         for stream in self._streams.values():
             try:
                 stream.sock.shutdown(socket.SHUT_RDWR)
-            except OSError:  # not connected any more, which is what was wanted
-                log.debug("a stream of link %d had broken", self.number)
+            except OSError:
+                log.debug("a stream of link %d had already disconnected", self.number)
             stream.sock.close()
         self._streams.clear()
 
@@ -207,10 +212,10 @@ class ServedTcp(ServedLink):
         for stream in self._streams.values():
             stream.release(region)
 
-    def _break(self, fd: int, why: str) -> None:
+    def _remove_stream(self, fd: int, why: str) -> None:
         self.hub.forget(fd)
         self._streams.pop(fd).sock.close()
         if not self._streams:
-            self._why = why
-            self._orphan_until = self.hub.now() + _ORPHAN_SECONDS
+            self._last_error = why
+            self._reconnect_deadline = self.hub.now() + _RECONNECT_SECONDS
             self.hub.busy(self)

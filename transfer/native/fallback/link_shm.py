@@ -1,4 +1,4 @@
-"""A link to a target on this machine: reads are copied here, out of its memory; writes are commanded by the ring."""
+"""The initiator side of a shared-memory link. It copies reads from the target's memory and sends writes as ring commands."""
 
 from __future__ import annotations
 
@@ -10,36 +10,36 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from kvferry.transfer.native.fallback.batches import Batch, Job
+from kvferry.transfer.native.fallback.copying import Words, hold
+from kvferry.transfer.native.fallback.frames import Command, Kind, MalformedError
+from kvferry.transfer.native.fallback.hub import Hub
+from kvferry.transfer.native.fallback.link import Link
+from kvferry.transfer.native.fallback.memory import PeerMemory, SourceLostError, open_sources
+from kvferry.transfer.native.fallback.ring import AnswerReader, CommandWriter, Ring, RingEvent
+from kvferry.transfer.native.fallback.streams import take_over
+from kvferry.transfer.native.fallback.target_shm import hung_up
 from kvferry.transfer.native.status import Status, Verb
-from kvferry.transfer.native.twin.batches import Batch, Job
-from kvferry.transfer.native.twin.copying import Words, hold
-from kvferry.transfer.native.twin.frames import Command, Kind, MalformedError
-from kvferry.transfer.native.twin.hub import Hub
-from kvferry.transfer.native.twin.link import Link
-from kvferry.transfer.native.twin.memory import PeerMemory, SourceLostError, open_sources
-from kvferry.transfer.native.twin.ring import AnswerReader, CommandWriter, Ring, RingEvent
-from kvferry.transfer.native.twin.served_shm import hung_up
-from kvferry.transfer.native.twin.streams import take_over
 
 __all__ = ["ShmLink"]
 
 log = logging.getLogger(__name__)
 
-_NAP_SECONDS = 0.003
-_MOST_GIVEN_BYTES = 8 << 20
-"""So much is in the ring at most, or one slice: what a batch of a more urgent class waits for."""
+_POLL_SECONDS = 0.003
+_MAX_IN_FLIGHT_BYTES = 8 << 20
+"""Limit on the payload queued in the ring. It bounds how long a high-priority batch waits."""
 
 
-def _reads(batch: Batch) -> bool:
+def _is_read(batch: Batch) -> bool:
     return batch.verb is Verb.READ
 
 
-def _writes(batch: Batch) -> bool:
+def _is_write(batch: Batch) -> bool:
     return batch.verb is Verb.WRITE
 
 
 class ShmLink(Link):
-    """Takes over copies of the descriptors. Raises ValueError or OSError where they are not what they should be."""
+    """An outbound shared-memory link. Duplicates the descriptors, and raises ValueError or OSError if one is invalid."""
 
     def __init__(
         self, hub: Hub, sock_fd: int, ring_fd: int, sq_event_fd: int, cq_event_fd: int, memories: Sequence[PeerMemory]
@@ -65,39 +65,39 @@ class ShmLink(Link):
             raise
         self._commands = CommandWriter(self._ring)
         self._replies = AnswerReader(self._ring)
-        self._given = 0
+        self._in_flight_bytes = 0
         hub.join(self)
 
-    # A member of the hub.
+    # Member protocol.
 
     def ready(self, fd: int, mask: int) -> bool:
         if fd != self._sock.fileno():
             return True
-        if hung_up(self._sock):  # and not an older owner of this descriptor
-            self._answers()  # what it answered before it went counts
+        if hung_up(self._sock):  # The event may be stale if the descriptor number was reused.
+            self._process_replies()  # Replies written before the target disconnected are valid.
             self._end(Status.PEER_LOST)
         return False
 
     def work(self) -> bool:
         if not self._ended:
-            self._answers()
+            self._process_replies()
         if not self._ended:
-            self._feed()
+            self._submit_slices()
         return False
 
     def tick(self, now: float) -> float:
-        """An answer whose event went missing, or room in a ring that was full, is noticed after a nap."""
-        if not self._given and not self._batches.has_slices(_writes):
+        """Poll while writes are pending, to recover from a lost wake-up and to notice free space in the ring."""
+        if not self._in_flight_bytes and not self._batches.has_slices(_is_write):
             return math.inf
         self._hub.look_again(self)
-        return now + _NAP_SECONDS
+        return now + _POLL_SECONDS
 
     def defect(self, error: Exception) -> None:
         self._end(Status.PEER_LOST)
 
-    # A link.
+    # Link hooks.
 
-    def _refuse(self, verb: Verb, remote_region: int, remote: Words, lengths: Words) -> Status | None:
+    def _check_remote(self, verb: Verb, remote_region: int, remote: Words, lengths: Words) -> Status | None:
         if verb is Verb.WRITE:
             return None
         if remote_region >= len(self._sources):
@@ -107,46 +107,46 @@ class ShmLink(Link):
             return Status.NOT_READABLE
         return None if hold(source.size, remote, lengths) else Status.OUT_OF_RANGE
 
-    def _submitted(self) -> None:
-        self._feed()
+    def _on_submit(self) -> None:
+        self._submit_slices()
         self._hub.busy(self)
 
     def _progress(self) -> bool:
-        self._answers()
+        self._process_replies()
         if not self._ended:
-            self._feed()
-        if not self._ended and (job := self._batches.take(_reads)) is not None:
+            self._submit_slices()
+        if not self._ended and (job := self._batches.take(_is_read)) is not None:
             self._read(job)
-        return not self._ended and self._batches.has_slices(_reads)
+        return not self._ended and self._batches.has_slices(_is_read)
 
-    def _answers(self) -> None:
+    def _process_replies(self) -> None:
         try:
-            self._take_answers()
+            self._take_replies()
             self._ring.wait_for_answers()
-            self._take_answers()
+            self._take_replies()
         except MalformedError as error:
-            self._break_off(error)
+            self._fail_protocol(error)
 
-    def _take_answers(self) -> None:
+    def _take_replies(self) -> None:
         while (answer := self._replies.take()) is not None:
             batch = self._batches.of(answer.op, answer.slice)
             if batch.verb is not Verb.WRITE:
-                raise MalformedError("an answer to a read")
-            self._given -= batch.slice_bytes(answer.slice)
+                raise MalformedError("received a ring reply for a read, but only writes use the ring")
+            self._in_flight_bytes -= batch.slice_bytes(answer.slice)
             self._batches.answer(answer.op, answer.slice, answer.status, self._hub.now())
 
-    def _feed(self) -> None:
-        """Put what fits into the ring."""
+    def _submit_slices(self) -> None:
+        """Write as many slices to the ring as fit."""
         put = False
         try:
-            while self._given < _MOST_GIVEN_BYTES and (job := self._batches.take(_writes)) is not None:
-                if not self._commands.put(*_command(job)):
+            while self._in_flight_bytes < _MAX_IN_FLIGHT_BYTES and (job := self._batches.take(_is_write)) is not None:
+                if not self._commands.put(*_build_command(job)):
                     self._batches.put_back(job, self._hub.now())
                     break
                 put = True
-                self._given += job.batch.slice_bytes(job.slice)
+                self._in_flight_bytes += job.batch.slice_bytes(job.slice)
         except MalformedError as error:
-            self._break_off(error)
+            self._fail_protocol(error)
             return
         if put:
             self._sq_event.raise_it()
@@ -156,12 +156,12 @@ class ShmLink(Link):
             if not self._commands.put(Command(Kind.NOTE, slices=0, nbytes=len(data)), data):
                 return Status.BUSY
         except MalformedError as error:
-            self._break_off(error)
+            self._fail_protocol(error)
             return Status.PEER_LOST
         self._sq_event.raise_it()
         return Status.OK
 
-    def _gave_up(self, batch: Batch) -> None:
+    def _on_abort(self, batch: Batch) -> None:
         if batch.op and batch.verb is Verb.WRITE:
             self._ring.cancel(batch.op)
 
@@ -170,12 +170,12 @@ class ShmLink(Link):
         try:
             self._commands.put(Command(Kind.BYE, slices=0), b"")
         except MalformedError:
-            log.warning("a target counts nonsense at the end of its link")
+            log.warning("cannot send BYE: the target's ring position is corrupt")
         self._sq_event.raise_it()
         try:
             self._sock.shutdown(socket.SHUT_RDWR)
-        except OSError:  # not connected any more, which is what was wanted
-            log.debug("a target had hung up")
+        except OSError:
+            log.debug("the target had already disconnected")
         self._close()
 
     def _read(self, job: Job) -> None:
@@ -188,19 +188,19 @@ class ShmLink(Link):
             else:
                 status = Status.NOT_REGISTERED
         except SourceLostError as error:
-            log.warning("a peer's memory was not read: %s", error)
+            log.warning("failed to read the peer's memory: %s", error)
             status = Status.SOURCE_LOST
         finally:
             self._ring.end_read()
-        # A target that ends a link closes it first and reuses its memory after: what was copied by then may be anything.
+        # A target closes the link before it reuses its memory, so checking after the copy catches corrupt data.
         self._ring.fence()
         if hung_up(self._sock):
             self._end(Status.PEER_LOST)
             return
         self._batches.answer(job.batch.op, job.slice, status, self._hub.now())
 
-    def _break_off(self, error: MalformedError) -> None:
-        log.warning("a target broke the protocol: %s", error)
+    def _fail_protocol(self, error: MalformedError) -> None:
+        log.warning("the target violated the protocol: %s", error)
         self._end(Status.MALFORMED)
 
     def _watch(self, fd: int, mask: int) -> None:
@@ -214,7 +214,7 @@ class ShmLink(Link):
         self._closers.clear()
 
 
-def _command(job: Job) -> tuple[Command, bytes]:
+def _build_command(job: Job) -> tuple[Command, bytes]:
     batch = job.batch
     local, remote, lengths = batch.extents(job.slice)
     command = Command(

@@ -1,9 +1,10 @@
-"""What crosses a connection after its greeting, to and from bytes. ``frames.hpp`` of the native core describes the same.
+"""Encodes and decodes the wire format used after the handshake. ``frames.hpp`` defines the same format for the core.
 
-By TCP a WRITE is a command, ``count`` pairs (offset of the target, length) and ``nbytes`` of payload; its reply is an ACK. A
-READ is a command and its pairs; its reply is DATA with the payload, or DATA of no bytes with the status that refuses it. By
-shared memory an entry of the ring is a command, whose first field is then the entry's size, and ``count`` triples (offset of
-the initiator, offset of the target, length). A NOTE is a command and ``nbytes`` of data.
+Over TCP, a WRITE is a command, ``count`` pairs of (target offset, length) and ``nbytes`` of payload, and its reply is an ACK.
+A READ is a command and its pairs. Its reply is DATA with the payload, or an empty DATA with an error status.
+
+Over shared memory, a ring entry is a command, whose first field holds the entry size, followed by ``count`` triples of
+(initiator offset, target offset, length). On both transports, a NOTE is a command followed by ``nbytes`` of data.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ __all__ = [
     "COMMAND_BYTES",
     "EXTENT_BYTES",
     "MAGIC",
-    "MOST_NOTE_BYTES",
-    "MOST_SLICES",
-    "MOST_SLICE_BYTES",
+    "MAX_NOTE_BYTES",
+    "MAX_SLICES",
+    "MAX_SLICE_BYTES",
     "NO_TAG",
     "PAIR_BYTES",
     "REPLY_BYTES",
@@ -40,10 +41,10 @@ __all__ = [
 MAGIC = 0x3142564B
 SLICE_EXTENTS = 1024
 SLICE_BYTES = 1 << 20
-# What is accepted of a peer, whose slices may be cut differently.
-MOST_SLICE_BYTES = 16 << 20
-MOST_SLICES = 1 << 22
-MOST_NOTE_BYTES = 64 << 10
+# Limits on incoming frames. They are looser because a peer may slice its batches differently.
+MAX_SLICE_BYTES = 16 << 20
+MAX_SLICES = 1 << 22
+MAX_NOTE_BYTES = 64 << 10
 TAG_BYTES = 16
 NO_TAG = bytes(TAG_BYTES)
 
@@ -57,11 +58,11 @@ _STATUSES = frozenset(int(status) for status in Status)
 
 
 class MalformedError(Exception):
-    """The other side broke the protocol: its link ends."""
+    """The peer violated the protocol, so its link must be closed."""
 
 
 class Kind(IntEnum):
-    """Of a command."""
+    """The type of a command."""
 
     WRITE = 1
     READ = 2
@@ -77,7 +78,7 @@ class _Reply(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """``source`` is the initiator's region, by shared memory only. ``size`` is the ring entry's."""
+    """The header of a frame sent by the initiator. ``source`` is the initiator's region ID, used only over shared memory."""
 
     kind: Kind
     op: int = 0
@@ -94,7 +95,7 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """``data``: a DATA reply, of a READ; else an ACK."""
+    """The header of the target's reply to one slice. ``data`` is true for DATA (a READ's reply) and false for an ACK."""
 
     op: int
     slice: int
@@ -104,7 +105,7 @@ class Answer:
 
 
 def encode_command(command: Command, first: int = MAGIC) -> bytes:
-    """``first``: the magic by TCP, the entry's size in the ring."""
+    """Serialize a command. ``first`` is its first field: the magic number over TCP, or the entry size in a ring."""
     c = command
     return _COMMAND.pack(
         first, c.kind, 0, c.source, c.op, c.slice, c.slices, c.window, c.epoch, c.region, c.tag, c.count, 0, c.nbytes
@@ -112,20 +113,20 @@ def encode_command(command: Command, first: int = MAGIC) -> bytes:
 
 
 def decode_command(head: bytes | bytearray, first: int = MAGIC) -> Command:
-    """Raises MalformedError where the bytes are no command that any correct initiator sends."""
+    """Parse a command whose first field must equal ``first``. Raises MalformedError if it is invalid."""
     magic, kind, _, source, op, number, slices, window, epoch, region, tag, count, _, nbytes = _COMMAND.unpack_from(head)
     if magic != first:
-        raise MalformedError(f"a command begins with {magic:#x}")
+        raise MalformedError(f"invalid command magic number {magic:#x}")
     try:
         known = Kind(kind)
     except ValueError:
-        raise MalformedError(f"a command of the unknown kind {kind}") from None
-    if known in (Kind.WRITE, Kind.READ) and not (op and number < slices <= MOST_SLICES):
-        raise MalformedError(f"slice {number} of {slices} of batch {op}")
-    if count > SLICE_EXTENTS or nbytes > MOST_SLICE_BYTES:
-        raise MalformedError(f"{nbytes} bytes in {count} extents")
-    if known is Kind.NOTE and (count or nbytes > MOST_NOTE_BYTES):
-        raise MalformedError(f"a note of {nbytes} bytes")
+        raise MalformedError(f"unknown command type {kind}") from None
+    if known in (Kind.WRITE, Kind.READ) and not (op and number < slices <= MAX_SLICES):
+        raise MalformedError(f"invalid slice header: slice {number} of {slices} in batch {op}")
+    if count > SLICE_EXTENTS or nbytes > MAX_SLICE_BYTES:
+        raise MalformedError(f"slice is too large: {nbytes} bytes in {count} extents")
+    if known is Kind.NOTE and (count or nbytes > MAX_NOTE_BYTES):
+        raise MalformedError(f"invalid NOTE command: {nbytes} bytes and {count} extents")
     return Command(known, op, number, slices, window, epoch, region, tag, count, nbytes, source)
 
 
@@ -135,10 +136,10 @@ def encode_answer(answer: Answer) -> bytes:
 
 
 def decode_answer(head: bytes | bytearray | memoryview) -> Answer:
-    """Raises MalformedError where the bytes are no reply."""
+    """Parse a reply header. Raises MalformedError if it is invalid."""
     magic, kind, status, _, op, number, _, nbytes = _ANSWER.unpack_from(head)
     if magic != MAGIC:
-        raise MalformedError(f"a reply begins with {magic:#x}")
-    if kind not in (_Reply.ACK, _Reply.DATA) or status not in _STATUSES or nbytes > MOST_SLICE_BYTES:
-        raise MalformedError(f"a reply of kind {kind}, status {status}, {nbytes} bytes")
+        raise MalformedError(f"invalid reply magic number {magic:#x}")
+    if kind not in (_Reply.ACK, _Reply.DATA) or status not in _STATUSES or nbytes > MAX_SLICE_BYTES:
+        raise MalformedError(f"invalid reply header: type {kind}, status {status}, {nbytes} bytes")
     return Answer(op, number, Status(status), nbytes, kind == _Reply.DATA)

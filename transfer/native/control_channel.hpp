@@ -1,4 +1,4 @@
-// Short messages over a connection that nobody waits for: what cannot be sent yet is kept, up to a bound.
+// Non-blocking control messages over a socket, with bounded send and receive buffers.
 #pragma once
 #include <cstring>
 #include <string>
@@ -8,20 +8,21 @@
 
 namespace kvferry {
 
-class Talk {
+class ControlChannel {
 public:
-    explicit Talk(int sock) : sock_(sock) {}
+    explicit ControlChannel(int sock) : sock_(sock) {}
 
-    // False: too much waits already, and nothing is taken. `head.nbytes` bytes of `body` follow it.
+    // Buffers `head` followed by `head.nbytes` bytes of `body`. Returns false, buffering nothing, if the buffer is
+    // full.
     template <typename Head>
-    bool say(const Head& head, const void* body = nullptr) {
-        if (out_.size() > kMostWaiting) return false;
+    bool enqueue(const Head& head, const void* body = nullptr) {
+        if (out_.size() > kMaxBufferedBytes) return false;
         out_.append(reinterpret_cast<const char*>(&head), sizeof head);
         if (head.nbytes) out_.append(static_cast<const char*>(body), head.nbytes);
         return true;
     }
-    bool has_more_to_say() const { return !out_.empty(); }
-    // False: the connection is over.
+    bool has_unsent() const { return !out_.empty(); }
+    // Sends as much as the socket accepts. Returns false if the connection has failed.
     bool flush() {
         while (!out_.empty()) {
             ssize_t sent = send(sock_, out_.data(), out_.size(), MSG_DONTWAIT | MSG_NOSIGNAL);
@@ -31,8 +32,8 @@ public:
         }
         return true;
     }
-    // Takes what has come. False: the connection is over.
-    bool listen() {
+    // Buffers the bytes available on the socket. Returns false if the connection has closed or failed.
+    bool receive() {
         char buffer[4096];
         while (true) {
             ssize_t got = recv(sock_, buffer, sizeof buffer, MSG_DONTWAIT);
@@ -40,23 +41,23 @@ public:
             if (got < 0 && errno == EINTR) continue;
             if (got < 0) return errno == EAGAIN;
             in_.append(buffer, static_cast<size_t>(got));
-            if (in_.size() > kMostWaiting) return true;  // the rest when these are heard
+            if (in_.size() > kMaxBufferedBytes) return true;  // Read the rest after these messages are parsed.
         }
     }
-    enum class Heard { message, nothing, nonsense };
+    enum class ParseResult { message, incomplete, malformed };
     template <typename Head>
-    Heard hear(Head& head, std::string& body) {
-        if (in_.size() < sizeof head) return Heard::nothing;
+    ParseResult parse(Head& head, std::string& body) {
+        if (in_.size() < sizeof head) return ParseResult::incomplete;
         memcpy(&head, in_.data(), sizeof head);
-        if (head.nbytes > kMostNoteBytes) return Heard::nonsense;
-        if (in_.size() < sizeof head + head.nbytes) return Heard::nothing;
+        if (head.nbytes > kMaxNoteBytes) return ParseResult::malformed;
+        if (in_.size() < sizeof head + head.nbytes) return ParseResult::incomplete;
         body.assign(in_, sizeof head, head.nbytes);
         in_.erase(0, sizeof head + head.nbytes);
-        return Heard::message;
+        return ParseResult::message;
     }
 
 private:
-    static constexpr size_t kMostWaiting = 256 << 10;
+    static constexpr size_t kMaxBufferedBytes = 256 << 10;
 
     int sock_;
     std::string in_, out_;

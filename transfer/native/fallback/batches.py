@@ -1,4 +1,4 @@
-"""The batches of one link: cut into slices, taken in turns, answered, completed. Pure."""
+"""Splits a link's batches into slices, schedules the slices and records their completion. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -9,34 +9,34 @@ from typing import NamedTuple
 
 import numpy as np
 
+from kvferry.transfer.native.fallback.copying import Words
+from kvferry.transfer.native.fallback.frames import SLICE_BYTES, SLICE_EXTENTS, MalformedError
+from kvferry.transfer.native.fallback.memory import Region
+from kvferry.transfer.native.fallback.ring import OP_SLOTS
 from kvferry.transfer.native.status import Status, TrafficNumber, Verb
-from kvferry.transfer.native.twin.copying import Words
-from kvferry.transfer.native.twin.frames import SLICE_BYTES, SLICE_EXTENTS, MalformedError
-from kvferry.transfer.native.twin.memory import Region
-from kvferry.transfer.native.twin.ring import OP_SLOTS
 
 __all__ = ["Batch", "Batches", "Completion", "Job", "overlap"]
 
-_MOST_BATCHES = 1024
-_MOST_EXTENTS = 1 << 20
-_LOWER_TURN = 16
-"""Of so many slices one is taken from the classes below the first..."""
-_LOWEST_TURN = 4 * _LOWER_TURN
-"""...and of so many one from the lowest, so that each class has its share however busy the others are: 60, 3 and 1 of 64."""
+_MAX_BATCHES = 1024
+_MAX_EXTENTS = 1 << 20
+_LOWER_CLASS_PERIOD = 16
+"""Every 16th slice comes from a lower traffic class, so that no class starves."""
+_LOWEST_CLASS_PERIOD = 4 * _LOWER_CLASS_PERIOD
+"""Every 64th slice comes from the lowest class. Under full load the classes get 60, 3 and 1 of every 64 slices."""
 
 Completion = tuple[int, Status, int, float]
-"""Batch, how it ended, bytes moved (where all were), seconds since it was submitted."""
+"""(batch ID, status, bytes transferred or 0 on failure, seconds since submission)."""
 
 
 def overlap(offsets: Words, lengths: Words) -> bool:
-    """Whether two of the extents, none of them empty, share a byte."""
+    """Return whether any two of the extents overlap. All extents must be non-empty."""
     order = np.argsort(offsets, kind="stable")
     starts, ends = offsets[order], (offsets + lengths)[order]
     return bool((starts[1:] < ends[:-1]).any())
 
 
 class Batch:
-    """One submit. Extents are not empty; long ones are cut here."""
+    """The non-empty extents of one ``Link.submit`` call, split into slices, and their progress."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class Batch:
         self.deadline = deadline
         self.begun = begun
         self.nbytes = int(lengths.sum())
-        self._local, self._remote, self._lengths = _cut(local_offsets, remote_offsets, lengths)
+        self._local, self._remote, self._lengths = _split_extents(local_offsets, remote_offsets, lengths)
         self._bounds = _bounds(self._lengths)
         self.op = 0
         self.next = 0
@@ -88,7 +88,7 @@ class Batch:
         return not self.complete and self.failed is Status.OK and (self.next < self.slices or bool(self.again))
 
     def extents(self, number: int) -> tuple[Words, Words, Words]:
-        """Local offsets, remote offsets and lengths of a slice."""
+        """Return the local offsets, remote offsets and lengths of slice ``number``."""
         rows = slice(self._bounds[number], self._bounds[number + 1])
         return self._local[rows], self._remote[rows], self._lengths[rows]
 
@@ -97,25 +97,25 @@ class Batch:
 
 
 class Job(NamedTuple):
-    """A slice to move."""
+    """One slice of a batch to transfer."""
 
     batch: Batch
     slice: int
 
 
 class Batches:
-    """``told`` is called with each batch that completes."""
+    """The batch queue of one link. The ``told`` callback receives each batch as it completes."""
 
     def __init__(self, told: Callable[[Batch], None]) -> None:
-        self._told = told
+        self._on_complete = told
         self._by_number: dict[int, Batch] = {}
         self._by_op: dict[int, Batch] = {}
-        self._turns: tuple[deque[Batch], ...] = tuple(deque() for _ in TrafficNumber)
-        self._on_way: set[tuple[int, int]] = set()
+        self._queues: tuple[deque[Batch], ...] = tuple(deque() for _ in TrafficNumber)
+        self._in_flight: set[tuple[int, int]] = set()
         self._slots: set[int] = set()
         self._next_op = 1
-        self._taken = 0
-        self._extents = 0
+        self._num_taken = 0
+        self._num_extents = 0
         self._completions: list[Completion] = []
 
     @property
@@ -131,93 +131,93 @@ class Batches:
         return taken
 
     def add(self, batch: Batch) -> Status:
-        """OK; BUSY, with nothing taken, at the bounds. Raises ValueError where its number is under way."""
+        """Queue a batch and return OK, or return BUSY if the queue is full. Raises ValueError if its ID is in use."""
         if batch.number in self._by_number:
-            raise ValueError(f"a batch {batch.number} is under way")
-        if self._by_number and (len(self._by_number) >= _MOST_BATCHES or self._extents + batch.count > _MOST_EXTENTS):
+            raise ValueError(f"batch {batch.number} is already in flight")
+        if self._by_number and (len(self._by_number) >= _MAX_BATCHES or self._num_extents + batch.count > _MAX_EXTENTS):
             return Status.BUSY
         self._by_number[batch.number] = batch
-        self._extents += batch.count
+        self._num_extents += batch.count
         batch.local.users += 1
         if batch.deadline <= batch.begun:
             self._complete(batch, Status.DEADLINE, batch.begun)
         elif batch.slices:
-            self._turns[batch.traffic].append(batch)
+            self._queues[batch.traffic].append(batch)
         else:
             self._complete(batch, Status.OK, batch.begun)
         return Status.OK
 
     def take(self, may: Callable[[Batch], bool] = lambda batch: True) -> Job | None:
-        """The next slice in turn of a batch that ``may`` go on, now on its way."""
-        self._taken += 1
-        first = 2 if self._taken % _LOWEST_TURN == 0 else 1 if self._taken % _LOWER_TURN == 0 else 0
-        for turns in (*self._turns[first:], *reversed(self._turns[:first])):
-            for _ in range(len(turns)):
-                batch = turns.popleft()
+        """Return the next scheduled slice among the batches that satisfy ``may`` and mark it in flight, or return None."""
+        self._num_taken += 1
+        first = 2 if self._num_taken % _LOWEST_CLASS_PERIOD == 0 else 1 if self._num_taken % _LOWER_CLASS_PERIOD == 0 else 0
+        for queue in (*self._queues[first:], *reversed(self._queues[:first])):
+            for _ in range(len(queue)):
+                batch = queue.popleft()
                 if not batch.has_slices:
                     continue
-                if not may(batch) or not (batch.op or self._start(batch)):
-                    turns.append(batch)
+                if not may(batch) or not (batch.op or self._assign_op(batch)):
+                    queue.append(batch)
                     continue
                 number = batch.again.popleft() if batch.again else batch.next
                 batch.next = max(batch.next, number + 1)
                 batch.on_way += 1
-                self._on_way.add((batch.op, number))
+                self._in_flight.add((batch.op, number))
                 if batch.has_slices:
-                    turns.append(batch)
+                    queue.append(batch)
                 return Job(batch, number)
         return None
 
     def has_slices(self, may: Callable[[Batch], bool]) -> bool:
-        return any(batch.has_slices and may(batch) for turns in self._turns for batch in turns)
+        return any(batch.has_slices and may(batch) for queue in self._queues for batch in queue)
 
     def put_back(self, job: Job, now: float) -> None:
-        """A slice that did not go after all, or whose stream broke. Taken again, unless its batch is over."""
+        """Requeue a slice that was not sent or whose stream failed. It is retried unless its batch has ended."""
         batch = job.batch
-        waits = batch.has_slices
-        self._off_way(job)
+        was_queued = batch.has_slices
+        self._clear_in_flight(job)
         batch.again.appendleft(job.slice)
-        if batch.has_slices and not waits:
-            self._turns[batch.traffic].appendleft(batch)
-        self._settle(batch, now)
+        if batch.has_slices and not was_queued:
+            self._queues[batch.traffic].appendleft(batch)
+        self._complete_if_done(batch, now)
 
     def of(self, op: int, number: int) -> Batch:
-        """Whose slice, of those on their way. Raises MalformedError where it is none."""
-        if (op, number) not in self._on_way:
-            raise MalformedError(f"a reply about slice {number} of {op}, which is not on its way")
+        """Return the batch that owns slice ``number`` of ``op``. Raises MalformedError if that slice is not in flight."""
+        if (op, number) not in self._in_flight:
+            raise MalformedError(f"received a reply for slice {number} of batch {op}, which is not in flight")
         return self._by_op[op]
 
     def answer(self, op: int, number: int, status: Status, now: float) -> Batch:
-        """A slice is done with. Raises MalformedError where it is not on its way."""
+        """Record a slice's result and return its batch. Raises MalformedError if the slice is not in flight."""
         batch = self.of(op, number)
-        self._off_way(Job(batch, number))
+        self._clear_in_flight(Job(batch, number))
         batch.answered += 1
         if batch.failed is Status.OK:
             batch.failed = status
-        self._settle(batch, now)
+        self._complete_if_done(batch, now)
         return batch
 
     def give_up(self, number: int, status: Status, now: float) -> Batch | None:
-        """Complete it with ``status`` now. None where it is not under way."""
+        """Abort a batch, completing it with ``status`` immediately. Return it, or None if it is not pending."""
         batch = self._by_number.get(number)
         if batch is not None:
             self._complete(batch, status, now)
-            self._forget(batch)
+            self._release_op(batch)
         return batch
 
     def expired(self, now: float) -> list[int]:
         return [number for number, batch in self._by_number.items() if batch.deadline <= now]
 
     def lose(self, status: Status, now: float) -> None:
-        """No answer comes any more: all complete."""
+        """Complete every pending batch with ``status``, because no more replies can arrive."""
         for batch in list(self._by_number.values()):
             self._complete(batch, status, now)
         self._by_op.clear()
-        self._on_way.clear()
+        self._in_flight.clear()
         self._slots.clear()
 
-    def _start(self, batch: Batch) -> bool:
-        """Give it a number for the wire, whose slot is free: then no two that can be cancelled share a slot."""
+    def _assign_op(self, batch: Batch) -> bool:
+        """Assign a wire ID with a free slot, so that batches never share a cancellation slot. Return False if none is free."""
         if len(self._slots) == OP_SLOTS:
             return False
         while self._next_op % OP_SLOTS in self._slots:
@@ -228,21 +228,21 @@ class Batches:
         self._by_op[batch.op] = batch
         return True
 
-    def _off_way(self, job: Job) -> None:
+    def _clear_in_flight(self, job: Job) -> None:
         job.batch.on_way -= 1
-        self._on_way.discard((job.batch.op, job.slice))
+        self._in_flight.discard((job.batch.op, job.slice))
 
-    def _settle(self, batch: Batch, now: float) -> None:
+    def _complete_if_done(self, batch: Batch, now: float) -> None:
         if not batch.complete:
             if batch.failed is not Status.OK:
                 if not batch.on_way:
                     self._complete(batch, batch.failed, now)
             elif batch.answered == batch.slices:
                 self._complete(batch, Status.OK, now)
-        self._forget(batch)
+        self._release_op(batch)
 
-    def _forget(self, batch: Batch) -> None:
-        """Its number on the wire, when no answer can speak of it any more."""
+    def _release_op(self, batch: Batch) -> None:
+        """Free the batch's wire ID once no reply can refer to it."""
         if batch.complete and not batch.on_way and self._by_op.pop(batch.op, None) is not None:
             self._slots.discard(batch.op % OP_SLOTS)
 
@@ -250,14 +250,14 @@ class Batches:
         batch.complete = True
         batch.local.users -= 1
         del self._by_number[batch.number]
-        self._extents -= batch.count
+        self._num_extents -= batch.count
         moved = batch.nbytes if status is Status.OK else 0
         self._completions.append((batch.number, status, moved, max(0.0, now - batch.begun)))
-        self._told(batch)
+        self._on_complete(batch)
 
 
-def _cut(local: Words, remote: Words, lengths: Words) -> tuple[Words, Words, Words]:
-    """The extents with those longer than a slice in pieces."""
+def _split_extents(local: Words, remote: Words, lengths: Words) -> tuple[Words, Words, Words]:
+    """Split extents that are longer than one slice."""
     if not len(lengths) or int(lengths.max()) <= SLICE_BYTES:
         return local, remote, lengths
     piece = np.uint64(SLICE_BYTES)
@@ -272,7 +272,7 @@ def _cut(local: Words, remote: Words, lengths: Words) -> tuple[Words, Words, Wor
 
 
 def _bounds(lengths: Words) -> list[int]:
-    """Where slices begin, and the end."""
+    """Return the index of each slice's first extent, followed by the number of extents."""
     ends = np.cumsum(lengths.astype(np.int64))
     bounds = [0]
     while bounds[-1] < len(lengths):

@@ -1,15 +1,15 @@
-"""One peer that writes to us or reads from us, whatever carries it: what it may, what has landed, how it ends."""
+"""Transport-independent state of an inbound link: admits writes, tracks their arrival and reports disconnection."""
 
 from __future__ import annotations
 
 import numpy as np
 
+from kvferry.transfer.native.fallback.arrivals import Arrivals
+from kvferry.transfer.native.fallback.copying import Words, hold
+from kvferry.transfer.native.fallback.frames import Command, MalformedError
+from kvferry.transfer.native.fallback.hub import Hub, event
+from kvferry.transfer.native.fallback.windows import Window
 from kvferry.transfer.native.status import EventKind, Status
-from kvferry.transfer.native.twin.arrivals import Arrivals
-from kvferry.transfer.native.twin.copying import Words, hold
-from kvferry.transfer.native.twin.frames import Command, MalformedError
-from kvferry.transfer.native.twin.hub import Hub, event
-from kvferry.transfer.native.twin.windows import Window
 
 __all__ = ["ServedLink", "columns"]
 
@@ -17,35 +17,41 @@ _PRUNE_AT = 256
 
 
 def columns(body: bytes | bytearray, command: Command, width: int) -> list[Words]:
-    """The descriptors after ``command``, one array a field; the last is the lengths.
+    """Parse the extents that follow ``command`` into ``width`` arrays, one per field. The last holds the lengths.
 
-    Raises MalformedError where they are not there or do not add up to what the command says.
+    Raises:
+        MalformedError: ``body`` is too short, or the lengths do not add up to ``command.nbytes``.
     """
     if len(body) < 8 * width * command.count:
-        raise MalformedError(f"{command.count} extents in {len(body)} bytes")
+        raise MalformedError(f"a command body of {len(body)} bytes is too short for {command.count} extents")
     table = np.frombuffer(body, dtype=np.uint64, count=width * command.count).reshape(-1, width)
     lengths = table[:, -1]
-    # Each is at most the sum, which is small, so adding them cannot overflow.
+    # Checking the maximum first ensures that the sum cannot overflow.
     if (len(lengths) and int(lengths.max()) > command.nbytes) or int(lengths.sum()) != command.nbytes:
-        raise MalformedError(f"extents that are not {command.nbytes} bytes")
+        raise MalformedError(f"extent lengths do not add up to the declared {command.nbytes} bytes")
     return [np.ascontiguousarray(table[:, field]) for field in range(width)]
 
 
 class ServedLink:
-    """What both paths share. All under the hub's lock."""
+    """Base class for the target side of shared-memory and TCP links. All methods require the hub's lock."""
 
     def __init__(self, hub: Hub, number: int) -> None:
         self.hub = hub
         self.number = number
         self.ended = False
         self._arrivals = Arrivals()
-        self._touched: dict[int, int] = {}
+        self._written_windows: dict[int, int] = {}
         self._prune_at = _PRUNE_AT
 
     def admit(self, command: Command, to: Words, lengths: Words) -> Window | Status:
-        """The window that a slice may now be placed in, or how to answer it; OK where it has been placed before.
+        """Check a write slice, with destination offsets ``to``, against its region and window.
 
-        Raises MalformedError. What is admitted ends with :meth:`finish`.
+        Returns:
+            The window if the slice may be stored, in which case call :meth:`finish` afterwards. Otherwise the status to reply
+                with, which is OK for a duplicate.
+
+        Raises:
+            MalformedError: The slice is inconsistent with its batch.
         """
         known = self.known(command)
         if known is not None:
@@ -55,15 +61,15 @@ class ServedLink:
             self.hub.refused[window] += 1
             self._arrivals.refused(command, window)
             return window
-        self._touch(command.window, command.epoch)
+        self._track_window(command.window, command.epoch)
         return window
 
     def known(self, command: Command) -> Status | None:
-        """How to answer a slice that is not to be placed, or not any more; None where it is. Raises MalformedError."""
+        """Return the reply status if the slice is a duplicate or its batch has failed, else None. Raises MalformedError."""
         return self._arrivals.begin(command)
 
     def finish(self, command: Command, status: Status) -> None:
-        """The slice is placed whole, or it is not. The last one of a batch makes it an arrival."""
+        """Record an admitted slice's result, and emit ARRIVED if it completes its batch."""
         if status is not Status.OK:
             self._arrivals.refused(command, status)
             return
@@ -75,12 +81,12 @@ class ServedLink:
         self.hub.tell(event(EventKind.NOTE, self.number, data=data))
 
     def tell_end(self, status: Status, why: str) -> None:
-        """Once: of the windows that may have been left half written, and of the end."""
+        """Emit PEER_LOST for each open window that may be partly written, then LINK_ENDED. Call this only once."""
         self.ended = True
-        for window, epoch in self._touched.items():
+        for window, epoch in self._written_windows.items():
             if self.hub.windows.epoch(window) == epoch:
                 self.hub.tell(event(EventKind.PEER_LOST, self.number, window, epoch, status=status))
-        self._touched.clear()
+        self._written_windows.clear()
         self.hub.tell(event(EventKind.LINK_ENDED, self.number, status=status, data=why.encode()))
 
     def _find(self, command: Command, to: Words, lengths: Words) -> Window | Status:
@@ -94,9 +100,11 @@ class ServedLink:
             return window
         return Status.OUTSIDE_WINDOW
 
-    def _touch(self, window: int, epoch: int) -> None:
-        self._touched[window] = epoch
-        if len(self._touched) >= self._prune_at:
+    def _track_window(self, window: int, epoch: int) -> None:
+        self._written_windows[window] = epoch
+        if len(self._written_windows) >= self._prune_at:
             live = self.hub.windows
-            self._touched = {number: epoch for number, epoch in self._touched.items() if live.epoch(number) == epoch}
-            self._prune_at = 2 * len(self._touched) + _PRUNE_AT
+            self._written_windows = {
+                number: epoch for number, epoch in self._written_windows.items() if live.epoch(number) == epoch
+            }
+            self._prune_at = 2 * len(self._written_windows) + _PRUNE_AT

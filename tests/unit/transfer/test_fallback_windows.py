@@ -1,4 +1,4 @@
-"""The twin's set of bytes of a window, and what it remembers of batches that land."""
+"""The fallback's set of bytes of a window, and what it remembers of batches that land."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry.transfer.native.fallback.arrivals import Arrivals
+from kvferry.transfer.native.fallback.frames import Command, Kind, MalformedError
+from kvferry.transfer.native.fallback.windows import ByteSet
 from kvferry.transfer.native.status import Status
-from kvferry.transfer.native.twin.arrivals import Arrivals
-from kvferry.transfer.native.twin.frames import Command, Kind, MalformedError
-from kvferry.transfer.native.twin.windows import ByteSet
 
 EXTENTS = st.lists(st.tuples(st.integers(0, 60), st.integers(0, 20)), max_size=8)
 

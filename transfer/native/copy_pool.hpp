@@ -1,4 +1,4 @@
-// Threads that take slices of a copy when a core is idle. Whoever has work offers parts of it and does the rest itself.
+// A thread pool that assists with large copies. The submitter offers work to the pool and keeps copying itself.
 #pragma once
 #include <condition_variable>
 #include <deque>
@@ -8,31 +8,31 @@
 #include <thread>
 #include <vector>
 
-#include "cores.hpp"
+#include "cpu_placement.hpp"
 
 namespace kvferry {
 
-class Helpers {
+class CopyPool {
 public:
-    explicit Helpers(unsigned threads) : threads_wanted_(threads) {}
-    ~Helpers() { stop(); }
+    explicit CopyPool(unsigned threads) : max_threads_(threads) {}
+    ~CopyPool() { stop(); }
 
-    // True: a helper will run it soon. False: all have enough to do.
+    // Queues a task. Returns false if the pool is saturated, stopped or has no threads.
     bool offer(std::function<void()> task) {
         std::unique_lock lock(mutex_);
-        // One running and one waiting for each: enough that none waits for work, few enough that none is waited for long.
-        if (stopped_ || !threads_wanted_ || waiting_.size() + running_ >= 2 * threads_wanted_) return false;
-        if (threads_.size() < threads_wanted_ && waiting_.size() + running_ >= threads_.size()) {
+        // One running and one queued task per thread keeps the threads busy and the queueing delay short.
+        if (stopped_ || !max_threads_ || waiting_.size() + running_ >= 2 * max_threads_) return false;
+        if (threads_.size() < max_threads_ && waiting_.size() + running_ >= threads_.size()) {
             try {
                 threads_.emplace_back([this] { run(); });
-            } catch (const std::system_error&) {  // no more threads for now
+            } catch (const std::system_error&) {  // The thread limit is reached.
                 return false;
             }
         }
-        waiting_.push_back({std::move(task), core_here()});
+        waiting_.push_back({std::move(task), current_cpu()});
         changed_.notify_one();
         lock.unlock();
-        sched_yield();  // a helper that was woken on this core gets to leave it
+        sched_yield();  // Let a pool thread that woke on this CPU run long enough to migrate.
         return true;
     }
     void stop() {
@@ -48,20 +48,20 @@ public:
 private:
     struct Offer {
         std::function<void()> task;
-        uint32_t core;  // of who offered it, and goes on working there
+        uint32_t cpu;  // The CPU on which the submitter keeps copying.
     };
 
     void run() {
-        Parting parting;
+        CpuMigrator migrator;
         std::unique_lock lock(mutex_);
         while (true) {
             changed_.wait(lock, [&] { return stopped_ || !waiting_.empty(); });
             if (waiting_.empty()) return;
-            auto [task, core] = std::move(waiting_.front());
+            auto [task, cpu] = std::move(waiting_.front());
             waiting_.pop_front();
             ++running_;
             lock.unlock();
-            parting.leave(core);
+            migrator.avoid(cpu);
             task();
             task = nullptr;
             lock.lock();
@@ -74,7 +74,7 @@ private:
     std::deque<Offer> waiting_;
     std::vector<std::thread> threads_;
     size_t running_ = 0;
-    size_t threads_wanted_;
+    size_t max_threads_;
     bool stopped_ = false;
 };
 

@@ -1,0 +1,16 @@
+"""The pure-Python fallback for the native core. It has the same API, protocol and validation, but is much slower.
+
+Each endpoint has one lock and one I/O thread, which works in short steps while holding the lock. No transfer can therefore
+modify memory while another thread holds it. Closing a window, cancelling a batch, ending a link and deregistering a region
+all rely on this.
+"""
+
+from __future__ import annotations
+
+from kvferry.transfer.native.fallback.copying import checksums, copy
+from kvferry.transfer.native.fallback.doorbell import Doorbell, create_doorbell
+from kvferry.transfer.native.fallback.endpoint import Endpoint
+from kvferry.transfer.native.fallback.link import Link
+from kvferry.transfer.native.fallback.ring import create_ring
+
+__all__ = ["Doorbell", "Endpoint", "Link", "checksums", "copy", "create_doorbell", "create_ring"]

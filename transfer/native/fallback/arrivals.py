@@ -1,0 +1,103 @@
+"""Tracks which slices of a link's WRITE batches have arrived. Performs no I/O.
+
+After a stream fails, the initiator may retransmit slices that already arrived, so they are deduplicated by op and index. A
+bounded history suffices: the initiator reuses an op slot only once its previous batch is fully acknowledged, and a lagging
+stream cannot hold much older slices.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvferry.transfer.native.fallback.frames import Command, MalformedError
+from kvferry.transfer.native.fallback.ring import OP_SLOTS
+from kvferry.transfer.native.status import Status
+
+__all__ = ["Arrivals"]
+
+_HISTORY_SIZE = 16 * OP_SLOTS
+
+_MAX_BITMAP_BYTES = 64 << 20
+
+
+@dataclass(slots=True)
+class _BatchProgress:
+    """Progress of one batch. ``seen`` has one bit per slice and is freed when the batch completes or fails."""
+
+    op: int
+    identity: tuple[int, int, int, bytes]
+    num_missing: int
+    seen: bytearray
+    nbytes: int = 0
+    failed: Status = Status.OK
+
+
+def _identity(command: Command) -> tuple[int, int, int, bytes]:
+    return command.slices, command.window, command.epoch, command.tag
+
+
+class Arrivals:
+    """Slice tracker for one link. Call :meth:`begin` for every WRITE command and :meth:`landed` once its payload is stored."""
+
+    def __init__(self) -> None:
+        self._batches: dict[int, _BatchProgress] = {}  # Keyed by op modulo _HISTORY_SIZE.
+        self._bitmap_bytes = 0
+
+    def begin(self, command: Command) -> Status | None:
+        """Return None if the slice should be stored, or else the status to reply with (OK for a duplicate).
+
+        Raises:
+            MalformedError: The slices of a batch disagree, or too many slices are in flight.
+        """
+        identity = _identity(command)
+        slot = command.op % _HISTORY_SIZE
+        progress = self._batches.get(slot)
+        if progress is not None and progress.op > command.op:
+            return Status.OK  # A late duplicate from a batch that was acknowledged long ago.
+        if progress is None or progress.op != command.op:
+            if progress is not None:
+                self._free_bitmap(progress)
+            progress = _BatchProgress(command.op, identity, command.slices, bytearray(-(-command.slices // 8)))
+            self._bitmap_bytes += len(progress.seen)
+            if self._bitmap_bytes > _MAX_BITMAP_BYTES:
+                raise MalformedError("the initiator has too many slices in flight")
+            self._batches[slot] = progress
+        elif progress.identity != identity:
+            raise MalformedError(f"slices of batch {command.op} disagree on window, epoch, tag or slice count")
+        if progress.failed is not Status.OK:
+            return progress.failed
+        if not progress.num_missing or progress.seen[command.slice // 8] >> command.slice % 8 & 1:
+            return Status.OK
+        return None
+
+    def landed(self, command: Command) -> int | None:
+        """Record a stored slice. Return the batch's size in bytes if this completes it, otherwise None."""
+        progress = self._find(command)
+        if progress is None or not progress.num_missing or progress.failed is not Status.OK:
+            return None
+        byte, bit = divmod(command.slice, 8)
+        if progress.seen[byte] >> bit & 1:  # Two streams delivered the same slice concurrently.
+            return None
+        progress.seen[byte] |= 1 << bit
+        progress.num_missing -= 1
+        progress.nbytes += command.nbytes
+        if progress.num_missing:
+            return None
+        self._free_bitmap(progress)
+        return progress.nbytes
+
+    def refused(self, command: Command, status: Status) -> None:
+        """Record a failed slice. The rest of its batch is then rejected with the same status."""
+        progress = self._find(command)
+        if progress is not None and progress.num_missing:
+            progress.failed = status
+            self._free_bitmap(progress)
+
+    def _find(self, command: Command) -> _BatchProgress | None:
+        """Return the state of the command's batch, or None if another batch has taken its slot."""
+        progress = self._batches.get(command.op % _HISTORY_SIZE)
+        return progress if progress is not None and (progress.op, progress.identity) == (command.op, _identity(command)) else None
+
+    def _free_bitmap(self, progress: _BatchProgress) -> None:
+        self._bitmap_bytes -= len(progress.seen)
+        progress.seen = bytearray()

@@ -1,0 +1,200 @@
+"""The shared-memory announcement ring in pure Python. ``doorbell.hpp`` specifies the format.
+
+An aligned store through a memoryview is a single machine store, and x86-64 keeps stores in order. On other architectures only
+the native core guarantees ordering. The consumer sleeps in short intervals, so a lost wake-up delays it by at most one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import mmap
+import os
+import select
+import struct
+import threading
+import time
+import weakref
+
+__all__ = ["DEFAULT_CAPACITY", "Doorbell", "create_doorbell"]
+
+DEFAULT_CAPACITY = 1 << 14
+
+_MAGIC = int.from_bytes(b"KVFBELL1", "little")
+_VERSION = 1
+_MAX_CAPACITY = 1 << 24
+_HEADER_BYTES = 4096
+_PREAMBLE = struct.Struct("<QII")  # magic, version, capacity
+_HEAD, _TAIL, _SLEEPING = 64, 128, 192  # Byte offsets in the header.
+_RECORD = struct.Struct("<QIIIIII")
+_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
+_MAX_SLEEP_SECONDS = 0.1
+# As in the core, the consumer polls for a while after each announcement, which spares the producer a wake-up.
+_LINGER_SECONDS = 2e-3
+_POLL_SECONDS = 200e-6
+_UINT64_MASK = (1 << 64) - 1
+
+
+def create_doorbell(capacity: int = DEFAULT_CAPACITY) -> tuple[int, int]:
+    """Create a ring for ``capacity`` announcements and return its memfd and eventfd, which the caller must close.
+
+    Raises:
+        ValueError: ``capacity`` is not a power of two up to 2**24.
+        OSError: The memory or a descriptor could not be allocated.
+    """
+    if not _is_valid_capacity(capacity):
+        raise ValueError("doorbell capacity must be a power of two up to 2^24")
+    ring_fd = os.memfd_create("kvferry-doorbell", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        os.ftruncate(ring_fd, _segment_bytes(capacity))
+        os.posix_fallocate(ring_fd, 0, _segment_bytes(capacity))
+        os.pwrite(ring_fd, _PREAMBLE.pack(_MAGIC, _VERSION, capacity), 0)
+        fcntl.fcntl(ring_fd, fcntl.F_ADD_SEALS, _SEALS)
+        return ring_fd, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+    except OSError:
+        os.close(ring_fd)
+        raise
+
+
+class Doorbell:
+    """One end of a single-producer, single-consumer announcement ring. The caller keeps ownership of both descriptors.
+
+    Raises:
+        ValueError: ``ring_fd`` is not a sealed memfd that holds a ring of this version.
+    """
+
+    def __init__(self, ring_fd: int, event_fd: int) -> None:
+        try:
+            sealed = fcntl.fcntl(ring_fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK
+        except OSError:
+            sealed = 0
+        if not sealed:
+            raise ValueError("the doorbell descriptor must be a sealed memfd")
+        start = os.pread(ring_fd, _PREAMBLE.size, 0)
+        magic, version, capacity = _PREAMBLE.unpack(start) if len(start) == _PREAMBLE.size else (0, 0, 0)
+        if (magic, version) != (_MAGIC, _VERSION) or not _is_valid_capacity(capacity):
+            raise ValueError("the doorbell memfd holds no ring with a supported version and size")
+        if os.fstat(ring_fd).st_size != _segment_bytes(capacity):
+            raise ValueError("the doorbell memfd holds no ring with a supported version and size")
+        mapping = mmap.mmap(ring_fd, _segment_bytes(capacity), mmap.MAP_SHARED | mmap.MAP_POPULATE)
+        self._memory = memoryview(mapping)
+        self._head_word = self._memory[_HEAD : _HEAD + 8].cast("Q")
+        self._tail_word = self._memory[_TAIL : _TAIL + 8].cast("Q")
+        self._sleeping_word = self._memory[_SLEEPING : _SLEEPING + 4].cast("I")
+        self._event = os.dup(event_fd)
+        weakref.finalize(self, os.close, self._event).atexit = False
+        # A private eventfd, because the producer could fill the shared one.
+        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        weakref.finalize(self, os.close, self._wake).atexit = False
+        self._capacity: int = capacity
+        # Authoritative positions. Each side publishes its own but never reads it back, as the peer can overwrite it.
+        self._head = self._head_word[0]
+        self._tail = self._tail_word[0]
+        self._last_received = float("-inf")  # When drain() last returned announcements.
+        self._woken = False
+        self._fence = threading.Lock()
+
+    @property
+    def capacity(self) -> int:
+        """The maximum number of announcements that the ring holds."""
+        return self._capacity
+
+    def ring(self, push: int, first_layer: int, layers: int, first_token: int, tokens: int, kind: int) -> bool:
+        """Append an announcement without blocking. Return False if the ring is full."""
+        head = self._head
+        # A corrupt tail beyond the head wraps the difference, so the ring appears full and nothing is overwritten.
+        if (head - self._tail_word[0]) & _UINT64_MASK >= self._capacity:
+            return False
+        offset = _HEADER_BYTES + (head & (self._capacity - 1)) * _RECORD.size
+        _RECORD.pack_into(self._memory, offset, push, first_layer, layers, first_token, tokens, kind, 0)
+        self._head = head = (head + 1) & _UINT64_MASK
+        self._head_word[0] = head
+        self._full_fence()
+        if self._sleeping_word[0]:
+            # Clearing the flag spares the rest of a burst the system call. The consumer sets it before its next wait.
+            self._sleeping_word[0] = 0
+            _signal_event(self._event)
+        return True
+
+    def drain(self, seconds: float) -> bytes:
+        """Return pending announcements in order, 32 bytes each, waiting up to ``seconds`` if there are none.
+
+        Raises:
+            RuntimeError: The producer has corrupted the head position. The ring is then unusable.
+        """
+        taken = self._take()
+        if taken:
+            return taken
+        until = time.monotonic() + seconds
+        while True:
+            now = time.monotonic()
+            lingers = now - self._last_received < _LINGER_SECONDS
+            if not lingers:
+                self._sleeping_word[0] = 1
+                self._full_fence()
+            taken = self._take()
+            if taken or self._woken or now >= until:
+                break
+            if lingers:
+                time.sleep(min(until - now, _POLL_SECONDS))
+            else:
+                self._sleep(min(until - now, _MAX_SLEEP_SECONDS))
+        self._woken = False
+        self._sleeping_word[0] = 0
+        return taken
+
+    def wake(self) -> None:
+        """Interrupt the current or next wait in :meth:`drain`. Any thread of the consumer process may call this."""
+        self._woken = True
+        _signal_event(self._wake)
+
+    def _sleep(self, seconds: float) -> None:
+        poll = select.poll()
+        for event in (self._event, self._wake):
+            poll.register(event, select.POLLIN)
+        for event, _ in poll.poll(seconds * 1e3):
+            _clear_event(event)
+
+    def _take(self) -> bytes:
+        available = (self._head_word[0] - self._tail) & _UINT64_MASK
+        if available > self._capacity:
+            raise RuntimeError("corrupt doorbell: the ring's head is out of range")
+        if not available:
+            return b""
+        start = self._tail & (self._capacity - 1)
+        before_end = min(available, self._capacity - start)
+        taken = self._slots(start, before_end) + self._slots(0, available - before_end)
+        self._last_received = time.monotonic()
+        self._tail = (self._tail + available) & _UINT64_MASK
+        self._tail_word[0] = self._tail
+        return taken
+
+    def _slots(self, start: int, count: int) -> bytes:
+        offset = _HEADER_BYTES + start * _RECORD.size
+        return bytes(self._memory[offset : offset + count * _RECORD.size])
+
+    def _full_fence(self) -> None:
+        """Order earlier stores before later loads, using the atomic instruction in a lock acquisition."""
+        self._fence.acquire()
+        self._fence.release()
+
+
+def _is_valid_capacity(capacity: int) -> bool:
+    return 0 < capacity <= _MAX_CAPACITY and capacity & (capacity - 1) == 0
+
+
+def _segment_bytes(capacity: int) -> int:
+    return _HEADER_BYTES + capacity * _RECORD.size
+
+
+def _signal_event(event: int) -> None:
+    try:
+        os.eventfd_write(event, 1)
+    except BlockingIOError:
+        return  # A full eventfd is already signaled.
+
+
+def _clear_event(event: int) -> None:
+    try:
+        os.eventfd_read(event)
+    except BlockingIOError:
+        return  # The eventfd was not signaled.
