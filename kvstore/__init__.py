@@ -1,1 +1,1 @@
-"""Which bytes exist and who holds them: the arena, the block pool, the directory, and the daemon that serves them."""
+"""KV block storage: the shared-memory arena, block pool, cache tiers, cluster directory, and the daemon that serves them."""

@@ -1,7 +1,7 @@
-"""The arena: one run of shared memory in which a daemon's pool lies, and its passing to the worker, with its doorbell.
+"""Creates the arena, the shared memory that holds a daemon's pool, and passes it to the worker together with a doorbell.
 
-All of it is reserved when it is made, so that no later store can fail. It never has a name that outlives the call that
-makes it: the kernel frees it with the last process that has it open.
+All memory is reserved up front, so later writes cannot fail. The arena has no file name, so the kernel frees it when the last
+process closes it.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ __all__ = ["Arena", "ArenaKind", "AttachedMemory", "attach_arena", "create_arena
 
 log = logging.getLogger(__name__)
 
-# What the memory socket sends: magic, version, bytes of the arena, number of the attachment. With it go three descriptors:
-# the arena, the memory of the attachment's doorbell, its event.
+# The memory socket's message: magic, version, arena size in bytes, attachment number. It carries three descriptors: the arena,
+# the doorbell's ring buffer and the doorbell's eventfd.
 _MESSAGE = struct.Struct("<4sIQQ")
 _MAGIC = b"kvfm"
 _VERSION = 2
 _DESCRIPTORS = 3
 
 _SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
-_SHM = Path("/dev/shm")  # noqa: S108 - the machine's shared-memory mount, where only an unnamed file is made
-_MADV_POPULATE_WRITE = 23  # linux/mman.h, since Linux 5.14; Python's mmap does not name it
+_SHM = Path("/dev/shm")  # noqa: S108 - only unnamed files are created there
+_MADV_POPULATE_WRITE = 23  # From linux/mman.h (Linux 5.14). Python's mmap module lacks the constant.
 _TOUCH_BYTES = 64 << 20
-_HINT = "Ask for less with --pool-bytes"
+_HINT = "Reduce --pool-bytes"
 
 
 class ArenaKind(Enum):
-    """What the memory is."""
+    """The kind of memory that backs an arena."""
 
     MEMFD = "memfd"
     HUGE_MEMFD = "memfd of huge pages"
@@ -60,10 +60,10 @@ class ArenaKind(Enum):
 
 
 class Arena:
-    """Shared memory mapped into this process. ``array`` is all of it, uint8 and writable; ``fd`` passes it on."""
+    """Shared memory mapped into this process. ``array`` is a writable uint8 view, and ``fd`` can be sent to other processes."""
 
     def __init__(self, fd: int, size: int, kind: ArenaKind) -> None:
-        """Takes over ``fd``, which is closed when the mapping fails (OSError)."""
+        """Map ``fd`` and take ownership of it. If mapping fails, close it and raise OSError."""
         self.fd = fd
         self.size = size
         self.kind = kind
@@ -75,22 +75,22 @@ class Arena:
         self.array: npt.NDArray[np.uint8] = np.frombuffer(self._map, dtype=np.uint8)
 
     def touch(self) -> None:
-        """Map all pages, in huge ones where the kernel has them for shared memory that asks, so that no copy has to.
+        """Prefault the arena, with transparent huge pages if available, so that transfers incur no page faults.
 
-        Copies of scattered 4 KiB pages then take a fifth less of a core. What cannot be mapped now is mapped at its first use.
+        This saves a fifth of the CPU time for copying scattered 4 KiB pages. If it fails, pages are mapped on first use.
         """
         try:
             self._map.madvise(mmap.MADV_HUGEPAGE)
         except (AttributeError, OSError) as error:
             log.debug("no huge pages for the arena: %s", error)
         try:
-            for start in range(0, self.size, _TOUCH_BYTES):  # by parts, as signals wait for a call's end
+            for start in range(0, self.size, _TOUCH_BYTES):  # Chunked, because signal handlers run only between calls.
                 self._map.madvise(_MADV_POPULATE_WRITE, start, min(_TOUCH_BYTES, self.size - start))
         except OSError as error:
-            log.debug("the arena is not mapped beforehand: %s", error)
+            log.debug("cannot prefault the arena: %s", error)
 
     def close(self) -> None:
-        """Give the memory up. Views that are still held elsewhere keep the mapping until they go."""
+        """Release the arena. The mapping remains until all outstanding array views are gone."""
         if self.fd < 0:
             return
         os.close(self.fd)
@@ -99,13 +99,13 @@ class Arena:
         try:
             self._map.close()
         except BufferError:
-            log.debug("arena mapping stays while views of it are held")
-        del self._map  # or it would stay as long as this object
+            log.debug("the arena stays mapped until its remaining views are released")
+        del self._map  # Otherwise this object would keep the mapping alive.
 
 
 @dataclass(frozen=True, slots=True)
 class AttachedMemory:
-    """What a worker got: the arena, and the descriptors of its doorbell's ring and event, which it closes."""
+    """The arena and doorbell descriptors that a worker receives from its daemon. The worker must close them."""
 
     arena: Arena
     ring_fd: int
@@ -115,10 +115,12 @@ class AttachedMemory:
 def create_arena(pool_bytes: int, arena_dir: Path | None) -> Arena:
     """Reserve at least ``pool_bytes`` of shared memory, rounded up to whole pages.
 
-    Raises MemoryUnavailableError with the sizes asked and available, ConfigError for an ``arena_dir`` that is none.
+    Raises:
+        MemoryUnavailableError: There is not enough memory. The message gives the requested and available sizes.
+        ConfigError: The size is not positive, or ``arena_dir`` is not a writable directory.
     """
     if pool_bytes < 1:
-        raise ConfigError(f"an arena of {pool_bytes} bytes cannot be made", hint="Give --pool-bytes a size such as 1GiB.")
+        raise ConfigError(f"cannot create an arena of {pool_bytes} bytes", hint="Set --pool-bytes to a size such as 1GiB.")
     if arena_dir is not None:
         return _create_file(_rounded(pool_bytes, _mount_page(arena_dir)), arena_dir)
     huge = _try_huge(pool_bytes)
@@ -131,24 +133,26 @@ def create_arena(pool_bytes: int, arena_dir: Path | None) -> Arena:
     except OSError as error:
         if error.errno not in (errno.ENOSYS, errno.EPERM):
             raise _out_of_memory(size, str(error)) from error
-        log.warning("memfd_create is not allowed here (%s): the arena is an unnamed file in %s", error.strerror, _SHM)
+        log.warning("memfd_create is unavailable (%s); using an unnamed file in %s for the arena", error.strerror, _SHM)
         return _create_file(size, _SHM)
     return _reserve(fd, size, ArenaKind.MEMFD)
 
 
 def send_arena(client: socket.socket, arena: Arena, attachment: int, doorbell: tuple[int, int]) -> None:
-    """Pass the arena and an attachment's ``doorbell`` (ring, event) over a connected unix socket, to :func:`attach_arena`.
+    """Send the arena and the ``doorbell`` descriptors (ring buffer, eventfd) over a unix socket to :func:`attach_arena`.
 
-    Raises OSError when the client has gone.
+    Raises OSError if the client has disconnected.
     """
     socket.send_fds(client, [_MESSAGE.pack(_MAGIC, _VERSION, arena.size, attachment)], [arena.fd, *doorbell])
 
 
 def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: float) -> AttachedMemory:
-    """Map the arena of the daemon that listens on ``socket_path`` (its memory.sock), and take ``attachment``'s doorbell.
+    """Receive the arena and an attachment's doorbell from a daemon's memory.sock, and map the arena.
 
-    Raises PeerUnavailableError where nothing comes within ``timeout`` seconds or the attachment is another by now,
-    ProtocolError where what comes is not an arena of ``arena_bytes``.
+    Raises:
+        PeerUnavailableError: The daemon sent nothing within ``timeout`` seconds, or another worker has attached since.
+        ProtocolError: The response is not an arena of ``arena_bytes`` bytes.
+        MemoryUnavailableError: This process is out of file descriptors or address space.
     """
     where = Where(stage=Stage.ATTACH, peer=str(socket_path))
     try:
@@ -161,7 +165,7 @@ def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: 
             "the daemon's shared memory cannot be reached", where=where, why=str(error) or type(error).__name__
         ) from error
     try:
-        if flags & socket.MSG_CTRUNC:  # there was no room for the others
+        if flags & socket.MSG_CTRUNC:  # The kernel dropped descriptors because this process is at its limit.
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         _check(data, fds, arena_bytes, attachment, where)
         arena = Arena(fds.pop(0), arena_bytes, ArenaKind.ATTACHED)
@@ -175,43 +179,44 @@ def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: 
 
 
 def _check(data: bytes, fds: list[int], arena_bytes: int, attachment: int, where: Where) -> None:
-    """Raise what is wrong with the memory socket's message."""
+    """Validate the message and descriptors received from the memory socket."""
     if not data:
         raise PeerUnavailableError(
             "the daemon closed the memory socket",
             where=where,
-            why="it passes memory to its own user only, while a worker is attached",
+            why="it shares memory with processes of its own user only, and only while a worker is attached",
         )
     if len(data) != _MESSAGE.size or len(fds) != _DESCRIPTORS:
-        raise ProtocolError("the daemon sent no arena", where=where, why=f"{len(data)} bytes, {len(fds)} descriptors")
+        why = f"received {len(data)} bytes and {len(fds)} file descriptors"
+        raise ProtocolError("malformed response on the daemon's memory socket", where=where, why=why)
     magic, version, size, number = _MESSAGE.unpack(data)
     if (magic, version, size) != (_MAGIC, _VERSION, arena_bytes) or os.fstat(fds[0]).st_size < size:
         raise ProtocolError(
-            "the daemon sent another arena than it announced",
+            "the daemon's arena does not match its Attach response",
             where=where,
             why=f"{magic!r} version {version} of {size} bytes, expected {arena_bytes}",
-            hint="Are both of one version?",
+            hint="Check that the daemon and the worker run the same kvferry version.",
         )
     if number != attachment:
         raise PeerUnavailableError(
-            "another worker is attached by now", where=where, why=f"attachment {number}, expected {attachment}", hint="Retry."
+            "another worker has attached to the daemon", where=where, why=f"attachment {number}, expected {attachment}", hint="Retry."
         )
 
 
 def _try_huge(pool_bytes: int) -> Arena | None:
-    """The arena from the huge page pool, where that has enough."""
+    """Create the arena from the kernel's huge page pool, or return None if that is not possible."""
     pages = free_huge_pages()
     if not pages.free or not pages.page_bytes:
         return None
     size = _rounded(pool_bytes, pages.page_bytes)
     if size > pages.free * pages.page_bytes:
-        log.info("free huge pages hold %d of %d bytes: the arena takes normal pages", pages.free * pages.page_bytes, size)
+        log.info("free huge pages cover only %d of the arena's %d bytes; using normal pages", pages.free * pages.page_bytes, size)
         return None
     try:
         fd = os.memfd_create("kvferry-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING | os.MFD_HUGETLB)
         return _reserve(fd, size, ArenaKind.HUGE_MEMFD)
     except (OSError, MemoryUnavailableError) as error:
-        log.info("huge pages cannot be had (%s): the arena takes normal pages", error)
+        log.info("cannot allocate huge pages for the arena (%s); using normal pages", error)
         return None
 
 
@@ -219,7 +224,8 @@ def _create_file(size: int, directory: Path) -> Arena:
     try:
         room = os.statvfs(directory)
     except OSError as error:
-        raise ConfigError(f"the arena cannot lie in {directory}", why=str(error), hint="Give --arena-dir a mount.") from error
+        hint = "Set --arena-dir to an existing directory on tmpfs or hugetlbfs."
+        raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
     free = room.f_bavail * room.f_frsize
     if size > free:
         raise _mount_too_small(size, directory, f"{_shown(free)} are free on that mount")
@@ -228,10 +234,11 @@ def _create_file(size: int, directory: Path) -> Arena:
     try:
         fd = _unnamed_file(directory)
     except OSError as error:
-        raise ConfigError(f"no file can be made in {directory}", why=str(error), hint="Name a writable mount.") from error
+        hint = "Set --arena-dir to a writable directory."
+        raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
     try:
         return _reserve(fd, size, ArenaKind.FILE)
-    except MemoryUnavailableError as error:  # another arena took the room since we looked
+    except MemoryUnavailableError as error:  # Another process took the space after the check above.
         raise _mount_too_small(size, directory, error.why) from error
 
 
@@ -241,13 +248,13 @@ def _unnamed_file(directory: Path) -> int:
     except OSError as error:
         if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL):
             raise
-    fd, name = tempfile.mkstemp(prefix=".kvferry-arena-", dir=directory)  # hugetlbfs knows no O_TMPFILE
+    fd, name = tempfile.mkstemp(prefix=".kvferry-arena-", dir=directory)  # hugetlbfs may not support O_TMPFILE.
     Path(name).unlink()
     return fd
 
 
 def _reserve(fd: int, size: int, kind: ArenaKind) -> Arena:
-    """Give ``fd`` its size and all its pages, and seal it. Closes it and raises MemoryUnavailableError where that fails."""
+    """Size, map, preallocate and seal ``fd``. On failure, close it and raise MemoryUnavailableError."""
     try:
         os.ftruncate(fd, size)
     except OSError as error:
@@ -259,7 +266,7 @@ def _reserve(fd: int, size: int, kind: ArenaKind) -> Arena:
         raise _out_of_memory(size, error.strerror or str(error)) from error
     try:
         if kind is ArenaKind.MEMFD:
-            arena.touch()  # first, as posix_fallocate takes small pages where huge ones have to be asked for
+            arena.touch()  # Must come first: posix_fallocate uses small pages if huge pages require madvise.
         os.posix_fallocate(fd, 0, size)
         if kind is not ArenaKind.FILE:
             fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SEALS)
@@ -295,11 +302,11 @@ def _mount_too_small(size: int, directory: Path, why: str) -> MemoryUnavailableE
 
 
 def _mount_page(directory: Path) -> int:
-    """The block size of the mount: on hugetlbfs its huge page, elsewhere a page or less."""
+    """Return the mount's allocation unit in bytes: the huge page size on hugetlbfs, and at least one normal page."""
     try:
         return max(mmap.PAGESIZE, os.statvfs(directory).f_bsize)
     except OSError:
-        return mmap.PAGESIZE  # told with its reason when the file is made
+        return mmap.PAGESIZE  # _create_file reports the error.
 
 
 def _rounded(size: int, page: int) -> int:

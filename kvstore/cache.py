@@ -1,6 +1,6 @@
-"""What can be found in a pool's blocks, and which of it is given up when blocks are needed. Pure.
+"""The prefix cache of a block pool: lookup by key, pinning and eviction.
 
-A block that has a key is *stored*; while nobody holds it, it is *cached*, and the eviction policy or its pin says how long.
+A block with a key is *stored*. A stored block that no owner holds is *cached*, and can be evicted unless it has a hard pin.
 """
 
 from __future__ import annotations
@@ -21,49 +21,49 @@ __all__ = ["Cache"]
 
 _MOST_PROMPTS = 256
 _MOST_USES = 3
-# Of the pool: the rest is enough to serve requests, if fewer at once.
+# Fraction of the pool. The remainder can still serve requests, at lower concurrency.
 _MOST_HARD_PINS = 0.5
 
 
 class Cache:
-    """The stored blocks of a pool of ``blocks``; who holds them is the pool's matter."""
+    """Indexes the stored blocks of a pool of ``blocks`` blocks. The pool itself tracks their owners."""
 
     def __init__(self, blocks: int, policy: Policy) -> None:
         self._size = blocks
         self._policy = policy
         self._stored: dict[BlockKey, Block] = {}
-        self._continued: dict[BlockKey, int] = {}  # by how many stored blocks
-        self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}  # those that are cached
+        self._continued: dict[BlockKey, int] = {}
+        self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}  # Cached blocks only.
         self._hard_pins = 0
         self.pinned: set[BlockKey] = set()
-        """The last keys of the prompts that were pinned."""
+        """The last key of each pinned prefix."""
         self._journal = Journal()
         self._turn = 0
 
     def __len__(self) -> int:
-        """Cached blocks."""
+        """Return the number of cached blocks."""
         return len(self._policy) + sum(map(len, self._pinned.values()))
 
     @property
     def stored(self) -> Mapping[BlockKey, Block]:
-        """All of them, by their keys."""
+        """All stored blocks, by key."""
         return self._stored
 
     @property
     def kept(self) -> int:
-        """Cached blocks that cannot be evicted."""
+        """Number of cached blocks that a hard pin protects from eviction."""
         return len(self._pinned[Pin.HARD])
 
     def get(self, key: BlockKey) -> Block | None:
-        """What is stored under ``key``."""
+        """Return the block stored under ``key``, or None."""
         return self._stored.get(key)
 
     def prefix(self, keys: Iterable[BlockKey]) -> list[Block]:
-        """The longest stored prefix of ``keys``."""
+        """Return the blocks of the longest stored prefix of ``keys``."""
         return chains.stored_prefix(self._stored, keys)
 
     def store(self, block: Block, key: BlockKey, parent: BlockKey | None, place: int) -> None:
-        """A held block, at ``place`` of what its owner holds, can be found under ``key`` from now on, unless another one is."""
+        """Store a held block under ``key``, unless another block has that key. ``place`` is its index in the owner's hold."""
         if self._stored.setdefault(key, block) is not block:
             return
         if block.key is None:
@@ -73,25 +73,25 @@ class Cache:
         self._continue(block, parent)
 
     def use(self, blocks: Collection[Block], *, counts: bool = True) -> None:
-        """Stored blocks are held from now on: asked for, where that ``counts``. To be called before their state says so."""
+        """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``. Call before their state changes."""
         self._take_out([block for block in blocks if block.state is BlockState.FREE])
         for block in blocks:
             if counts and block.uses < _MOST_USES:
                 block.uses += 1
 
     def store_copied(self, copy: Block, hold: Hold, place: int) -> None:
-        """``copy``, at ``place`` of ``hold``, was sealed when another block had its key: it is stored where that one is gone.
+        """Store a duplicate block if the block that had its key when it was sealed has since been evicted.
 
-        To be called for a prompt's first block first, as :meth:`store` is.
+        ``copy`` is at index ``place`` of ``hold``. Call this for parents before children, as with :meth:`store`.
         """
         key = hold.keys[place]
         if key is not None:
             self.store(copy, key, hold.parent(place), place)
 
     def use_copied(self, copy: Block, hold: Hold, place: int, let_go: dict[Block, None]) -> None:
-        """Who holds ``copy`` lets go. The block that is stored under its key, which may be the copy, was used too.
+        """On release of the duplicate block ``copy``, credit its use to the block that is stored under its key.
 
-        Another one is added to ``let_go`` where it is cached.
+        If that is a different, cached block, it is added to ``let_go`` so that the caller requeues it for eviction.
         """
         keys = hold.keys
         key = keys[place]
@@ -106,10 +106,10 @@ class Cache:
         if later is not None:
             block.uses = max(block.uses, self._stored[later].uses)
             if block.pin is None and self._stored[later].pin is not None:
-                block.pin = Pin.SOFT  # what has a hard pin is never gone, so none can be due here
+                block.pin = Pin.SOFT  # The evicted original cannot have had a hard pin.
 
     def let_go(self, blocks: Collection[Block], now: float) -> None:
-        """Nobody holds these stored blocks any more; each comes after those that continue it."""
+        """Mark released blocks as cached. ``blocks`` must list children before parents."""
         self._turn += 1
         pinned = False
         for block in blocks:
@@ -120,24 +120,24 @@ class Cache:
         self._policy.add([block for block in blocks if block.pin is None] if pinned else blocks, now)
 
     def evict(self, count: int, spare: int = 0) -> list[Block]:
-        """The ``count`` cached blocks that go first, without their content, and up to ``spare`` more that have no pin."""
+        """Evict and return ``count`` cached blocks, plus up to ``spare`` more unpinned ones."""
         gone = self._policy.evict(count + spare)
         soft = self._pinned[Pin.SOFT]
         gone += [soft.popitem(last=False)[0] for _ in range(min(count - len(gone), len(soft)))]
         if len(gone) < count:
-            raise InternalError(f"{count} cached blocks were to be evicted", why=f"there are {len(gone)}")
+            raise InternalError(f"cannot evict {count} cached blocks", why=f"only {len(gone)} are evictable")
         return self._forget(gone)
 
     def expire(self, now: float) -> list[Block]:
-        """The cached blocks whose time is over by the policy, without their content."""
+        """Evict and return the cached blocks whose TTL has passed."""
         return self._forget(self._policy.expire(now), Removal.EXPIRED)
 
     def next_expiry(self) -> float | None:
-        """When :meth:`expire` has something to do next."""
+        """Return the next time at which a cached block expires, or None."""
         return self._policy.next_expiry()
 
     def pin(self, keys: Collection[BlockKey], pin: Pin, now: float) -> int:
-        """As the pool's."""
+        """Pin the stored blocks among ``keys`` and their ancestors, and return how many there are."""
         wanted = chains.up_to(self._stored, keys, whole=True)
         changed = [block for block in reversed(wanted.values()) if block.pin is not Pin.HARD]
         if pin is Pin.HARD:
@@ -148,7 +148,7 @@ class Cache:
         return len(wanted)
 
     def unpin(self, keys: Collection[BlockKey], now: float) -> list[Block]:
-        """As the pool's; those that had a pin, each after those that continue it."""
+        """Unpin ``keys`` and their descendants. Returns the blocks that had a pin, children before parents."""
         found = chains.from_on(self._stored, keys)
         self.pinned.difference_update(found)
         pinned = [block for block in reversed(found.values()) if block.pin is not None]
@@ -157,17 +157,17 @@ class Cache:
         return pinned
 
     def evict_from(self, keys: Collection[BlockKey], why: Removal = Removal.ASKED) -> list[Block]:
-        """The cached blocks of ``keys``, and those that continue them, without their content; none that has a hard pin."""
+        """Evict and return the cached blocks among ``keys`` and their descendants, except those with a hard pin."""
         found = chains.from_on(self._stored, keys).values()
         gone = [block for block in reversed(found) if block.state is BlockState.FREE and block.pin is not Pin.HARD]
         self._take_out(gone)
         return self._forget(gone, why)
 
     def give_up(self, blocks: list[Block]) -> list[Block]:
-        """These cached blocks, without their content, since their namespace has too many; and what continues them.
+        """Evict and return cached blocks that exceed their namespace's quota, together with their descendants.
 
-        That is often among them. But what came from another node is nobody's until a request says whose keys it has, and a
-        shorter request says so of the beginning alone.
+        ``blocks`` usually includes the descendants already. However, blocks received from a peer have no namespace until a
+        request uses them, and a shorter request assigns only the start of such a chain.
         """
         keys = {block.key for block in blocks if block.key is not None}
         if sum(self._continued.get(key, 0) for key in keys) > sum(block.parent in keys for block in blocks):
@@ -176,7 +176,7 @@ class Cache:
         return self._forget(blocks, Removal.QUOTA)
 
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> list[Block]:
-        """As the pool's; those that did, without their content."""
+        """Evict and return exactly ``count`` blocks that ``may_go`` accepts, or none if there are too few."""
         found = list(islice(chains.loose(self._stored, self._continued, may_go), count))
         if len(found) < count:
             return []
@@ -184,7 +184,7 @@ class Cache:
         return self._forget(found)
 
     def prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
-        """As the pool's :meth:`stored_prompts`."""
+        """Return the key chains of the most recently used cached prefixes whose last keys are not in ``known``."""
         cached = [block for block in self._stored.values() if block.state is BlockState.FREE]
         continued = {block.parent for block in cached}
         ends = [block for block in cached if block.key not in continued and block.key not in known]
@@ -193,11 +193,11 @@ class Cache:
 
     @property
     def position(self) -> int:
-        """As the pool's."""
+        """The journal position of the next event."""
         return self._journal.position
 
     def changes(self, position: int) -> Changes:
-        """As the pool's."""
+        """Return the events since ``position``, or a full snapshot if the journal no longer has them."""
         changes = self._journal.since(position)
         if changes is not None:
             return changes
@@ -206,26 +206,26 @@ class Cache:
         return Changes(self._journal.position, events, anew=True)
 
     def check_invariants(self, blocks: Sequence[Block]) -> None:
-        """Raise AssertionError where this contradicts the pool's ``blocks``. O(blocks)."""
+        """Raise AssertionError if the cache is inconsistent with the pool's ``blocks``. O(blocks)."""
         keyed = [block for block in blocks if block.key is not None]
         pinned = [block for block in keyed if block.pin is not None]
         cached = len([block for block in keyed if block.state is BlockState.FREE])
-        holds_true(self._stored == {block.key: block for block in keyed}, "each key finds its block")
+        holds_true(self._stored == {block.key: block for block in keyed}, "each key must map to its block")
         continued = dict(Counter([block.parent for block in keyed if block.parent is not None]))
-        holds_true(self._continued == continued, "what continues a block is counted")
-        for pin, shelf in self._pinned.items():
-            apart = {block for block in pinned if block.pin is pin and block.state is BlockState.FREE}
-            holds_true(shelf.keys() == apart, "pinned blocks are kept apart")
-            cached -= len(apart)
-        holds_true(len(self._policy) == cached, "the policy knows the cached blocks")
-        holds_true(self._hard_pins == len([block for block in pinned if block.pin is Pin.HARD]), "hard pins are counted")
+        holds_true(self._continued == continued, "child counts must match the parent links")
+        for pin, queue in self._pinned.items():
+            expected = {block for block in pinned if block.pin is pin and block.state is BlockState.FREE}
+            holds_true(queue.keys() == expected, "each pin queue must hold the cached blocks with that pin")
+            cached -= len(expected)
+        holds_true(len(self._policy) == cached, "the eviction policy must track all unpinned cached blocks")
+        holds_true(self._hard_pins == sum(block.pin is Pin.HARD for block in pinned), "the hard pin count must match the blocks")
         rest = [block for block in blocks if block.key is None and (block.pin is not None or block.uses)]
-        holds_true(not rest, "only what is stored has a pin or uses")
+        holds_true(not rest, "only stored blocks may have a pin or a hit count")
         ends = [self._stored.get(key) for key in self.pinned]
-        holds_true(all(end is not None and end.pin is not None for end in ends), "who was pinned has a pin")
+        holds_true(all(end is not None and end.pin is not None for end in ends), "each pinned prefix must end in a pinned block")
 
     def _take_out(self, blocks: Sequence[Block]) -> None:
-        """Cached blocks are not to be evicted as they stand."""
+        """Remove cached blocks from the eviction policy or from their pin queue."""
         pinned = [block for block in blocks if block.pin is not None]
         for block in pinned:
             if block.pin is not None:
@@ -235,7 +235,7 @@ class Cache:
     def _forget(self, blocks: list[Block], why: Removal = Removal.NEEDED) -> list[Block]:
         for block in blocks:
             if block.key is None:
-                raise InternalError(f"block {block.id} has no content to forget")
+                raise InternalError(f"cannot evict block {block.id}, which has no key")
             del self._stored[block.key]
             self.pinned.discard(block.key)
             self._journal.removed(block.key, why)
@@ -245,7 +245,7 @@ class Cache:
         return blocks
 
     def _continue(self, block: Block, parent: BlockKey | None) -> None:
-        """What ``block`` continues from now on."""
+        """Set the block's parent and update the child counts."""
         before = block.parent
         if before == parent:
             return
@@ -258,7 +258,7 @@ class Cache:
         block.parent = parent
 
     def _set_pin(self, blocks: Sequence[Block], pin: Pin | None, now: float) -> None:
-        """Each comes after those that continue it."""
+        """Change the pin of ``blocks``, which must list children before parents."""
         cached = [block for block in blocks if block.state is BlockState.FREE]
         self._take_out(cached)
         for block in blocks:
@@ -266,10 +266,10 @@ class Cache:
         self.let_go(cached, now)
 
     def _require_room_for_pins(self, more: int) -> None:
-        most = int(self._size * _MOST_HARD_PINS)
-        if self._hard_pins + more > most:
+        limit = int(self._size * _MOST_HARD_PINS)
+        if self._hard_pins + more > limit:
             raise OutOfBlocksError(
-                f"{more} more blocks cannot have a hard pin",
-                why=f"{self._hard_pins} of {self._size} have one, and {most} may, since requests need blocks too",
-                hint="Unpin others, or use soft pins.",
+                f"cannot hard-pin {more} more blocks",
+                why=f"{self._hard_pins} of {self._size} are hard-pinned, and the limit is {limit} to leave room for requests",
+                hint="Unpin other prefixes, or use soft pins.",
             )

@@ -1,6 +1,6 @@
-"""Chains of stored blocks: what comes before a block in its prompt, and what continues it. Pure.
+"""Traversal of the prefix tree that stored blocks form.
 
-A block knows the key of the one before it, and that is found by its key, where it is stored still.
+Each block records the key of its parent, the preceding block of its prefix. The parent may no longer be stored.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["from_on", "loose", "prompt", "stored_prefix", "up_to"]
 
 
 class _Link(Protocol):
-    """What is known of a block, in memory or on disk."""
+    """A block in memory or a record on disk that has a parent key."""
 
     @property
     def parent(self) -> BlockKey | None: ...
@@ -26,7 +26,7 @@ L = TypeVar("L", bound=_Link)
 
 
 def stored_prefix(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) -> list[Block]:
-    """The blocks of the longest stored prefix of ``keys``."""
+    """Return the blocks of the longest stored prefix of ``keys``."""
     found = []
     for key in keys:
         block = stored.get(key)
@@ -37,9 +37,9 @@ def stored_prefix(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) ->
 
 
 def up_to(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool = False) -> dict[BlockKey, L]:
-    """What is stored of ``keys`` and of the prefixes that they end, each block after the one before it. O(blocks found).
+    """Return the stored blocks among ``keys`` and their ancestors, parents before children. O(blocks found).
 
-    With ``whole``, prefixes that lack a block are left out: nobody can find what they end in.
+    With ``whole``, omit chains that have a missing ancestor, because no lookup can reach them.
     """
     found: dict[BlockKey, L] = {}
     broken: set[BlockKey] = set()
@@ -48,7 +48,7 @@ def up_to(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool
         key: BlockKey | None = last
         while key is not None and key not in found and key not in broken and (block := stored.get(key)) is not None:
             if len(later) == len(stored):
-                break  # an engine has named blocks that come before each other
+                break  # An engine has supplied keys that form a cycle.
             later.append((key, block))
             key = block.parent
         if not whole or key is None or key in found:
@@ -59,7 +59,7 @@ def up_to(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool
 
 
 def from_on(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) -> dict[BlockKey, Block]:
-    """What is stored of ``keys``, and all that continues it, each block after the one before it. O(stored blocks)."""
+    """Return the stored blocks among ``keys`` and their descendants, parents before children. O(stored blocks)."""
     wanted = set(keys)
     found: dict[BlockKey, Block] = {}
     for key, block in up_to(stored, stored).items():
@@ -71,9 +71,9 @@ def from_on(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) -> dict[
 def loose(
     stored: Mapping[BlockKey, Block], continued: Mapping[BlockKey, int], may_go: Callable[[Block], bool]
 ) -> Iterator[Block]:
-    """The blocks that may go, prompt by prompt, each after all that continue it: none that one continues which has to stay.
+    """Yield each block that ``may_go`` accepts along with all of its descendants: oldest prefix first, children before parents.
 
-    ``continued``: by how many stored blocks each key is. What was stored first comes first.
+    ``continued`` maps each key to its number of stored children.
     """
     gone: Counter[BlockKey | None] = Counter()
     for key, end in stored.items():
@@ -85,7 +85,7 @@ def loose(
 
 
 def prompt(stored: Mapping[BlockKey, Block], last: Block) -> tuple[BlockKey, ...]:
-    """The whole chain of keys that ends in ``last``; nothing where one of its blocks is not stored any more."""
+    """Return the keys from the first block of the prefix to ``last``, or an empty tuple if one of them is not stored."""
     keys: list[BlockKey] = []
     entry: Block | None = last
     while entry is not None and entry.key is not None and len(keys) < len(stored):

@@ -1,7 +1,7 @@
-"""Who is due next, where deadlines are renewed far more often than they pass. Pure.
+"""A priority queue of deadlines, optimized for deadlines that are extended far more often than they expire.
 
-To renew one costs a write to a dictionary: the heap's item keeps its old time, and gets the new one when it comes up. So no
-item is later than its deadline, nobody who is renewed stands before somebody whose time is over, and the heap does not grow.
+Extending a deadline is one dictionary write. Its heap entry keeps the old time and is reinserted when it reaches the top. No
+entry is later than its real deadline, so an extended key never hides an expired one, and extensions do not grow the heap.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ _SPARE_ITEMS = 64
 
 
 class Deadlines(Generic[K]):
-    """At most one deadline a key, in seconds of one monotonic clock."""
+    """Tracks at most one deadline per key, in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
         self._deadlines: dict[K, float] = {}
         self._items: list[tuple[float, int, K]] = []
-        self._numbers: dict[K, int] = {}  # of the one item of each key that counts
+        self._numbers: dict[K, int] = {}  # Sequence number of each key's live heap entry.
         self._last_number = 0
 
     def __len__(self) -> int:
         return len(self._deadlines)
 
     def get(self, key: K) -> float | None:
-        """The key's deadline; None where it has none."""
+        """Return the key's deadline, or None."""
         return self._deadlines.get(key)
 
     def set(self, key: K, deadline: float) -> None:
-        """Give the key a deadline, or another than it has."""
+        """Set or change the key's deadline."""
         before = self._deadlines.get(key)
         self._deadlines[key] = deadline
         if before is None or deadline < before:
@@ -43,13 +43,13 @@ class Deadlines(Generic[K]):
             self._drop_old_items()
 
     def drop(self, key: K) -> None:
-        """Take the key's deadline away; a key without one is fine."""
+        """Remove the key's deadline, if it has one."""
         if self._deadlines.pop(key, None) is not None:
             del self._numbers[key]
             self._drop_old_items()
 
     def first(self) -> tuple[K, float] | None:
-        """The key that is due before all others, and when."""
+        """Return (key, deadline) for the earliest deadline, or None if the queue is empty."""
         while self._items:
             time, number, key = self._items[0]
             if self._numbers.get(key) != number:
@@ -61,12 +61,12 @@ class Deadlines(Generic[K]):
         return None
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where a deadline could be missed, or old items pile up."""
+        """Raise AssertionError if a deadline could be missed or stale heap entries accumulate."""
         watched = {key: time for time, number, key in self._items if self._numbers.get(key) == number}
         if watched.keys() != self._deadlines.keys() or any(time > self._deadlines[key] for key, time in watched.items()):
-            raise AssertionError("every deadline is watched, and not later than it comes")
+            raise AssertionError("each deadline must have a heap entry that is not later than it")
         if len(self._items) > 2 * len(self._deadlines) + _SPARE_ITEMS:
-            raise AssertionError("old items are bounded")
+            raise AssertionError("the heap has too many stale entries")
 
     def _drop_old_items(self) -> None:
         if len(self._items) > 2 * len(self._deadlines) + _SPARE_ITEMS:

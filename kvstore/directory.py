@@ -1,6 +1,7 @@
-"""The directory: which nodes there are, and which blocks each stores. Soft state; who is not announced again in time vanishes.
+"""The cluster directory, which lists the live nodes and the blocks that each one stores.
 
-A node is known by its address (node, incarnation), so a restarted daemon never answers for its predecessor.
+It is soft state: a node disappears unless it renews its announcement. Nodes are identified by (name, incarnation), so a restarted
+daemon is never mistaken for its predecessor.
 """
 
 from __future__ import annotations
@@ -22,25 +23,25 @@ _MAX_NODES = 10_000
 
 
 class Directory(Protocol):
-    """Every method raises PeerUnavailableError where the directory lies elsewhere and cannot be reached."""
+    """Node membership and block placement. Every method of a remote directory raises PeerUnavailableError if it is down."""
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
-        """Keep ``node`` listed for ``ttl_seconds`` from now; a later announcement of the same address replaces it."""
+        """List ``node`` for the next ``ttl_seconds``, replacing any earlier announcement of the same address."""
 
     async def withdraw(self, address: NodeAddress) -> None:
-        """Take an address off the list; one that is not on it is fine."""
+        """Remove a node from the directory, if it is listed."""
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
-        """All listed nodes, ordered by node and incarnation."""
+        """Return all listed nodes, ordered by name and incarnation."""
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
-        """Take down what a node stores; all that is known of it then, in short. Of one that is not listed, nothing is kept.
+        """Apply a node's inventory changes and return the digest of its inventory. Reports of unlisted nodes are ignored.
 
-        Each node has one process that reports for it, one report after the other.
+        Reports for one node must come from one process, one at a time.
         """
 
     async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-        """Who of the listed nodes stores the beginning of a chain of keys, most blocks first. One round trip."""
+        """Return the listed nodes that store a prefix of ``keys``, longest prefix first. Takes one round trip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class _Entry:
 
 
 class EmbeddedDirectory:
-    """The directory in this process's memory; times are of ``clock``."""
+    """An in-process :class:`Directory` whose announcements expire according to ``clock``."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -58,11 +59,12 @@ class EmbeddedDirectory:
         self._placements = Placements()
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
-        """As the protocol says. Raises OverloadedError when it holds as many nodes as it may."""
+        """List ``node`` for the next ``ttl_seconds``. Raises OverloadedError at the node limit."""
         self._forget_expired()
         self._placements.give_back()
         if len(self._entries) >= _MAX_NODES and node.address not in self._entries:
-            raise OverloadedError(f"the directory holds {_MAX_NODES} nodes", hint="Are daemons restarting in a loop?")
+            hint = "Check whether daemons are restarting in a loop."
+            raise OverloadedError(f"the directory has reached its limit of {_MAX_NODES} nodes", hint=hint)
         self._entries[node.address] = _Entry(node, self._clock.now() + ttl_seconds)
 
     async def withdraw(self, address: NodeAddress) -> None:
@@ -71,12 +73,12 @@ class EmbeddedDirectory:
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         self._forget_expired()
-        self._placements.give_back()  # here too: routers ask when nobody announces any more
+        self._placements.give_back()  # Routers keep polling, so memory is reclaimed even after the last node has left.
         found = sorted(self._entries, key=lambda address: (address.node, address.incarnation))
         return tuple(self._entries[address].node for address in found)
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
-        """As the protocol says. Raises OverloadedError when it holds as many placements as it may."""
+        """Apply a node's inventory changes and return its digest. Raises OverloadedError at the placement limit."""
         self._forget_expired()
         return self._placements.report(report) if report.address in self._entries else NOTHING
 

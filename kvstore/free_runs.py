@@ -1,7 +1,4 @@
-"""Blocks that can be had, as runs of neighbours. Pure.
-
-A run is moved in one piece, so what is taken together should lie together.
-"""
+"""A free list that allocates blocks in contiguous runs, because each run transfers as one copy."""
 
 from __future__ import annotations
 
@@ -19,35 +16,35 @@ _IN, _OUT = b"\1", b"\0"
 
 
 class FreeRuns:
-    """Some of the blocks from 0 to ``size``, at first all.
+    """A best-fit allocator over the block IDs ``range(size)``, all of which start free.
 
-    The ends of a run are found by searching bytes, 100,000 of them in 3 µs, and the shortest run that is long enough in a sorted
-    list of lengths. There are few different ones, since runs of 1 to n blocks have n²/2: 447 in a pool of 100,000.
+    Run boundaries are found by scanning a byte map (3 µs per 100,000 blocks), and the best fit by bisecting the distinct run
+    lengths. There are at most sqrt(2 * size) of those, or 447 for 100,000 blocks.
     """
 
     def __init__(self, size: int) -> None:
-        self._has = bytearray(size + 1)  # by block; the last one is a wall
-        # Of the runs of each length. A plain dict walks over what was once at its front.
+        self._has = bytearray(size + 1)  # One byte per block, plus a sentinel that is never free.
+        # First blocks of the runs of each length. A plain dict would scan deleted entries to find its first item.
         self._firsts: dict[int, OrderedDict[int, None]] = {}
-        self._lengths: list[int] = []  # ascending
+        self._lengths: list[int] = []  # Sorted in ascending order.
         self._blocks = 0
         if size:
             self._put(0, size)
 
     def __len__(self) -> int:
-        """Blocks, not runs."""
+        """Return the number of free blocks."""
         return self._blocks
 
     def __iter__(self) -> Iterator[BlockId]:
-        """Each block. O(size)."""
+        """Iterate over the free blocks. O(size)."""
         return map(BlockId, compress(range(len(self._has)), self._has))
 
     def has(self, blocks: Iterable[BlockId]) -> bool:
-        """Whether all of these are there."""
+        """Return whether all of ``blocks`` are free."""
         return all(0 <= block < len(self._has) and self._has[block] for block in blocks)
 
     def add(self, blocks: Collection[BlockId]) -> None:
-        """These were not there; each joins its neighbours."""
+        """Free allocated blocks and merge them with adjacent runs."""
         for first, end in _runs(blocks):
             before, after = self._start(first), self._has.find(_OUT, end)
             self._drop(before, first)
@@ -55,7 +52,7 @@ class FreeRuns:
             self._put(before, after)
 
     def remove(self, blocks: Collection[BlockId]) -> None:
-        """These were there."""
+        """Allocate specific blocks, which must be free."""
         for first, end in _runs(blocks):
             before, after = self._start(first), self._has.find(_OUT, end)
             self._drop(before, after)
@@ -63,7 +60,7 @@ class FreeRuns:
             self._put(end, after)
 
     def take(self, count: int, after: BlockId | None = None) -> list[BlockId]:
-        """``count`` blocks, which must be there: those that follow ``after``, then others in few runs, in ascending order."""
+        """Allocate ``count`` blocks: those directly following ``after``, then others in ascending order. Enough must be free."""
         taken: list[BlockId] = []
         if after is not None and self._has[after + 1]:
             end = self._has.find(_OUT, after + 1, after + 1 + count)
@@ -77,20 +74,21 @@ class FreeRuns:
         return taken + sorted(rest)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where what is known of the runs is not what there is. O(size)."""
+        """Raise AssertionError if the run index disagrees with the byte map. O(size)."""
         runs = {(end - first, first) for first, end in _runs(list(self))}
-        holds_true({(length, first) for length, same in self._firsts.items() for first in same} == runs, "free runs")
-        holds_true(self._lengths == sorted(self._firsts), "lengths of free runs")
-        holds_true(self._blocks == sum(length for length, _ in runs), "free blocks are counted")
+        indexed = {(length, first) for length, same in self._firsts.items() for first in same}
+        holds_true(indexed == runs, "the run index must match the byte map")
+        holds_true(self._lengths == sorted(self._firsts), "the list of lengths must match the run index")
+        holds_true(self._blocks == sum(length for length, _ in runs), "the free block count must match the runs")
 
     def _find(self, count: int) -> range:
-        """The first ones of the shortest run that has ``count`` blocks; where none has, of the longest. IndexError for none."""
+        """Return the start of the shortest run that fits ``count`` blocks, or the longest run. Raises IndexError if empty."""
         length = self._lengths[min(bisect_left(self._lengths, count), len(self._lengths) - 1)]
         first = next(iter(self._firsts[length]))
         return range(first, first + min(count, length))
 
     def _start(self, block: int) -> int:
-        """Where the run that ends before ``block`` begins."""
+        """Return the first block of the free run that ends just before ``block``."""
         return self._has.rfind(_OUT, 0, block) + 1
 
     def _put(self, first: int, end: int) -> None:
@@ -119,7 +117,7 @@ class FreeRuns:
 
 
 def _runs(blocks: Collection[BlockId]) -> Iterator[tuple[int, int]]:
-    """The first block of each run of neighbours, and the one after its last."""
+    """Group blocks into contiguous runs and yield each as a half-open range (first, end)."""
     first = end = -1
     for block in sorted(blocks):
         if block != end:

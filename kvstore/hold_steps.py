@@ -1,6 +1,7 @@
-"""How an owner holds blocks of a pool, and what may happen to that. It is TIMED while it has a deadline: a grant that no worker
-has taken over yet, or a lease, which is renewed while a peer reads. It is BOUND while the attached worker holds the blocks by
-being alive, and in QUARANTINE while a peer may still touch them. Pure.
+"""State machine for an owner's hold on pool blocks.
+
+A TIMED hold has a deadline: it is a grant that no worker has adopted yet, or a lease that is renewed during a remote read. A
+BOUND hold lasts as long as the attached worker. A hold is in QUARANTINE while a peer may still access its blocks.
 """
 
 from __future__ import annotations
@@ -13,32 +14,32 @@ from kvferry.types import OwnerId
 __all__ = ["TRANSITIONS", "Event", "HoldState", "follow"]
 
 
-# IntEnum, since the pool looks them up with each call: what is an Enum alone is hashed by code in Python.
+# The pool hashes these on every call. IntEnum hashes in C, whereas Enum runs Python code.
 class HoldState(IntEnum):
     ABSENT = auto()
-    """holds nothing"""
+    """The owner holds no blocks."""
     TIMED = auto()
     BOUND = auto()
     QUARANTINE = auto()
 
 
 class Event(IntEnum):
-    """What can happen to an owner."""
+    """An input to the hold state machine."""
 
     TAKEN_UNTIL = auto()
-    """it got blocks, and a deadline"""
+    """The owner acquired blocks with a deadline."""
     TAKEN = auto()
     USED = auto()
-    """it got more blocks, or some can be found under their keys"""
+    """The owner extended its hold or sealed blocks."""
     RENEWED = auto()
     ADOPTED = auto()
-    """they are the worker's from now on"""
+    """The attached worker took over the blocks."""
     LET_GO = auto()
     EXPIRED = auto()
     TOUCHED = auto()
-    """it is over, but a peer may still read or write its blocks"""
+    """The hold ended while a peer may still read or write its blocks."""
     QUIET = auto()
-    """no peer can any more"""
+    """No peer can access the blocks any longer."""
 
 
 _H = HoldState
@@ -60,17 +61,17 @@ TRANSITIONS: dict[tuple[HoldState, Event], HoldState] = {
 }
 
 _WHY = {
-    _H.ABSENT: "it holds nothing",
-    _H.TIMED: "it holds blocks already, until a deadline",
-    _H.BOUND: "it holds blocks already, for as long as the worker lives",
-    _H.QUARANTINE: "its blocks are in quarantine: a peer may still read or write them",
+    _H.ABSENT: "the owner holds no blocks",
+    _H.TIMED: "the owner holds blocks already, under a grant or lease",
+    _H.BOUND: "the owner holds blocks already, for the lifetime of the attached worker",
+    _H.QUARANTINE: "the owner's blocks are in quarantine because a peer may still read or write them",
 }
 
 
 def follow(owner: OwnerId, state: HoldState, event: Event) -> HoldState:
-    """Where ``event`` leads. Raises ProtocolError where it cannot happen, InternalError where that is a defect of ours."""
+    """Return the state after ``event``. An invalid release raises InternalError, and any other invalid event ProtocolError."""
     after = TRANSITIONS.get((state, event))
     if after is None:
         kind: type[KvferryError] = InternalError if event in (Event.LET_GO, Event.QUIET) else ProtocolError
-        raise kind(f"{owner} cannot take {event.name} while it is {state.name}", why=_WHY[state])
+        raise kind(f"block owner {owner} cannot accept event {event.name} while it is {state.name}", why=_WHY[state])
     return after

@@ -1,4 +1,4 @@
-"""What the pool writes down of each block and of each owner, and whether that agrees. Pure."""
+"""The block pool's per-block and per-owner records, and a consistency check over them."""
 
 from __future__ import annotations
 
@@ -16,12 +16,18 @@ __all__ = ["Block", "Hold", "check", "holds_true"]
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """``writer`` is None once that owner let go; ``holders`` counts all owners, ``quarantined`` those in quarantine.
+    """Ownership and cache metadata of one block.
 
-    The rest is of what can be found in it. ``parent`` is the key of the block before: None for the first of a prompt, and where
-    that one was sealed later. ``uses``: how often it was asked for again, three at most; the eviction policy may change it.
-    ``place``: how many blocks come before it in its prompt. ``let_go``: the higher, the later it was cached. ``namespace``: whose
-    it is. ``stored_at``, ``used_at``: when it was sealed, and when it was last let go of.
+    Attributes:
+        writer: The owner that allocated the block, until it releases it.
+        holders: Number of owners that hold the block.
+        quarantined: Number of those owners that are in quarantine.
+        parent: Key of the preceding block. None for the first block of a prefix, or if the preceding block was sealed later.
+        uses: Number of cache hits, capped at 3. The eviction policy may change it.
+        place: Index of the block within its prefix.
+        let_go: Sequence number of the latest release. Higher is more recent.
+        stored_at: Time at which the block was sealed.
+        used_at: Time of the latest release.
     """
 
     id: BlockId
@@ -40,7 +46,7 @@ class Block:
     used_at: float = 0.0
 
     def judged(self) -> BlockState:
-        """The state that the other fields mean."""
+        """Return the state that the writer and the reference counts imply."""
         if not self.holders:
             return BlockState.FREE
         if self.holders == self.quarantined:
@@ -50,9 +56,15 @@ class Block:
 
 @dataclass(slots=True, eq=False)
 class Hold:
-    """One owner's blocks in token order with their place; ``keys`` is the chain it is known to follow, None where unsealed.
+    """The blocks that one owner holds.
 
-    ``after``: the key before the first of them, where that block is held by others.
+    Attributes:
+        since: Time of acquisition.
+        shared: Number of leading blocks that came from the prefix cache and are read-only.
+        blocks: Block IDs in token order.
+        places: Index of each block in ``blocks``.
+        keys: Key of each block, or None until it is sealed.
+        after: Parent key of the first block, if the hold does not start at the first token.
     """
 
     since: float
@@ -65,21 +77,21 @@ class Hold:
     after: BlockKey | None = None
 
     def parent(self, place: int) -> BlockKey | None:
-        """The key before that of ``place``."""
+        """Return the parent key of the block at index ``place``."""
         return self.keys[place - 1] if place else self.after
 
 
 def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[BlockState], plain: Sequence[BlockId]) -> None:
-    """Recompute from the holds alone everything else that the pool keeps.
+    """Raise AssertionError unless the block records, state counts and empty blocks (``plain``) agree with ``holds``.
 
-    Simulations call this after each call of a store, so it compares whole lists, and looks for what differs only where one does.
+    Simulations call this after every store operation, so it compares whole lists and locates a mismatch only on failure.
     """
     held, quarantined, written = [0] * len(blocks), [0] * len(blocks), [False] * len(blocks)
     for owner, hold in holds.items():
         if not len(hold.places) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != dict(
             zip(hold.blocks, count())
         ):
-            raise AssertionError(f"{owner}: its parts differ, or a place is not where its block is: {hold}")
+            raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")
         waits = hold.state is HoldState.QUARANTINE
         for block in hold.blocks:
             held[block] += 1
@@ -88,7 +100,7 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
             written[block] = True
         writes = [blocks[block].writer == owner for block in hold.blocks]
         if any(writes[: hold.shared]) or not all(writes[hold.shared :]):
-            raise AssertionError(f"{owner}: a block is its own or shared")
+            raise AssertionError(f"{owner} must be the writer of exactly its unshared blocks")
     states = [entry.state for entry in blocks]
     if (
         [entry.id for entry in blocks] != list(range(len(blocks)))
@@ -100,23 +112,23 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
     ):
         raise AssertionError(_told(blocks, holds))
     empty = [entry.id for entry in blocks if entry.key is None and entry.state is BlockState.FREE]
-    holds_true(sorted(plain) == empty, "free blocks without content are listed, each once")
-    holds_true(all(counts[state] == states.count(state) for state in BlockState), "counts")
+    holds_true(sorted(plain) == empty, "the free list must contain each empty block once")
+    holds_true(all(counts[state] == states.count(state) for state in BlockState), "the state counts must match the blocks")
 
 
 def _told(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:
-    """The first block that is not as the holds would have it."""
+    """Describe the first block whose record disagrees with the holds."""
     for index, entry in enumerate(blocks):
         owners = [owner for owner, hold in holds.items() if index in hold.places]
         quarantined = sum(holds[owner].state is HoldState.QUARANTINE for owner in owners)
         right = (index, len(owners), quarantined) == (entry.id, entry.holders, entry.quarantined)
         right = right and (entry.writer is None or entry.writer in owners) and (len(owners) < 2 or entry.key is not None)
         if not right or entry.state is not entry.judged():
-            return f"block {index} is held by {owners}, and is {entry}"
-    return "a block has no writer, though somebody holds it as its own"
+            return f"block {index} is held by {owners}, but its record is {entry}"
+    return "an unshared block of a hold has no writer"
 
 
 def holds_true(condition: bool, what: str) -> None:
-    """Raise AssertionError that says ``what`` should be so."""
+    """Raise AssertionError with the message ``what`` unless ``condition`` is true, even under ``python -O``."""
     if not condition:
         raise AssertionError(what)

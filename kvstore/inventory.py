@@ -1,4 +1,4 @@
-"""What a node tells the directory of its pool: what has changed, in parts, and everything anew where the two disagree. Pure."""
+"""Builds a node's incremental inventory reports for the directory, with a full resync when their digests disagree."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ from kvferry.types import NodeAddress
 
 __all__ = ["Inventory"]
 
-# A directory in a router's memory takes 2 ms for them, one in Redis 5 ms, in sixteen parts.
+# A report of this size takes 2 ms in the embedded directory, and 5 ms across 16 scripts in Redis.
 _MOST_KEYS = 2048
 
 
 class Inventory:
-    """The keys that one pool has stored, and which of them the directory knows.
+    """Tracks which of a pool's keys the directory knows. A key stored and removed between two reports is never reported.
 
-    ``position``: where the next changes of the pool start. What is stored and removed again between two reports is never told.
+    Attributes:
+        position: Journal position of the first pool change that has not been applied.
     """
 
     def __init__(self, address: NodeAddress) -> None:
         self.position = -1
         self._address = address
-        self._told: dict[BlockKey, None] = {}  # a set, in the order of telling
+        self._told: dict[BlockKey, None] = {}  # These dictionaries serve as ordered sets.
         self._xor = 0
-        self._untold: dict[BlockKey, None] = {}  # stored now
-        self._gone: dict[BlockKey, None] = {}  # among the told, and not stored any more
+        self._untold: dict[BlockKey, None] = {}
+        self._gone: dict[BlockKey, None] = {}  # Reported, but no longer stored.
         self._anew = True
 
     def follow(self, changes: Changes) -> None:
-        """The pool has changed. O(events)."""
+        """Apply the pool's changes. O(events)."""
         self.position = changes.position
         if changes.anew:
             stored = dict.fromkeys(event.key for event in changes.events)
@@ -45,17 +46,17 @@ class Inventory:
                 (self._untold if is_stored else self._gone)[event.key] = None
 
     def report(self) -> InventoryReport:
-        """What to tell next: a part of what is untold, the oldest first. Perhaps nothing, which asks whether the two agree.
+        """Return the next batch of unreported changes, oldest first. An empty report still requests the directory's digest.
 
-        What is gone comes first: a directory that is full has room then.
+        Removals take priority, so that they make room in a full directory.
         """
         removed = tuple(islice(self._gone, _MOST_KEYS))
         return InventoryReport(self._address, tuple(islice(self._untold, _MOST_KEYS - len(removed))), removed, self._anew)
 
     def answered(self, report: InventoryReport, digest: InventoryDigest) -> bool:
-        """The directory has taken ``report`` down, and knows then what ``digest`` says. Whether that is what it was told.
+        """Record that the directory applied ``report``, and return whether its ``digest`` matches the local one.
 
-        Where it is not, everything will be told anew.
+        A mismatch schedules a full resync.
         """
         for key in report.stored:
             del self._untold[key]
@@ -72,5 +73,5 @@ class Inventory:
 
     @property
     def is_told(self) -> bool:
-        """Whether the directory was told all there is."""
+        """Whether all changes have been reported."""
         return not self._untold and not self._gone and not self._anew

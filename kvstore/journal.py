@@ -1,4 +1,4 @@
-"""What a pool stores and forgets, in order, for those who keep a list of it: the directory, a tier below. Pure."""
+"""An ordered log of the blocks that a pool stores and evicts, which the directory reporter and the lower tiers follow."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from kvferry.keys import BlockKey
 
 __all__ = ["Changes", "Journal", "Removal", "Removed", "Stored"]
 
-# 100 k blocks that a full pool replaces at 1 GB/s, 1 MiB each, take 100 s; who reads each second is never that late.
+# Replacing 1 MiB blocks at 1 GB/s fills this in about 30 s, far longer than the readers' polling interval of one second.
 _MOST_EVENTS = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A block can be found under ``key`` now. ``parent``: as :class:`~kvferry.kvstore.holds.Block` has it."""
+    """Journal event: a block was stored under ``key``. ``parent`` is the key of the preceding block, if known."""
 
     key: BlockKey
     parent: BlockKey | None
 
 
 class Removal(Enum):
-    """Why a block is not there any more, for people."""
+    """The cause of an eviction: memory pressure (NEEDED), TTL (EXPIRED), an explicit request (ASKED) or a quota (QUOTA)."""
 
     NEEDED = "its room was needed"
     EXPIRED = "nobody had used it for too long"
@@ -34,7 +34,7 @@ class Removal(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """The block is not there any more."""
+    """Journal event: the block stored under ``key`` was evicted."""
 
     key: BlockKey
     why: Removal = Removal.NEEDED
@@ -42,7 +42,7 @@ class Removed:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """``events`` since a position, or, with ``anew``, all that is stored; ``position`` is where the next ones start."""
+    """A batch of journal events, or a full snapshot if ``anew`` is set. The next batch starts at ``position``."""
 
     position: int
     events: tuple[Stored | Removed, ...]
@@ -50,9 +50,9 @@ class Changes:
 
 
 class Journal:
-    """The latest events; each has a position, which are counted from 0.
+    """A ring buffer of recent events, with positions counted from 0.
 
-    They become objects when they are read: a block that changes hands waits for none of that.
+    Event objects are created only when read, which keeps that cost off the allocation path.
     """
 
     def __init__(self) -> None:
@@ -60,17 +60,17 @@ class Journal:
         self._position = 0
 
     def stored(self, key: BlockKey, parent: BlockKey | None) -> None:
-        """Write down that a block is :class:`Stored`."""
+        """Append a :class:`Stored` event."""
         self._events.append((key, parent))
         self._position += 1
 
     def removed(self, key: BlockKey, why: Removal) -> None:
-        """Write down that a block is :class:`Removed`."""
+        """Append a :class:`Removed` event."""
         self._events.append(key if why is Removal.NEEDED else (key, why))
         self._position += 1
 
     def since(self, position: int) -> Changes | None:
-        """What came at and after ``position``; None where that is forgotten, or never was: read the whole list then."""
+        """Return the events from ``position`` on. Returns None if it is outside the buffer; the reader then needs a snapshot."""
         missing = self._position - position
         if not 0 <= missing <= len(self._events):
             return None
@@ -79,7 +79,7 @@ class Journal:
 
     @property
     def position(self) -> int:
-        """That of the next event."""
+        """The position of the next event."""
         return self._position
 
 

@@ -1,6 +1,6 @@
-"""How much memory this machine, or the container around us, can still give: asked before an arena is taken.
+"""Reports how much memory the host or container has available.
 
-A process that takes more is not refused by the kernel but killed by it, so the question has to come first.
+The daemon checks this before it creates an arena, because exceeding the limit triggers the OOM killer instead of an error.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ __all__ = ["Available", "HugePages", "available_memory", "free_huge_pages"]
 
 @dataclass(frozen=True, slots=True)
 class Available:
-    """``size`` bytes can still be taken; ``limit`` names what sets that bound."""
+    """Available memory: its ``size`` in bytes, and a description of the ``limit`` that determines it."""
 
     size: int
     limit: str
@@ -21,16 +21,16 @@ class Available:
 
 @dataclass(frozen=True, slots=True)
 class HugePages:
-    """Huge pages of the default size that nobody has taken or reserved."""
+    """The default huge page size, and the number of such pages that are neither allocated nor reserved."""
 
     page_bytes: int
     free: int
 
 
 def available_memory(root: Path = Path("/")) -> Available:
-    """The smallest of the machine's MemAvailable and what each enclosing memory cgroup (v1 or v2) still allows.
+    """Return the minimum of the host's MemAvailable and the headroom of each enclosing memory cgroup (v1 or v2).
 
-    ``root`` is where ``proc`` and ``sys`` are found.
+    ``root`` is the directory that contains ``proc`` and ``sys``.
     """
     bounds = [Available(_meminfo(root).get("MemAvailable", 0), "the machine's available memory")]
     for directory, maximum, usage in _cgroup_files(root):
@@ -41,7 +41,7 @@ def available_memory(root: Path = Path("/")) -> Available:
 
 
 def free_huge_pages(root: Path = Path("/")) -> HugePages:
-    """What the default huge page pool can still give; ``free`` is 0 where there is none."""
+    """Return the free capacity of the default huge page pool, which is 0 if none is configured."""
     info = _meminfo(root)
     return HugePages(info.get("Hugepagesize", 0), max(0, info.get("HugePages_Free", 0) - info.get("HugePages_Rsvd", 0)))
 
@@ -56,7 +56,7 @@ def _meminfo(root: Path) -> dict[str, int]:
 
 
 def _cgroup_files(root: Path) -> list[tuple[Path, str, str]]:
-    """(directory, name of the limit's file, name of the usage's file) of each enclosing memory cgroup, innermost first."""
+    """Return (directory, limit file name, usage file name) for each enclosing memory cgroup, innermost first."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -73,18 +73,18 @@ def _cgroup_files(root: Path) -> list[tuple[Path, str, str]]:
 
 
 def _ancestors(mount: Path, path: str) -> list[Path]:
-    """``mount/path`` and its parents up to ``mount``. In a container the path may name a place outside the mount."""
+    """Return ``mount/path`` and its parents up to ``mount``. In a container, some of them may not exist."""
     inner = mount / path.lstrip("/")
     return [inner, *(parent for parent in inner.parents if parent.is_relative_to(mount))]
 
 
 def _room(directory: Path, maximum: str, usage: str) -> int | None:
-    """Bytes below the limit, page cache that the kernel would give up counted as free; None without a limit."""
+    """Return a cgroup's headroom in bytes, counting reclaimable page cache as free, or None if it has no limit."""
     try:
         limit = int((directory / maximum).read_text())
         used = int((directory / usage).read_text())
         stat = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
-    except (OSError, ValueError):  # no such cgroup, or the limit is "max"
+    except (OSError, ValueError):  # The cgroup does not exist, or its limit is "max".
         return None
     reclaimable = int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
     return max(0, limit - used + reclaimable)

@@ -1,7 +1,7 @@
-"""Why blocks that are asked for are not there: what is remembered of keys whose blocks are gone. Pure.
+"""Remembers why blocks became unavailable, so that cache misses can be explained.
 
-Whoever learns why a block cannot be had writes it down with :meth:`Misses.note`; evictions are read in the pool's journal. The
-last word on a key counts, until its block is stored again.
+Evictions come from the pool's journal, and other causes from :meth:`Misses.note`. The latest cause for a key applies until its
+block is stored again.
 """
 
 from __future__ import annotations
@@ -16,13 +16,19 @@ from kvferry.stored import LookupPart, MissReason
 
 __all__ = ["Misses"]
 
-# As many as the journal has events, for some 12 MB.
+# Equal to the journal's capacity. It takes about 12 MB.
 _MOST_KEYS = 1 << 16
+_EVICTION_DETAILS = {
+    Removal.NEEDED: "the pool was full",
+    Removal.EXPIRED: "unused for longer than the TTL",
+    Removal.ASKED: "an operator requested the eviction",
+    Removal.QUOTA: "the namespace reached its quota",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class _Fate:
-    """``since`` is None for blocks that nobody remembers."""
+    """Why and since when a block is unavailable. ``since`` is None if the block has no recorded history."""
 
     reason: MissReason
     since: float | None = None
@@ -33,14 +39,14 @@ _UNKNOWN = _Fate(MissReason.NEVER_STORED)
 
 
 class Misses:
-    """Of the latest ``most`` keys whose blocks are gone, why that is so."""
+    """Records the miss reason of the ``most`` keys that became unavailable most recently."""
 
     def __init__(self, most: int = _MOST_KEYS) -> None:
         self._most = most
         self._fates: OrderedDict[BlockKey, _Fate] = OrderedDict()
 
     def note(self, keys: Iterable[BlockKey], reason: MissReason, now: float, detail: str = "") -> None:
-        """The blocks of these keys cannot be had from now on. ``detail`` is for people: which peer, which field."""
+        """Record that ``keys`` became unavailable. ``detail`` is shown to operators and names, for example, a peer or field."""
         fate = _Fate(reason, now, detail)
         for key in keys:
             self._fates[key] = fate
@@ -49,7 +55,7 @@ class Misses:
             self._fates.popitem(last=False)
 
     def follow(self, changes: Changes, now: float) -> None:
-        """What the pool has stored and removed until now."""
+        """Record the evictions in ``changes``, and clear the entries of blocks that were stored again."""
         gone: dict[BlockKey, Removal] = {}
         for event in changes.events:
             if isinstance(event, Stored):
@@ -59,12 +65,12 @@ class Misses:
                 gone[event.key] = event.why
         for why in Removal:
             reason = MissReason.EXPIRED if why is Removal.EXPIRED else MissReason.EVICTED
-            self.note((key for key, removal in gone.items() if removal is why), reason, now, why.value)
+            self.note((key for key, removal in gone.items() if removal is why), reason, now, _EVICTION_DETAILS[why])
 
     def explain(self, keys: Sequence[BlockKey], stored: Sequence[bool], now: float) -> tuple[LookupPart, ...]:
-        """What became of a prompt's blocks that were asked for: found as far as all are ``stored``, and why not beyond.
+        """Split a lookup into its cached prefix and ranges of missed blocks, each with its reason.
 
-        A block that is stored behind a gap cannot be used, for the same reason as those in the gap.
+        ``stored`` has one flag per key. A stored block after a gap is unusable and inherits the reason of the gap.
         """
         found = next((place for place, there in enumerate(stored) if not there), len(keys))
         parts = [LookupPart(0, found)] if found else []

@@ -1,10 +1,10 @@
-"""Which nodes store which blocks: what a directory in memory keeps, and the words in which nodes tell it. Pure.
+"""The embedded directory's index of which nodes store which blocks, and the report types that all directories use.
 
-A node's *inventory* is the set of keys that it said it stores. An inventory is void as soon as its node is forgotten or begins a
-new one; it is never found again from then on, and its memory is given back in small steps, so that no call takes long.
+A node's *inventory* is the set of keys that it has reported. It is invalidated at once when the node leaves or starts a full
+resync. Its memory is then reclaimed incrementally, so that no call blocks for long.
 
-Each inventory has a *tag* of 4 bytes, and each key the tags of those that have it, one after another. Plain bytes, because
-the garbage collector passes over dictionaries of them; with sets and objects it took .2 s for a million blocks.
+Each inventory has a 4-byte *tag*, and each key maps to the concatenated tags of its holders. The garbage collector skips
+dictionaries of plain bytes, whereas sets would cost it 0.2 s per million blocks.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ __all__ = [
 
 TAG_BYTES = 4
 
-# 150 bytes each: a router that holds so many placements has 3 GB of them.
+# At 150 bytes per placement, this limits the index to 3 GB.
 _MOST_PLACEMENTS = 20_000_000
-# 3 ms of one call. Each node calls once a second, so that the 100,000 blocks of one that left are gone within seconds.
+# A batch takes 3 ms. Every announcement reclaims one, and each node announces once per second.
 _GIVEN_BACK_AT_ONCE = 2_000
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A node that stores the first ``blocks`` blocks of a chain of keys; at least one."""
+    """A node that stores the first ``blocks`` blocks (at least one) of a requested key chain."""
 
     address: NodeAddress
     blocks: int
@@ -48,9 +48,9 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class InventoryReport:
-    """What ``address`` has stored and removed since its last report. No key is in both.
+    """The keys that a node has stored and removed since its last report. No key is in both lists.
 
-    ``anew``: whatever it said before is void.
+    ``anew`` starts a full resync, which discards the node's earlier reports.
     """
 
     address: NodeAddress
@@ -61,7 +61,7 @@ class InventoryReport:
 
 @dataclass(frozen=True, slots=True)
 class InventoryDigest:
-    """A set of keys in short: how many there are, and the exclusive or of their :func:`key_bits`."""
+    """A summary for comparing sets of keys: their count and the XOR of their :func:`key_bits`."""
 
     blocks: int
     xor: int
@@ -71,17 +71,17 @@ NOTHING = InventoryDigest(0, 0)
 
 
 def key_bits(key: BlockKey) -> int:
-    """What of a key is in a digest: its first 32 bits."""
+    """Return the first 32 bits of a key, which are its contribution to an inventory digest."""
     return int.from_bytes(key[:4], "little")
 
 
 def split(tags: bytes) -> frozenset[bytes]:
-    """The tags of one key, each by itself."""
+    """Split concatenated inventory tags into a set."""
     return frozenset(tags[at : at + TAG_BYTES] for at in range(0, len(tags), TAG_BYTES))
 
 
 def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
-    """For each tag of the first set: in how many sets it is from there on, without a gap."""
+    """Return the length of the prefix that each inventory holds, given the set of inventory tags for each key of a chain."""
     found: dict[bytes, int] = {}
     staying: frozenset[bytes] | None = None
     count = 0
@@ -98,14 +98,14 @@ def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
 
 
 def replicas(found: Iterable[tuple[NodeAddress, int]]) -> tuple[Replica, ...]:
-    """Those with most blocks first."""
+    """Convert (node, prefix length) pairs to replicas, longest prefix first."""
     ordered = sorted(found, key=lambda each: (-each[1], each[0].node, each[0].incarnation))
     return tuple(Replica(address, blocks) for address, blocks in ordered)
 
 
 @dataclass(slots=True, eq=False)
 class _Inventory:
-    """``keys``: a set, as a dictionary."""
+    """One node's reported keys. ``keys`` is a dictionary used as a set."""
 
     address: NodeAddress
     tag: bytes
@@ -114,7 +114,7 @@ class _Inventory:
 
 
 class Placements:
-    """The inventories of all nodes, and who has each key."""
+    """The inventories of all nodes, indexed by block key."""
 
     def __init__(self) -> None:
         self._inventories: dict[NodeAddress, _Inventory] = {}
@@ -125,9 +125,9 @@ class Placements:
         self._count = 0
 
     def report(self, report: InventoryReport) -> InventoryDigest:
-        """The inventory as it is then. O(keys of the report).
+        """Apply a report and return the inventory's new digest. O(keys in the report).
 
-        Raises OverloadedError where there would be too many placements; what is removed is taken out even so.
+        Raises OverloadedError if the index would exceed its limit. Removals are still applied.
         """
         if report.anew:
             self.forget(report.address)
@@ -140,26 +140,27 @@ class Placements:
                 del inventory.keys[key]
                 self._drop(inventory, key)
         if self._count + len(report.stored) > _MOST_PLACEMENTS:
-            raise OverloadedError(f"the directory holds {self._count} placements", hint="Keep it in Redis.")
+            hint = "Use Redis for a cluster of this size: --directory redis://HOST:PORT."
+            raise OverloadedError(f"the embedded directory is full at {self._count} placements", hint=hint)
         for key in report.stored:
             if key not in inventory.keys:
                 self._add(inventory, key)
         return InventoryDigest(len(inventory.keys), inventory.xor)
 
     def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-        """As the directory's. O(keys that are found, times their holders)."""
+        """Return the nodes that store a prefix of ``keys``, longest prefix first. O(keys found * holders)."""
         found = leading(self._holders_of(keys))
         return replicas((self._valid[tag].address, blocks) for tag, blocks in found.items() if tag in self._valid)
 
     def forget(self, address: NodeAddress) -> None:
-        """All that ``address`` has said is void. O(1)."""
+        """Invalidate a node's inventory. O(1)."""
         inventory = self._inventories.pop(address, None)
         if inventory is not None:
             del self._valid[inventory.tag]
             self._void.append(inventory)
 
     def give_back(self) -> None:
-        """Take a part of what is void out of memory."""
+        """Reclaim one batch of placements from invalidated inventories."""
         for _ in range(_GIVEN_BACK_AT_ONCE):
             while self._void and not self._void[-1].keys:
                 self._void.pop()
@@ -168,28 +169,28 @@ class Placements:
             self._drop(self._void[-1], self._void[-1].keys.popitem()[0])
 
     def __len__(self) -> int:
-        """How many placements are in memory, void ones too."""
+        """Return the number of placements in memory, including invalidated ones."""
         return self._count
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where inventories and holders contradict each other. O(placements)."""
+        """Raise AssertionError if the key index disagrees with the inventories. O(placements)."""
         holders: dict[BlockKey, set[bytes]] = {}
         for inventory in (*self._inventories.values(), *self._void):
             for key in inventory.keys:
                 holders.setdefault(key, set()).add(inventory.tag)
         if holders != {key: split(tags) for key, tags in self._holders.items()}:
-            raise AssertionError("each key of an inventory has its tag, and no other has")
+            raise AssertionError("each key must have exactly the tags of the inventories that contain it")
         if self._count != sum(len(tags) for tags in self._holders.values()) // TAG_BYTES:
-            raise AssertionError("placements are counted")
+            raise AssertionError("the placement count must match the index")
 
     def _holders_of(self, keys: Sequence[BlockKey]) -> Iterator[frozenset[bytes]]:
-        """The tags of each key from the first on, up to one that nobody has."""
+        """Yield each key's inventory tags, stopping at the first key that no node stores."""
         before, present = b"", frozenset[bytes]()
         for key in keys:
             tags = self._holders.get(key)
             if tags is None:
                 return
-            if tags != before:  # neighbours in a chain mostly lie on the same nodes
+            if tags != before:  # Consecutive blocks are usually on the same nodes.
                 before, present = tags, split(tags)
             yield present
 
@@ -201,7 +202,7 @@ class Placements:
         self._count += 1
 
     def _drop(self, inventory: _Inventory, key: BlockKey) -> None:
-        """``inventory`` has lost ``key``."""
+        """Update the index and digest after ``key`` was removed from ``inventory``."""
         tags = self._holders[key]
         if tags == inventory.tag:
             del self._holders[key]

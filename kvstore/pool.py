@@ -1,19 +1,18 @@
-"""The block pool: which blocks of the arena are in use, by whom, until when, and what the free ones still hold. Pure.
+"""Block allocator and prefix cache for one arena. It tracks which owner holds each block, and until when.
 
 Each block is in exactly one state (invariant I3)::
 
-    free         nobody holds it; with a key it is *cached*: its content can still be found, until the block is needed
-    owned        only the owner that writes it holds it
-    leased       somebody else than its writer holds it, to read
-    quarantined  only owners in quarantine hold it: a peer may still read or write it (invariant I1)
+    free         No owner holds it. If it has a key it is *cached*: lookups find it until it is evicted.
+    owned        Only its writer holds it.
+    leased       An owner other than its writer holds it for reading.
+    quarantined  Only quarantined owners hold it, so a peer may still read or write it (invariant I1).
 
-An owner holds its blocks in token order: first a shared, read-only prefix, then blocks of its own. It has a deadline, or
-none while it is bound to the life of the attached worker. A *lease* is an owner that only reads: all of its blocks are
-shared, and its deadline is renewed for as long as it reads.
+An owner holds its blocks in token order: a shared read-only prefix, followed by private blocks. The hold either has a deadline or
+lasts as long as the attached worker. A *lease* is a read-only hold whose deadline is renewed while the read runs.
 
-Free blocks are taken in this order: those without content, then cached ones as the eviction policy says, then those with a
-soft pin; a block never goes before the cached blocks that continue its prefix. For that, whoever pins a block pins what
-comes before it too. A namespace that has as many blocks as its quota gives up cached ones of its own first.
+Allocation takes empty blocks first, then cached blocks in the eviction policy's order, then soft-pinned blocks. A block is never
+evicted before its cached descendants (the blocks that extend its prefix), so pinning a block also pins its ancestors. A namespace
+at its quota evicts its own cached blocks first.
 """
 
 from __future__ import annotations
@@ -39,19 +38,19 @@ from kvferry.types import BlockId, BlockState, OwnerId, Pin, PoolCounts
 
 __all__ = ["BlockPool"]
 
-# Of the pool: so many more cached blocks are given up than are needed, so that what lies alone can wait for its neighbours. In a
-# pool of 10,000 that has long been full, a prompt of 100 blocks then lies in 15 runs instead of 68.
+# Each eviction frees this extra fraction of the pool, so that isolated free blocks can merge into runs. In a long-running full
+# pool of 10,000 blocks, a 100-block allocation then spans 15 runs instead of 68.
 _SPARE = 1 / 256
 
 _NOTHING = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
-"""What everybody has who holds no block."""
+"""Placeholder for an owner that holds no blocks."""
 
 
 class BlockPool:
-    """The blocks of one arena. Every method leaves the pool unchanged when it raises."""
+    """Allocates, shares and caches the blocks of one arena. A method that raises leaves the pool unchanged."""
 
     def __init__(self, blocks: int, policy: Policy | None = None, quotas: Mapping[Namespace, int] = MappingProxyType({})) -> None:
-        """``policy`` says which cached blocks go first; by default S3-FIFO. ``quotas``: the most blocks of some namespaces."""
+        """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace."""
         self._blocks = [Block(BlockId(block)) for block in range(blocks)]
         self._counts: Counter[BlockState] = Counter({BlockState.FREE: blocks})
         self._holds: dict[OwnerId, Hold] = {}
@@ -60,10 +59,10 @@ class BlockPool:
         self._cache = Cache(blocks, S3Fifo(blocks) if policy is None else policy)
         self.quotas = Quotas(quotas)
         self._deadlines: Deadlines[OwnerId] = Deadlines()
-        self._now = 0.0  # as last told: who lets go does not tell
+        self._now = 0.0  # The latest time seen, for methods such as release() that take none.
 
     def counts(self) -> PoolCounts:
-        """Blocks by state. O(1)."""
+        """Return the number of blocks in each state. O(1)."""
         return PoolCounts(
             free=self._counts[BlockState.FREE],
             owned=self._counts[BlockState.OWNED],
@@ -74,44 +73,44 @@ class BlockPool:
 
     @property
     def usable(self) -> int:
-        """Blocks that are not kept by a hard pin."""
+        """Pool size in blocks, excluding cached blocks with a hard pin."""
         return len(self._blocks) - self._cache.kept
 
     @property
     def available(self) -> int:
-        """Free blocks that somebody can have: all but cached ones that a hard pin keeps."""
+        """Number of blocks that can be allocated now: the free blocks without a hard pin."""
         return self._counts[BlockState.FREE] - self._cache.kept
 
     @property
     def pinned(self) -> Collection[BlockKey]:
-        """The last keys of the prompts that were pinned. What comes before these is pinned with them."""
+        """The last key of each pinned prefix. The ancestors of these blocks are pinned as well."""
         return self._cache.pinned
 
     def owners(self) -> tuple[OwnerId, ...]:
-        """Everybody who holds blocks, quarantined or not."""
+        """Return all owners that hold blocks, including quarantined ones."""
         return tuple(self._holds)
 
     def blocks_of(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """The owner's blocks in token order; empty for one that holds nothing."""
+        """Return the owner's blocks in token order, or an empty tuple for an unknown owner."""
         hold = self._holds.get(owner)
         return tuple(hold.blocks) if hold else ()
 
     def namespace_of(self, owner: OwnerId) -> Namespace:
-        """Whose content its blocks have, or will have; none for one that holds nothing."""
+        """Return the namespace of the owner's blocks, or NO_NAMESPACE for an unknown owner."""
         hold = self._holds.get(owner)
         return self._blocks[hold.blocks[0]].namespace if hold else NO_NAMESPACE
 
     def held_since(self, owner: OwnerId) -> float:
-        """When the owner acquired its blocks. Raises KeyError for one that holds nothing."""
+        """Return the time at which the owner acquired its blocks. Raises KeyError for an unknown owner."""
         return self._holds[owner].since
 
     def is_quarantined(self, owner: OwnerId) -> bool:
-        """Whether the owner holds blocks in quarantine."""
+        """Return whether the owner's blocks are in quarantine."""
         hold = self._holds.get(owner)
         return hold is not None and hold.state is HoldState.QUARANTINE
 
     def holdings(self, now: float) -> tuple[Holding, ...]:
-        """Who holds which blocks, since when and for how long still (seconds). O(held blocks)."""
+        """Return each owner's blocks, with the age and remaining time of its hold. O(held blocks)."""
         return tuple(
             Holding(
                 owner=owner,
@@ -125,7 +124,7 @@ class BlockPool:
         )
 
     def pass_time(self, now: float) -> None:
-        """It is ``now``, for those who do not say so. What the policy keeps no longer is not found from then on."""
+        """Advance the pool's clock to ``now`` and evict cached blocks whose TTL has passed."""
         self._now = max(self._now, now)
         expiry = self._cache.next_expiry()
         if expiry is not None and expiry <= now:
@@ -142,17 +141,22 @@ class BlockPool:
         *,
         counts: bool = True,
     ) -> Acquired:
-        """Hold ``blocks`` blocks in all, for ``namespace``: the longest stored prefix of ``keys`` shared, the rest new.
+        """Give a new owner the longest stored prefix of ``keys``, followed by newly allocated blocks.
 
-        ``counts``: whether a request asks, which makes what is stored worth more to the eviction policy.
-        ``deadline`` None binds the owner to the worker's life. Raises OutOfBlocksError when too few are free,
-        ProtocolError for an owner that holds blocks already, for no blocks at all, and for repeated keys.
+        Args:
+            blocks: Total number of blocks, including the shared prefix.
+            deadline: When the hold expires. With None, it lasts as long as the attached worker.
+            counts: Whether the eviction policy counts this as a cache hit. Pass False for background work.
+
+        Raises:
+            OutOfBlocksError: Too few blocks are free.
+            ProtocolError: The owner already holds blocks, ``blocks`` is below 1, or ``keys`` has duplicates.
         """
         state = self._taken(owner, deadline)
         if blocks < 1:
-            raise ProtocolError(f"{owner} asks for {blocks} blocks", why="an owner holds at least one")
+            raise ProtocolError(f"{owner} requested {blocks} blocks", why="an allocation needs at least one block")
         if len(set(keys)) != len(keys):
-            raise ProtocolError(f"{owner} names a key twice", why="each key of a chain names a longer prefix")
+            raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
         self.pass_time(now)
         prefix = self._cache.prefix(keys[:blocks])
         new = blocks - len(prefix)
@@ -166,17 +170,18 @@ class BlockPool:
         return Acquired(tuple(hold.blocks), len(prefix))
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId], deadline: float, now: float) -> None:
-        """Hold just these ``blocks`` until ``deadline``, in a pool whose blocks the engine gives out and that stores nothing.
+        """Hold specific blocks until ``deadline``. Used when the engine manages allocation and the pool caches nothing.
 
-        Raises ProtocolError where one is held or none of the pool, and for an owner that holds blocks already.
+        Raises:
+            ProtocolError: A block is in use, repeated or out of range, or the owner already holds blocks.
         """
         state = self._taken(owner, deadline)
         if not blocks or len(set(blocks)) != len(blocks):
-            raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="an owner claims some, and each block once")
+            raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="the list of blocks is empty or has duplicates")
         self.pass_time(now)
         if not self._plain.has(blocks):
             taken = min(block for block in blocks if not self._plain.has((block,)))
-            raise ProtocolError(f"{owner} cannot claim block {taken}", why="it is held, or none of this pool")
+            raise ProtocolError(f"{owner} cannot claim block {taken}", why="the block is in use or outside the pool")
         self._plain.remove(blocks)
         self._own(owner, self._hold(owner, state, (), (), deadline, now), blocks)
 
@@ -190,15 +195,16 @@ class BlockPool:
         *,
         counts: bool = True,
     ) -> tuple[BlockId, ...]:
-        """Hold the longest stored prefix of ``keys``, to read it for ``namespace``, until ``deadline`` or as :meth:`renew` says.
+        """Hold the longest stored prefix of ``keys`` for reading until ``deadline``, and return its blocks.
 
-        Returns its blocks. ``counts``: as of :meth:`acquire`.
+        A cache miss creates no hold. :meth:`renew` extends the lease. ``counts`` has the same meaning as in :meth:`acquire`.
 
-        Nothing is held where nothing is stored. Raises ProtocolError for an owner that holds blocks already, and repeated keys.
+        Raises:
+            ProtocolError: The owner already holds blocks, or ``keys`` has duplicates.
         """
         state = self._taken(owner, deadline)
         if len(set(keys)) != len(keys):
-            raise ProtocolError(f"{owner} names a key twice", why="each key of a chain names a longer prefix")
+            raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
         self.pass_time(now)
         prefix = self._cache.prefix(keys)
         if namespace:
@@ -208,35 +214,39 @@ class BlockPool:
         return tuple(entry.id for entry in prefix)
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
-        """The block stored under each of ``keys``, which nobody holds for that: it may be gone with the next call."""
+        """Return the block stored under each key, or None. The blocks are not held, so any later call may evict them."""
         found = map(self._cache.get, keys)
         return tuple(None if entry is None else entry.id for entry in found)
 
     def renew(self, owner: OwnerId, deadline: float) -> None:
-        """Another deadline for one that has any. Raises ProtocolError for an owner that holds nothing, or not by a deadline."""
+        """Set a new deadline for the owner's hold. Raises ProtocolError unless it has a hold with a deadline."""
         self._step(owner, Event.RENEWED)
         self._deadlines.set(owner, deadline)
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
-        """That many new blocks after those the owner holds. Raises OutOfBlocksError, ProtocolError as :meth:`acquire`."""
+        """Append ``blocks`` new blocks to the owner's hold and return them. Raises OutOfBlocksError or ProtocolError."""
         hold = self._step(owner, Event.USED)
         if blocks < 1:
-            raise ProtocolError(f"{owner} asks for {blocks} more blocks", why="an extension is at least one")
+            raise ProtocolError(f"{owner} requested {blocks} more blocks", why="an extension needs at least one block")
         self._require_free(owner, blocks, len(hold.blocks) + blocks)
         return self._add_new(owner, hold, blocks)
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
-        """Blocks of the owner's own are completely written and may be found under their keys, one each.
+        """Publish the owner's fully written blocks in the prefix cache, each under its key.
 
-        ``after``: the key that the owner's first block continues, where the chain begins with blocks of others.
-        A key that another block has already stays with that one. Sealing a block again under its key, a shared one too,
-        changes nothing: who took a grant over does not know which of its blocks are shared. Raises ProtocolError where a
-        block is not the owner's own, has another key, or is named twice.
+        If another block already has a key, lookups keep finding that block. Sealing a block again under the same key is a no-op,
+        even if it is shared, because a worker that adopts a grant does not know which of its blocks are shared.
+
+        Args:
+            after: Parent key of the owner's first block, if the hold does not start at the first token.
+
+        Raises:
+            ProtocolError: A block is not the owner's, already has a different key, or is listed twice.
         """
         hold = self._step(owner, Event.USED)
         if len(blocks) != len(keys) or len(set(blocks)) != len(blocks) or len(set(keys)) != len(keys):
             raise ProtocolError(
-                f"{owner} seals {len(blocks)} blocks with {len(keys)} keys", why="each block has one key of its own"
+                f"{owner} cannot seal {len(blocks)} blocks with {len(keys)} keys", why="each block needs exactly one distinct key"
             )
         places = [hold.places.get(block, -1) for block in blocks]
         for place, block, key in zip(places, blocks, keys, strict=True):
@@ -252,22 +262,23 @@ class BlockPool:
             self._cache.store(self._blocks[block], key, hold.parent(place), place)
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
-        """Let go of all the owner holds; an owner that holds nothing is fine. Raises InternalError for a quarantined one.
+        """Release the owner's blocks, if it has any. Raises InternalError if they are in quarantine.
 
-        ``wanted``: somebody is about to hold it again, so its namespace may have more than its quota until that takes blocks.
+        Args:
+            wanted: A request is about to acquire these blocks, so defer quota enforcement until that allocation.
         """
         hold = self._step(owner, Event.LET_GO)
         if hold is not _NOTHING:
             self._drop(owner, hold, wanted=wanted)
 
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Take the owner's deadline away: from now on the worker holds its blocks by being alive. Returns them."""
+        """Remove the hold's deadline so that it lasts as long as the attached worker, and return its blocks."""
         hold = self._step(owner, Event.ADOPTED)
         self._deadlines.drop(owner)
         return tuple(hold.blocks)
 
     def quarantine(self, owner: OwnerId) -> None:
-        """Keep the owner's blocks, with no deadline, until :meth:`release_quarantine`: a peer may still touch them."""
+        """Keep the owner's blocks reserved until :meth:`release_quarantine`, because a peer may still access them."""
         hold = self._step(owner, Event.TOUCHED)
         self._deadlines.drop(owner)
         for block in hold.blocks:
@@ -275,16 +286,16 @@ class BlockPool:
             self._judge(self._blocks[block])
 
     def release_quarantine(self, owner: OwnerId) -> None:
-        """Nobody can touch the owner's blocks any more: let go of them. Raises InternalError where it is not quarantined."""
+        """Release quarantined blocks once no peer can access them. Raises InternalError if the owner is not quarantined."""
         hold = self._step(owner, Event.QUIET)
         for block in hold.blocks:
             self._blocks[block].quarantined -= 1
         self._drop(owner, hold)
 
     def expire(self, now: float, touched: Collection[OwnerId] = ()) -> tuple[OwnerId, ...]:
-        """Release every owner whose deadline has come, and return them, earliest deadline first.
+        """Release all holds whose deadlines have passed and return their owners, earliest deadline first.
 
-        One that is in ``touched``, whose blocks a peer may still read, goes into quarantine instead.
+        Owners in ``touched`` are quarantined instead, because a peer may still access their blocks.
         """
         gone = []
         while (due := self._deadlines.first()) is not None and due[1] <= now:
@@ -298,71 +309,70 @@ class BlockPool:
         return tuple(gone)
 
     def next_deadline(self) -> float | None:
-        """When :meth:`expire` has something to do next."""
+        """Return the next time at which a hold or cached block expires, or None."""
         due = self._deadlines.first()
         return min((time for time in (due and due[1], self._cache.next_expiry()) if time is not None), default=None)
 
     def pin(self, keys: Collection[BlockKey], pin: Pin) -> int:
-        """Keep what is stored of ``keys``, with all that comes before it; how many blocks that are.
+        """Pin the stored blocks among ``keys`` and their ancestors, and return how many there are.
 
-        A hard pin stays one. Raises OutOfBlocksError where more than half of the pool would have one.
+        A hard pin is never downgraded. Raises OutOfBlocksError if hard pins would cover more than half of the pool.
         """
         return self._cache.pin(keys, pin, self._now)
 
     def unpin(self, keys: Collection[BlockKey]) -> int:
-        """Keep ``keys``, and what continues them, no more than other blocks; how many had a pin. O(stored blocks)."""
+        """Unpin ``keys`` and their descendants, and return the number of blocks unpinned. O(stored blocks)."""
         unpinned = self._cache.unpin(keys, self._now)
         self.quotas.let_go(block for block in unpinned if block.state is BlockState.FREE)
         return len(unpinned)
 
     def forget_pin(self, key: BlockKey) -> bool:
-        """``key`` ends no pinned prompt any more; whether it did. Its blocks keep their pins, which longer prompts have too."""
+        """Remove ``key`` from :attr:`pinned` and return whether it was there. Its blocks stay pinned for longer prefixes."""
         found = key in self._cache.pinned
         self._cache.pinned.discard(key)
         return found
 
     def evict(self, keys: Collection[BlockKey]) -> int:
-        """Forget ``keys``, and what continues them, but for what is held or has a hard pin; how many. O(stored blocks)."""
+        """Evict ``keys`` and their descendants, except held or hard-pinned blocks. Returns the count. O(stored blocks)."""
         gone = self._cache.evict_from(keys)
         self._plain.add(self._emptied(gone))
         return len(gone)
 
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
-        """Forget ``count`` blocks that ``may_go``, which cached ones alone may, but none before those that continue it.
+        """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(stored blocks).
 
-        What was stored first goes first. False, and all stay, where there are fewer. O(stored blocks).
+        ``may_go`` must accept only cached blocks. Older prefixes are evicted first, each from its last block backwards.
         """
         gone = self._cache.give_way(count, may_go)
         self._plain.add(self._emptied(gone))
         return len(gone) == count
 
     def stored(self) -> Mapping[BlockKey, Block]:
-        """All blocks that can be found, by their keys; to be read only, before the next call."""
+        """Return the stored blocks by key. Do not modify the mapping; it is valid until the next call."""
         return self._cache.stored
 
     def stored_prompts(self, known: Collection[BlockKey] = ()) -> tuple[tuple[BlockKey, ...], ...]:
-        """Keys of what can be found in free blocks, each prompt from its first block to its last, the latest used first.
+        """Return the key chains of the cached prefixes, most recently used first. O(cached blocks), 0.1 s per 100,000.
 
-        What is a prefix of another one is in that alone; those whose last key is in ``known`` are left out. At most 256 at a
-        time, since thousands of chats may share one long beginning. O(cached blocks): .1 s for 100,000 of them, half of that
-        where all are known.
+        A chain is omitted if a longer one contains it or its last key is in ``known``. At most 256 are returned, because
+        thousands of conversations may repeat one long shared prefix.
         """
         return self._cache.prompts(known)
 
     @property
     def position(self) -> int:
-        """From where on :meth:`changes` has what comes from now on."""
+        """The current journal position. Pass it to :meth:`changes` to get only later events."""
         return self._cache.position
 
     def changes(self, position: int) -> Changes:
-        """What was stored and removed since ``position``; all that is stored, each after its parent, for one that is forgotten.
+        """Return the blocks stored and removed since the journal ``position``. O(changes).
 
-        Start from -1. O(changes), or O(stored blocks).
+        If ``position`` is -1 or has left the journal, return a full snapshot with parents before children. O(stored blocks).
         """
         return self._cache.changes(position)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where the pool contradicts itself. O(blocks)."""
+        """Raise AssertionError if the pool's bookkeeping is inconsistent. O(blocks)."""
         check(self._blocks, self._holds, self._counts, list(self._plain))
         self._plain.check_invariants()
         self._cache.check_invariants(self._blocks)
@@ -370,7 +380,7 @@ class BlockPool:
         self._deadlines.check_invariants()
         timed = [owner for owner, hold in self._holds.items() if hold.state is HoldState.TIMED]
         if len(timed) != len(self._deadlines) or any(self._deadlines.get(owner) is None for owner in timed):
-            raise AssertionError("who is TIMED has a deadline, and nobody else")
+            raise AssertionError("exactly the TIMED holds must have deadlines")
 
     def _require_free(self, owner: OwnerId, needed: int, total: int) -> None:
         free = self.available
@@ -389,20 +399,20 @@ class BlockPool:
             )
 
     def _taken(self, owner: OwnerId, deadline: float | None) -> HoldState:
-        """The state of an owner that gets blocks. Raises ProtocolError for one that has some."""
+        """Return the initial state of a new hold. Raises ProtocolError if the owner already has one."""
         event = Event.TAKEN if deadline is None else Event.TAKEN_UNTIL
         return follow(owner, self._holds.get(owner, _NOTHING).state, event)
 
     def _step(self, owner: OwnerId, event: Event) -> Hold:
-        """What the owner holds, in its state after ``event``. Raises where that cannot happen."""
+        """Apply ``event`` to the owner's hold and return the hold. Raises if the transition is invalid."""
         hold = self._holds.get(owner, _NOTHING)
         hold.state = follow(owner, hold.state, event)
         return hold
 
     def _not_sealed(self, owner: OwnerId, hold: Hold, block: BlockId, place: int) -> ProtocolError:
         if place >= hold.shared:
-            return ProtocolError(f"{owner} seals block {block} anew", why="it has another key")
-        why = "it is not the owner's" if place < 0 else "it is shared and was sealed by its writer"
+            return ProtocolError(f"{owner} cannot seal block {block}", why="the block is already sealed under another key")
+        why = "the owner does not hold the block" if place < 0 else "the block is shared and was already sealed by its writer"
         return ProtocolError(f"{owner} cannot seal block {block}", why=why)
 
     def _hold(
@@ -416,7 +426,7 @@ class BlockPool:
         *,
         counts: bool = True,
     ) -> Hold:
-        """A new owner of a stored prefix."""
+        """Create a hold on a stored prefix."""
         self._cache.use(prefix, counts=counts)
         blocks = [entry.id for entry in prefix]
         places = dict(zip(blocks, range(len(blocks)), strict=True))
@@ -435,9 +445,9 @@ class BlockPool:
         return hold
 
     def _add_new(self, owner: OwnerId, hold: Hold, count: int) -> tuple[BlockId, ...]:
-        """In few runs of neighbours, each of which is moved in one piece.
+        """Allocate ``count`` blocks in few contiguous runs, because each run transfers as one copy.
 
-        What is cached has no say in that: who gives up other blocks than the policy says loses hits.
+        Contiguity does not influence eviction: overriding the policy would lower the hit rate.
         """
         self._keep_to_quota(hold.namespace, count)
         if len(self._plain) < count:
@@ -447,7 +457,7 @@ class BlockPool:
         return tuple(taken)
 
     def _own(self, owner: OwnerId, hold: Hold, taken: Sequence[BlockId]) -> None:
-        """These were free, and are the owner's to write."""
+        """Append empty blocks to a hold, with the owner as their writer."""
         count = len(taken)
         self.quotas.take(hold.namespace, count)
         for block in taken:
@@ -459,7 +469,7 @@ class BlockPool:
         hold.keys += [None] * count
 
     def _drop(self, owner: OwnerId, hold: Hold, *, wanted: bool = False) -> None:
-        """Deepest block first, so that the cache gets each block after those that continue it."""
+        """Release a hold from its last block backwards, so that the cache receives children before parents."""
         del self._holds[owner]
         self._deadlines.drop(owner)
         free = 0
@@ -497,13 +507,13 @@ class BlockPool:
             self._keep_to_quota(hold.namespace, 0)
 
     def _keep_to_quota(self, namespace: Namespace, more: int) -> None:
-        """Before it gets ``more`` blocks."""
+        """Evict the namespace's own cached blocks until ``more`` new ones fit within its quota."""
         excess = self.quotas.excess(namespace, more)
         if excess:
             self._plain.add(self._emptied(self._cache.give_up(excess)))
 
     def _emptied(self, blocks: Sequence[Block]) -> list[BlockId]:
-        """Evicted blocks, which are nobody's now."""
+        """Remove evicted blocks from their namespaces' usage and return their IDs."""
         for entry in blocks:
             self.quotas.give_back(entry.namespace, 1)
         return [entry.id for entry in blocks]

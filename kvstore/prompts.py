@@ -1,4 +1,7 @@
-"""Stored blocks as prompts, for people: a list of them, and which blocks belong to one alone. Pure. All is O(stored blocks)."""
+"""Lists, pins and evicts cached prefixes for ``kvferry blocks``. Functions are O(stored blocks) unless noted.
+
+An operator identifies a prefix by ``digits``, the leading hex digits of its last block key.
+"""
 
 from __future__ import annotations
 
@@ -30,22 +33,28 @@ __all__ = [
 ]
 
 Entry = Block | Record
-"""Of a block in memory, or on disk alone."""
+"""A block in memory, or the record of a block that is only on disk."""
 
 E = TypeVar("E", Block, Entry)
 
 
 def ages(pool: BlockPool, keys: Sequence[BlockKey], now: float) -> tuple[float | None, ...]:
-    """How long each of ``keys`` has been stored, in seconds; None where it is not. O(keys)."""
+    """Return the seconds since each key was stored, or None for a missing key. O(keys)."""
     stored = pool.stored()
     return tuple(now - stored[key].stored_at if key in stored else None for key in keys)
 
 
 def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
-    """Pin the prompt whose last key begins with these hex digits, or take its pins away, but for what others pin.
+    """Pin the prefix whose last key starts with ``digits``, or unpin it if ``pin`` is None.
 
-    How many blocks, with those that a longer pinned prompt keeps. Raises InvalidRequestError where several begin so, and as the
-    pool's.
+    Blocks that other pinned prefixes share stay pinned.
+
+    Returns:
+        The number of blocks affected, including those that a longer pinned prefix keeps.
+
+    Raises:
+        InvalidRequestError: Several keys match.
+        OutOfBlocksError: The limit on hard pins would be exceeded.
     """
     key = named(pool.stored(), digits)
     if key is None:
@@ -58,47 +67,47 @@ def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
 
 
 def evict_prompt(pool: BlockPool, digits: str) -> int:
-    """Forget the prompt whose last key begins with these hex digits, but for what others share with it; how many blocks.
+    """Evict the unshared blocks of the prefix whose last key starts with ``digits``, and return their number.
 
-    Raises InvalidRequestError where several begin so.
+    Raises InvalidRequestError if several keys match.
     """
     first = evictable(pool.stored(), digits)
     return 0 if first is None else pool.evict((first,))
 
 
 def evictable(stored: Mapping[BlockKey, Entry], digits: str) -> BlockKey | None:
-    """The first block that belongs to a prompt alone, whose last key begins with these hex digits.
+    """Return the first unshared key of the prefix whose last key starts with ``digits``, or None if no key matches.
 
-    Raises InvalidRequestError where several begin so.
+    Raises InvalidRequestError if several keys match.
     """
     key = named(stored, digits)
     return None if key is None else stem(stored, key, lambda _: True)
 
 
 def keys_of(pool: BlockPool, digits: str) -> tuple[BlockKey, ...]:
-    """All keys of the prompt whose last one begins with these hex digits; none where not all of it is stored.
+    """Return all keys of the prefix whose last key starts with ``digits``, or none unless it is fully stored.
 
-    Raises InvalidRequestError where several begin so.
+    Raises InvalidRequestError if several keys match.
     """
     key = named(pool.stored(), digits)
     return () if key is None else keys_up_to(pool, key)
 
 
 def keys_up_to(pool: BlockPool, last: BlockKey) -> tuple[BlockKey, ...]:
-    """All keys of the prefix that ends in ``last``; none where not all of it is stored. O(its blocks)."""
+    """Return all keys of the prefix that ends at ``last``, or none unless it is fully stored. O(prefix length)."""
     block = pool.stored().get(last)
     return () if block is None else chains.prompt(pool.stored(), block)
 
 
 def copied(pool: BlockPool) -> dict[BlockKey, Block]:
-    """All that is stored, as it is now, for who needs longer to look at it."""
+    """Return a snapshot of the stored blocks' metadata that stays valid while the pool changes."""
     return {key: replace(block) for key, block in pool.stored().items()}
 
 
 def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: float) -> StoredPrompts:
-    """The ``most`` prompts used last, of those that have a block whose key begins with these hex digits.
+    """List up to ``most`` prefixes that contain a key starting with ``digits``, most recently used first.
 
-    Those that end on disk come after all others, the latest written first.
+    Prefixes that end on disk come last, most recently written first.
     """
     depths: dict[BlockKey, int] = {}
     wanted: set[BlockKey] = set()
@@ -113,7 +122,7 @@ def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: 
 
 
 def _idleness(end: Entry) -> tuple[int, float]:
-    """The higher, the longer ago it was used."""
+    """Return a sort key that puts recently used prefixes first."""
     if isinstance(end, Record):
         return 2, -end.turn
     return int(end.state is BlockState.FREE), -end.used_at
@@ -122,28 +131,30 @@ def _idleness(end: Entry) -> tuple[int, float]:
 def _prompt(end: Entry, depths: Mapping[BlockKey, int], now: float) -> StoredPrompt:
     if isinstance(end, Record):
         return StoredPrompt(end.key, depths[end.key], NO_NAMESPACE, None, None, on_disk=True)
-    assert end.key is not None  # noqa: S101 - it is stored
+    assert end.key is not None  # noqa: S101 - stored blocks have keys
     idle = now - end.used_at if end.state is BlockState.FREE else None
     return StoredPrompt(end.key, depths[end.key], end.namespace, idle, end.pin)
 
 
 def named(stored: Mapping[BlockKey, Entry], digits: str) -> BlockKey | None:
-    """The key that begins with these hex digits. Raises InvalidRequestError where several do."""
+    """Return the key whose hex form starts with ``digits``, or None. Raises InvalidRequestError if several match."""
     found = [key for key in stored if digits and key.hex().startswith(digits)]
     if len(found) > 1:
         raise InvalidRequestError(
-            f"{len(found)} stored blocks have keys that begin with {digits!r}", hint="Write more digits.", field="key"
+            f"{len(found)} stored blocks have keys that start with {digits!r}", hint="Give more digits of the key.", field="key"
         )
     return found[0] if found else None
 
 
 def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool], ends: Container[BlockKey] = ()) -> BlockKey:
-    """The first block of the prompt that ends in ``key`` which it shares with no other, of those prompts whose blocks count.
+    """Walk from ``key`` towards the root and return the earliest block that no other prefix shares.
 
-    ``ends``: the last blocks of other prompts, which nothing else may continue.
+    Args:
+        counts: Selects the blocks to consider when looking for branches.
+        ends: Last keys of other prefixes. These count as shared even without a branch.
     """
     continuing = Counter(block.parent for block in stored.values() if counts(block))
-    for _ in stored:  # an engine may have named blocks that come before each other
+    for _ in stored:  # Bounded, because an engine may have supplied keys that form a cycle.
         parent = stored[key].parent
         if parent is None or parent not in stored or continuing[parent] > 1 or parent in ends:
             break

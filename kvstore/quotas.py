@@ -1,4 +1,4 @@
-"""How many blocks each namespace has in a pool, and what those with a quota give up of their own to stay within it. Pure."""
+"""Per-namespace block accounting and quota enforcement for a pool."""
 
 from __future__ import annotations
 
@@ -13,35 +13,36 @@ __all__ = ["Quotas"]
 
 
 class Quotas:
-    """A namespace has the blocks that are held for it, and the cached ones with its content.
+    """Counts each namespace's held and cached blocks, and selects blocks to evict when it exceeds its quota.
 
-    ``most``: of those namespaces that may not have as many as there are. What requests are using is never taken from them: with
-    nothing cached a namespace may have more for as long as they run.
+    Blocks in use are never evicted, so running requests can take a namespace over its quota.
+
+    Attributes:
+        most: The block limit of each namespace that has one.
     """
 
     def __init__(self, most: Mapping[Namespace, int]) -> None:
         self.most = dict(most)
         self._blocks: Counter[Namespace] = Counter()
-        # In the order in which they were let go, or lost their pin. Some are held, pinned, or another's, by now: who looks for
-        # one drops them.
+        # Ordered by time of release or unpinning. excess() skips entries that were since acquired, pinned or reassigned.
         self._cached: dict[Namespace, OrderedDict[Block, None]] = {namespace: OrderedDict() for namespace in most}
 
     def blocks(self, namespace: Namespace) -> int:
-        """How many it has."""
+        """Return the number of blocks charged to a namespace."""
         return self._blocks[namespace]
 
     def take(self, namespace: Namespace, blocks: int) -> None:
-        """It has so many more."""
+        """Add ``blocks`` to a namespace's usage."""
         self._blocks[namespace] += blocks
 
     def give_back(self, namespace: Namespace, blocks: int) -> None:
-        """It has so many less."""
+        """Subtract ``blocks`` from a namespace's usage."""
         self._blocks[namespace] -= blocks
         if not self._blocks[namespace]:
             del self._blocks[namespace]
 
     def claim(self, namespace: Namespace, blocks: Iterable[Block]) -> None:
-        """These are its own. What another node handed over is nobody's until a request says whose keys it has."""
+        """Reassign blocks to a namespace. Blocks received from a peer have none until a request uses them."""
         for block in blocks:
             if block.namespace != namespace:
                 self.give_back(block.namespace, 1)
@@ -49,7 +50,7 @@ class Quotas:
                 block.namespace = namespace
 
     def let_go(self, blocks: Iterable[Block]) -> None:
-        """These are cached now; each comes after those that continue it."""
+        """Record released blocks as eviction candidates. ``blocks`` must list children before parents."""
         if not self._cached:
             return
         for block in blocks:
@@ -59,7 +60,7 @@ class Quotas:
                 cached.move_to_end(block)
 
     def excess(self, namespace: Namespace, more: int) -> list[Block]:
-        """Cached blocks of its own that it gives up to get ``more``, the longest unused first."""
+        """Select the least recently used blocks that a namespace must evict to allocate ``more`` within its quota."""
         cached = self._cached.get(namespace)
         if cached is None:
             return []
@@ -72,9 +73,9 @@ class Quotas:
         return gone
 
     def check_invariants(self, blocks: Sequence[Block]) -> None:
-        """Raise AssertionError where this contradicts the pool's ``blocks``. O(blocks)."""
+        """Raise AssertionError if the accounting disagrees with the pool's ``blocks``. O(blocks)."""
         had = Counter([block.namespace for block in blocks if block.state is not BlockState.FREE or block.key is not None])
-        holds_true(dict(self._blocks) == dict(had), "blocks are counted by namespace")
+        holds_true(dict(self._blocks) == dict(had), "namespace usage must match the blocks")
         for namespace, cached in self._cached.items():
             own = [block for block in blocks if block.state is BlockState.FREE and block.key and block.namespace == namespace]
-            holds_true(all(block in cached for block in own if block.pin is None), "a namespace knows what it has cached")
+            holds_true(all(block in cached for block in own if block.pin is None), "unpinned cached blocks must be evictable")

@@ -1,8 +1,7 @@
-"""What a pool has stored and a disk has not got yet. Pure.
+"""The queue of stored blocks that have not been written to disk yet.
 
-Blocks are read from the pool while nobody holds them, so that writing them keeps none from a request and counts as no use.
-Whoever has read one asks :meth:`Backlog.unchanged` afterwards: a block that the pool has removed since, and perhaps stored
-anew, may have been overwritten while it was read.
+The writer copies blocks without holding them, so it neither withholds memory from requests nor counts as a cache hit. It must
+call :meth:`Backlog.unchanged` after each copy, because a block that was evicted meanwhile may have been overwritten.
 """
 
 from __future__ import annotations
@@ -17,24 +16,24 @@ __all__ = ["Backlog"]
 
 
 class Backlog:
-    """Never more than the pool has stored; what leaves the pool before its turn is not written. First come, first served.
+    """A FIFO write queue. Evicted blocks are dropped from it, so it never outgrows the pool.
 
-    The last ``spared`` blocks wait until others come.
+    The newest ``spared`` blocks are held back, which implements write-back caching.
     """
 
     def __init__(self, spared: int = 0) -> None:
         self._spared = spared
         self.position = -1
-        """From where on the pool's changes are not known yet."""
+        """Journal position of the first change that has not been applied."""
         self.missed = 0
-        """Blocks that left the pool before they were written."""
+        """Number of blocks that were evicted before they could be written."""
         self._waiting: dict[BlockKey, Stored] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:
-        """Take in what the pool says since :attr:`position`; ``written``: whether the disk has a block already."""
+        """Apply the pool's changes since :attr:`position`. ``written`` returns whether a key is already on disk."""
         self.position = changes.position
         if changes.anew:
             self._waiting.clear()
@@ -47,13 +46,13 @@ class Backlog:
                     self.missed += self._waiting.pop(key, None) is not None
 
     def next(self, most: int) -> tuple[Stored, ...]:
-        """Those that came first, at most ``most``."""
+        """Return up to ``most`` of the oldest blocks, leaving them queued."""
         return tuple(islice(self._waiting.values(), max(0, min(most, len(self._waiting) - self._spared))))
 
     def unchanged(self, block: Stored) -> bool:
-        """Whether the pool has had the block all the time since :meth:`next` named it."""
+        """Return whether the block has stayed in the pool since :meth:`next` returned it."""
         return self._waiting.get(block.key) is block
 
     def done(self, block: Stored) -> None:
-        """The block is written, or cannot be."""
+        """Remove a block that was written or skipped."""
         self._waiting.pop(block.key, None)

@@ -1,7 +1,7 @@
-"""Which slot of a disk holds which block, and which block goes when another needs its slot. Pure.
+"""In-memory index and slot allocator of the disk tier.
 
-The block that was not used for longest goes first, but never before those that continue its prefix: without it they could not
-be used. A tenant that has as many as its quota gives up one of its own for each new one.
+Eviction is LRU among leaf blocks, because a block is useless without its ancestors. A tenant at its quota evicts one of its own
+blocks for each new one.
 """
 
 from __future__ import annotations
@@ -20,18 +20,21 @@ __all__ = ["DiskIndex"]
 
 
 class DiskIndex:
-    """The blocks in ``slots`` slots, at first those of ``records``: of two with one key the later one counts.
+    """Maps block keys to disk slots, and logs insertions and evictions in ``journal``.
 
-    ``quotas``: the most blocks of some tenants. ``journal`` has what came and went.
+    Args:
+        slots: Number of slots on disk.
+        records: Existing records. If two have the same key, the newer one wins.
+        quotas: Block limits by tenant ID.
     """
 
     def __init__(self, slots: int, records: Iterable[Record] = (), quotas: Mapping[int, int] = MappingProxyType({})) -> None:
         self.journal = Journal()
         self._records: dict[BlockKey, Record] = {}
-        self._used: dict[BlockKey, int] = {}  # the turn in which each was used last
-        self._free: list[int] = []  # a heap: neighbours are written in one piece
-        self._continued: Counter[BlockKey] = Counter()  # by how many blocks, whether it is here itself or not
-        # Those that none continues, which may go, by that turn: of each tenant with a quota, and, under None, of all others.
+        self._used: dict[BlockKey, int] = {}  # Sequence number of each block's latest use.
+        self._free: list[int] = []  # A min-heap, so that consecutive blocks get adjacent slots and share one write.
+        self._continued: Counter[BlockKey] = Counter()  # Includes parents that are not on disk.
+        # Leaves in LRU order: one queue per tenant with a quota, and one under None for all other tenants.
         self._ends: dict[int | None, Deadlines[BlockKey]] = {tenant: Deadlines() for tenant in (None, *quotas)}
         self._quotas = quotas
         self._blocks = dict.fromkeys(quotas, 0)
@@ -51,15 +54,15 @@ class DiskIndex:
         return key in self._records
 
     def keys(self) -> list[BlockKey]:
-        """Of all that is here, the latest written last."""
+        """Return all keys on disk, in the order in which they were written."""
         return list(self._records)
 
     def records(self) -> dict[BlockKey, Record]:
-        """Of all that is here, as it is now."""
+        """Return a snapshot of all records, by key."""
         return dict(self._records)
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[Record, ...]:
-        """Those of ``keys`` that are here, from the first to before the first that is not. They count as used."""
+        """Return the records of the longest prefix of ``keys`` that is on disk, and mark them as used."""
         found = []
         for key in keys:
             record = self._records.get(key)
@@ -70,7 +73,7 @@ class DiskIndex:
         return tuple(found)
 
     def use(self, key: BlockKey) -> None:
-        """The block is the last one to be used; one that is not here is fine."""
+        """Mark a block as most recently used, if it is on disk."""
         record = self._records.get(key)
         if record is not None:
             self._turn += 1
@@ -79,14 +82,14 @@ class DiskIndex:
                 self._ends_beside(record).set(key, self._turn)
 
     def place(self, block: Stored, checksum: int, tenant: int = NOBODY) -> Record | None:
-        """Take a slot for a block that is not here, that of another one where none is free, or its tenant has its quota.
+        """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
 
-        None where all that could go is its own prefix; and where a tenant at its quota has not got the block before it here, so
-        that the beginning of a prompt stays that is longer than the quota.
+        Returns None if only the block's own ancestors could be evicted, or if the tenant is at its quota and the parent is not
+        on disk. A prefix that is longer than the quota therefore keeps its first blocks.
         """
         before = None if block.parent is None else self._records.get(block.parent)
         if tenant == NOBODY and before is not None:
-            tenant = before.tenant  # nobody has asked for it yet, and a prompt is one tenant's
+            tenant = before.tenant  # No request has used the block yet, but a whole prefix belongs to one tenant.
         own = tenant in self._quotas and self._blocks[tenant] >= self._quotas[tenant]
         if own and block.parent is not None and before is None:
             return None
@@ -109,7 +112,7 @@ class DiskIndex:
                 self._discontinue(block.parent)
 
     def keep_to_quotas(self) -> list[Record]:
-        """Forget what tenants have beyond their quotas, which may have been others when it was written; what that was."""
+        """Evict and return the records that exceed their tenants' quotas, which may have been lowered since the last run."""
         gone = []
         for tenant, most in self._quotas.items():
             while self._blocks[tenant] > most and (oldest := self._oldest((tenant,))) is not None:
@@ -119,7 +122,7 @@ class DiskIndex:
         return gone
 
     def forget(self, key: BlockKey) -> Record | None:
-        """The block is not here any more, its slot is free; what was said of it, None where it was not here."""
+        """Free a block's slot and return its record, or None if it is not on disk."""
         if key not in self._records:
             return None
         record = self._remove(key)
@@ -127,14 +130,14 @@ class DiskIndex:
         return record
 
     def forget_from(self, keys: Iterable[BlockKey], kept: Container[BlockKey] = ()) -> list[Record]:
-        """As :meth:`forget`, with all that continues them, however it got here, but for ``kept``.
+        """Free the slots of ``keys`` and all their descendants except ``kept``, and return the removed records.
 
-        O(blocks), where anything does.
+        O(blocks) if there are descendants.
         """
         seen, looked = set(keys), 0
         found = [self.forget(key) for key in seen if key not in kept]
         while len(seen) > looked and any(key in self._continued for key in seen):
-            looked = len(seen)  # mostly that is all: what continues a block is written after it
+            looked = len(seen)  # One pass usually finds them all, because children are written after their parents.
             for key, record in list(self._records.items()):
                 if record.parent in seen:
                     seen.add(key)
@@ -143,17 +146,18 @@ class DiskIndex:
         return [record for record in found if record is not None]
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where the index contradicts itself."""
+        """Raise AssertionError if the index is inconsistent."""
         slots = [record.slot for record in self._records.values()]
-        _holds_true(len({*slots, *self._free}) == len(slots) + len(self._free), "a slot is free or has one block")
+        _holds_true(len({*slots, *self._free}) == len(slots) + len(self._free), "each slot must be free or hold one block")
         parents = Counter(record.parent for record in self._records.values() if record.parent is not None)
-        _holds_true(parents == self._continued, "who continues whom is counted")
+        _holds_true(parents == self._continued, "child counts must match the parent links")
         for key, record in self._records.items():
-            _holds_true((self._ends_beside(record).get(key) is None) == (key in parents), "those that none continues may go")
-        _holds_true(self._used.keys() == self._records.keys(), "each has a last use")
-        _holds_true(sum(map(len, self._ends.values())) == len(self._records.keys() - parents.keys()), "and no others")
+            _holds_true((self._ends_beside(record).get(key) is None) == (key in parents), "exactly the leaves must be evictable")
+        _holds_true(self._used.keys() == self._records.keys(), "each record must have a time of last use")
+        num_leaves = len(self._records.keys() - parents.keys())
+        _holds_true(sum(map(len, self._ends.values())) == num_leaves, "the eviction queues must have no stale entries")
         had = Counter(record.tenant for record in self._records.values())
-        _holds_true(self._blocks == {tenant: had[tenant] for tenant in self._quotas}, "blocks are counted by tenant")
+        _holds_true(self._blocks == {tenant: had[tenant] for tenant in self._quotas}, "tenant usage must match the records")
         for ends in self._ends.values():
             ends.check_invariants()
 
@@ -169,7 +173,7 @@ class DiskIndex:
             self._continue(record.parent)
 
     def _remove(self, key: BlockKey) -> Record:
-        """The block is not here any more; its slot is the caller's."""
+        """Remove and return a record. The caller must reuse or free its slot."""
         record = self._records.pop(key)
         self.journal.removed(key, Removal.NEEDED)
         del self._used[key]
@@ -181,11 +185,11 @@ class DiskIndex:
         return record
 
     def _ends_beside(self, record: Record) -> Deadlines[BlockKey]:
-        """Where the block is, if none continues it."""
+        """Return the eviction queue for the record's tenant."""
         return self._ends.get(record.tenant, self._ends[None])
 
     def _oldest(self, tenants: Iterable[int | None]) -> BlockKey | None:
-        """That of their blocks which goes first."""
+        """Return the least recently used leaf of these tenants, or None."""
         ends = [first for tenant in tenants if (first := self._ends[tenant].first()) is not None]
         return min(ends, key=lambda end: end[1])[0] if ends else None
 

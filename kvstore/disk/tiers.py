@@ -1,4 +1,4 @@
-"""A pool and the disk below it as one list of stored blocks, which is what the directory is told. Pure."""
+"""A combined change feed of a pool and its disk tier, from which a node reports its inventory."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from kvferry.types import BlockId
 
 __all__ = ["Tiers"]
 
-# 6 ms of the event loop each second: a disk with 100,000 blocks is listed whole after 25 s.
+# A batch takes 6 ms on the event loop. At one batch per second, a disk with 100,000 blocks is listed in 25 s.
 _MOST_LISTED = 4096
 
 
 class Pool(Protocol):
-    """As :class:`~kvferry.kvstore.pool.BlockPool`."""
+    """The part of :class:`~kvferry.kvstore.pool.BlockPool` that :class:`Tiers` reads."""
 
     @property
     def position(self) -> int: ...
@@ -28,29 +28,30 @@ class Pool(Protocol):
 
 
 class Tiers:
-    """A block is stored while the pool or the disk has it. For one reader."""
+    """A single-reader change feed in which a block is stored as long as it is in the pool or on disk."""
 
     def __init__(self, pool: Pool, disk: DiskIndex) -> None:
         self._pool = pool
         self._disk = disk
-        self._position = -1  # in the disk's journal
-        self._unlisted: list[BlockKey] = []  # on disk from before that
+        self._position = -1  # Position in the disk's journal.
+        self._unlisted: list[BlockKey] = []  # Keys written before that position that have not been reported yet.
 
     def from_now(self) -> Tiers:
-        """The same for one more reader, who starts at ``position`` and has no use for what is stored already."""
+        """Return a feed for another reader that starts at ``position`` and skips the blocks already stored."""
         reader = Tiers(self._pool, self._disk)
         reader._position = self._disk.journal.position
         return reader
 
     @property
     def position(self) -> int:
-        """As the pool's."""
+        """The pool's current journal position."""
         return self._pool.position
 
     def changes(self, position: int) -> Changes:
-        """As the pool's, except that what has been on disk for longer comes in parts, one with each call, the latest first.
+        """Return the changes in both tiers since the pool's journal ``position``.
 
-        So a disk with a million blocks stops nobody. An event may come again, and always says how it is now.
+        After a resync, blocks already on disk arrive in one batch per call, newest first, so that a large disk does not stall
+        the event loop. An event may repeat, but it always reflects the current state.
         """
         written = self._disk.journal.since(self._position)
         changes = self._pool.changes(position if written is not None else -1)

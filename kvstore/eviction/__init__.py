@@ -1,4 +1,4 @@
-"""Which cached block goes when blocks are needed: one policy a file. Pure."""
+"""Eviction policies for the prefix cache."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Policy", "policy_of"]
 
 
 def policy_of(eviction: Eviction, blocks: int, ttl: float, block_tokens: int = 16) -> Policy:
-    """A new one for a pool of ``blocks`` of ``block_tokens``; ``ttl`` in seconds is that of ``Eviction.TTL``."""
+    """Create the policy for a pool of ``blocks`` blocks. ``ttl`` is in seconds and applies only to ``Eviction.TTL``."""
     match eviction:
         case Eviction.S3FIFO:
             return S3Fifo(blocks)

@@ -1,10 +1,10 @@
-"""GreedyDual-Size-Frequency: what costs most to compute again, for what it is used, stays. Pure.
+"""GreedyDual-Size-Frequency eviction, which keeps blocks that are used often and are expensive to recompute.
 
-After L. Cherkasova, "Improving WWW proxies performance with Greedy-Dual-Size-Frequency caching policy" (HP Laboratories,
-HPL-98-69R1, 1998). A block is worth clock + uses · cost / size, and the least worth goes; the clock is then what that was worth,
-so that what nobody uses any more is overtaken. All blocks of a pool have one size, so it drops out.
+Based on L. Cherkasova, "Improving WWW proxies performance with Greedy-Dual-Size-Frequency caching policy" (HP Laboratories,
+HPL-98-69R1, 1998). A block's priority is clock + uses * cost / size, and the lowest is evicted first. The clock then advances to
+that priority, which ages out unused blocks. All blocks of a pool are equally large, so size is omitted.
 
-One thing differs from the paper: a block is worth at least what those that continue it are, since they are no use without it.
+Unlike in the paper, a block's priority is at least that of its descendants, which are useless without it.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from kvferry.kvstore.holds import Block
 
 __all__ = ["Gdsf"]
 
-# With so many tokens before it, a token's attention costs as much as the rest of it: 2 · weights / (4 · layers · hidden size),
-# here for 8 billion weights, 32 layers and a hidden size of 4,096. With 70 billion it is 53,000.
+# The context length at which attention costs as much per token as the rest of the model: 2 * weights / (4 * layers * hidden size).
+# This is for 8B weights, 32 layers and a hidden size of 4,096. A 70B model gives 53,000.
 _EVEN_TOKENS = 30_000
 
 
 class Gdsf(Policy):
-    """For blocks of ``block_tokens``."""
+    """GDSF policy in which a block's recomputation cost grows with its position in the prefix."""
 
     def __init__(self, block_tokens: int) -> None:
-        self._dearer = block_tokens / _EVEN_TOKENS  # each block than the one before it, where the first one costs 1
+        self._dearer = block_tokens / _EVEN_TOKENS  # Relative to the first block, which costs 1.
         self._turns: dict[Block, int] = {}
         self._turn = count()
-        self._least: list[tuple[float, int, Block]] = []  # a heap; what has another turn by now is no longer meant
+        self._least: list[tuple[float, int, Block]] = []  # An entry with an outdated sequence number is stale.
         self._clock = 0.0
-        # What those that continue a block are worth, by its key, since it may be held longer; no matter once the clock is there.
+        # Highest child priority by parent key, since a parent may be released later. Entries below the clock are obsolete.
         self._continued: dict[BlockKey | None, float] = {}
         self._most_continued = 64
 
     def add(self, blocks: Iterable[Block], now: float) -> None:
-        worth = 0.0  # of what continues the block
+        worth = 0.0  # Carries over from child to parent.
         for block in blocks:
             cost = 1 + block.place * self._dearer
             worth = max(worth, self._continued.get(block.key, 0.0), self._clock + (1 + block.uses) * cost)

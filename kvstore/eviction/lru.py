@@ -1,4 +1,4 @@
-"""Least recently used first. Pure."""
+"""Least-recently-used eviction."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["Lru"]
 
 
 class Lru(Policy):
-    """A queue: who is used again starts at its end."""
+    """Evicts blocks in the order of their latest release."""
 
     def __init__(self) -> None:
         self._added: OrderedDict[Block, float] = OrderedDict()

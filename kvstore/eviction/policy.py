@@ -1,4 +1,4 @@
-"""What a pool asks of an eviction policy. Pure."""
+"""The interface between a block pool and its eviction policy."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ __all__ = ["Policy"]
 
 
 class Policy(ABC):
-    """The order in which cached blocks are evicted. It knows those that nobody holds and nobody has pinned.
+    """Decides the eviction order of cached blocks that are not pinned.
 
-    No block may go before one that continues its prefix. What the pool does makes that easy: whoever uses a block uses all that
-    come before it, so these have at least its ``uses``, and are added after it.
+    A block must never be evicted before its descendants. Using a block also uses its ancestors, so the pool guarantees that
+    ancestors have at least the block's ``uses`` and are added after it.
     """
 
     @abstractmethod
     def add(self, blocks: Iterable[Block], now: float) -> None:
-        """Nobody holds these any more; each comes after those that continue it."""
+        """Make released blocks evictable. ``blocks`` lists children before parents."""
 
     @abstractmethod
     def remove(self, blocks: Iterable[Block]) -> None:
-        """These are held again, pinned or forgotten. To be called before their ``uses`` change."""
+        """Stop tracking blocks that were acquired, pinned or explicitly evicted. Call before their ``uses`` change."""
 
     @abstractmethod
     def evict(self, count: int) -> list[Block]:
-        """The ``count`` blocks that go first, or all where there are fewer; they are removed."""
+        """Remove and return the next ``count`` blocks in eviction order, or all blocks if there are fewer."""
 
     @abstractmethod
     def __len__(self) -> int:
-        """Blocks that could be evicted."""
+        """Return the number of evictable blocks."""
 
     def expire(self, now: float) -> list[Block]:
-        """Those that are kept no longer, even if nobody needs their space; they are removed."""
+        """Remove and return the blocks that have expired, regardless of memory pressure."""
         return []
 
     def next_expiry(self) -> float | None:
-        """When :meth:`expire` has something to do next."""
+        """Return the next time at which a block expires, or None."""
         return None

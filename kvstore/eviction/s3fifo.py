@@ -1,11 +1,11 @@
-"""S3-FIFO: what is used once must not push out what is used again and again. Pure.
+"""S3-FIFO eviction, which keeps single-use blocks from displacing frequently used ones.
 
-After "FIFO queues are all you need for cache eviction" (SOSP 2023). New blocks start in the *small* queue. Whoever has not been
-used again when its turn comes is evicted, and only its key is remembered, in the *ghost* queue. Those used again, and those that
-come back while their key is remembered, are in the *main* queue; there each use, of three at most, is worth another round.
+Based on "FIFO queues are all you need for cache eviction" (SOSP 2023). New blocks enter the *small* queue. A block that reaches
+its head without a hit is evicted, and its key moves to the *ghost* queue. Blocks with a hit, or whose key is in the ghost queue,
+enter the *main* queue, where each hit (up to three) earns one pass through the queue.
 
-Two things differ from the paper. A block that is held is in no queue: it starts at the end when it is let go. And the main queue
-gives a block up only while that is older than all of the small one, so that none goes before one that continues it.
+There are two differences from the paper. A held block is in no queue and re-enters at the tail when released. The main queue
+evicts only blocks that are older than everything in the small queue, so no block is evicted before its descendants.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from kvferry.kvstore.holds import Block
 
 __all__ = ["S3Fifo"]
 
-# Of the pool. The paper has .1, for caches whose objects come back soon. The next turn of a chat takes its time: with .1 a
-# pool of 10,000 blocks finds .201 of the Mooncake conversations, least recently used first .212, this .229; with .7 it is .219.
+# The small queue's fraction of the pool. The paper's 0.1 is too short for the pause between chat turns. Hit rates on the Mooncake
+# conversation trace with 10,000 blocks are 0.201 at 0.1, 0.229 at 0.5 and 0.219 at 0.7, against 0.212 for LRU.
 _SMALL = 0.5
 
 
 class S3Fifo(Policy):
-    """For a pool of ``blocks``. A block of the small queue has no ``uses``, one of the main queue has some."""
+    """S3-FIFO policy for a pool of ``blocks`` blocks. A block is in the main queue exactly when its ``uses`` is nonzero."""
 
     def __init__(self, blocks: int) -> None:
-        self._small: OrderedDict[Block, int] = OrderedDict()  # with the turn in which each was put there
+        self._small: OrderedDict[Block, int] = OrderedDict()  # The values are insertion sequence numbers.
         self._main: OrderedDict[Block, int] = OrderedDict()
         self._ghosts: OrderedDict[BlockKey | None, None] = OrderedDict()
         self._most_small = int(blocks * _SMALL)
@@ -38,7 +38,7 @@ class S3Fifo(Policy):
     def add(self, blocks: Iterable[Block], now: float) -> None:
         self._turn += 1
         turn, small, main, ghosts = self._turn, self._small, self._main, self._ghosts
-        least = 0  # uses of what continues the block
+        least = 0  # A parent must have at least as many uses as its child.
         for block in blocks:
             if block.uses < least:
                 block.uses = least

@@ -1,4 +1,4 @@
-"""Blocks are kept for a time after their last use, and no longer. Pure."""
+"""Time-to-live eviction."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["Ttl"]
 
 
 class Ttl(Lru):
-    """Least recently used first, and whatever nobody has used for ``seconds``."""
+    """LRU policy that also expires blocks that have been unused for ``seconds``."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__()
