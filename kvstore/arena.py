@@ -122,11 +122,11 @@ def create_arena(pool_bytes: int, arena_dir: Path | None) -> Arena:
     if pool_bytes < 1:
         raise ConfigError(f"cannot create an arena of {pool_bytes} bytes", hint="Set --pool-bytes to a size such as 1GiB.")
     if arena_dir is not None:
-        return _create_file(_rounded(pool_bytes, _mount_page(arena_dir)), arena_dir)
+        return _create_file(_round_up(pool_bytes, _get_mount_page_size(arena_dir)), arena_dir)
     huge = _try_huge(pool_bytes)
     if huge is not None:
         return huge
-    size = _rounded(pool_bytes, mmap.PAGESIZE)
+    size = _round_up(pool_bytes, mmap.PAGESIZE)
     _require_memory(size)
     try:
         fd = os.memfd_create("kvferry-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
@@ -199,7 +199,10 @@ def _check(data: bytes, fds: list[int], arena_bytes: int, attachment: int, where
         )
     if number != attachment:
         raise PeerUnavailableError(
-            "another worker has attached to the daemon", where=where, why=f"attachment {number}, expected {attachment}", hint="Retry."
+            "another worker has attached to the daemon",
+            where=where,
+            why=f"attachment {number}, expected {attachment}",
+            hint="Retry.",
         )
 
 
@@ -208,7 +211,7 @@ def _try_huge(pool_bytes: int) -> Arena | None:
     pages = free_huge_pages()
     if not pages.free or not pages.page_bytes:
         return None
-    size = _rounded(pool_bytes, pages.page_bytes)
+    size = _round_up(pool_bytes, pages.page_bytes)
     if size > pages.free * pages.page_bytes:
         log.info("free huge pages cover only %d of the arena's %d bytes; using normal pages", pages.free * pages.page_bytes, size)
         return None
@@ -222,17 +225,17 @@ def _try_huge(pool_bytes: int) -> Arena | None:
 
 def _create_file(size: int, directory: Path) -> Arena:
     try:
-        room = os.statvfs(directory)
+        stats = os.statvfs(directory)
     except OSError as error:
         hint = "Set --arena-dir to an existing directory on tmpfs or hugetlbfs."
         raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
-    free = room.f_bavail * room.f_frsize
+    free = stats.f_bavail * stats.f_frsize
     if size > free:
-        raise _mount_too_small(size, directory, f"{_shown(free)} are free on that mount")
+        raise _mount_too_small(size, directory, f"{_format_size(free)} are free on that mount")
     if directory.resolve().is_relative_to(_SHM):
         _require_memory(size)
     try:
-        fd = _unnamed_file(directory)
+        fd = _create_unnamed_file(directory)
     except OSError as error:
         hint = "Set --arena-dir to a writable directory."
         raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
@@ -242,7 +245,7 @@ def _create_file(size: int, directory: Path) -> Arena:
         raise _mount_too_small(size, directory, error.why) from error
 
 
-def _unnamed_file(directory: Path) -> int:
+def _create_unnamed_file(directory: Path) -> int:
     try:
         return os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
     except OSError as error:
@@ -273,19 +276,19 @@ def _reserve(fd: int, size: int, kind: ArenaKind) -> Arena:
     except OSError as error:
         arena.close()
         raise _out_of_memory(size, error.strerror or str(error)) from error
-    log.info("arena of %s: %s", _shown(size), kind.value)
+    log.info("arena of %s: %s", _format_size(size), kind.value)
     return arena
 
 
 def _require_memory(size: int) -> None:
     available = available_memory()
     if size > available.size:
-        raise _out_of_memory(size, f"{available.limit} allows {_shown(available.size)} more")
+        raise _out_of_memory(size, f"{available.limit} allows {_format_size(available.size)} more")
 
 
 def _out_of_memory(size: int, why: str) -> MemoryUnavailableError:
     return MemoryUnavailableError(
-        f"the arena needs {_shown(size)} of shared memory",
+        f"the arena needs {_format_size(size)} of shared memory",
         where=Where(stage=Stage.START),
         why=why,
         hint=f"{_HINT}, or give the machine or container more memory.",
@@ -294,14 +297,14 @@ def _out_of_memory(size: int, why: str) -> MemoryUnavailableError:
 
 def _mount_too_small(size: int, directory: Path, why: str) -> MemoryUnavailableError:
     return MemoryUnavailableError(
-        f"the arena needs {_shown(size)} in {directory}",
+        f"the arena needs {_format_size(size)} in {directory}",
         where=Where(stage=Stage.START),
         why=why,
         hint=f"{_HINT}, or enlarge the mount (for example: mount -o remount,size=… {directory}).",
     )
 
 
-def _mount_page(directory: Path) -> int:
+def _get_mount_page_size(directory: Path) -> int:
     """Return the mount's allocation unit in bytes: the huge page size on hugetlbfs, and at least one normal page."""
     try:
         return max(mmap.PAGESIZE, os.statvfs(directory).f_bsize)
@@ -309,11 +312,11 @@ def _mount_page(directory: Path) -> int:
         return mmap.PAGESIZE  # _create_file reports the error.
 
 
-def _rounded(size: int, page: int) -> int:
+def _round_up(size: int, page: int) -> int:
     return -(-size // page) * page
 
 
-def _shown(size: int) -> str:
+def _format_size(size: int) -> str:
     return f"{size / (1 << 20):.1f} MiB"
 
 

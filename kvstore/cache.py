@@ -19,10 +19,10 @@ from kvferry.types import BlockState, Pin
 
 __all__ = ["Cache"]
 
-_MOST_PROMPTS = 256
-_MOST_USES = 3
+_MAX_PREFIXES = 256
+_MAX_USES = 3
 # Fraction of the pool. The remainder can still serve requests, at lower concurrency.
-_MOST_HARD_PINS = 0.5
+_MAX_HARD_PIN_FRACTION = 0.5
 
 
 class Cache:
@@ -32,13 +32,13 @@ class Cache:
         self._size = blocks
         self._policy = policy
         self._stored: dict[BlockKey, Block] = {}
-        self._continued: dict[BlockKey, int] = {}
+        self._num_children: dict[BlockKey, int] = {}
         self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}  # Cached blocks only.
         self._hard_pins = 0
         self.pinned: set[BlockKey] = set()
         """The last key of each pinned prefix."""
         self._journal = Journal()
-        self._turn = 0
+        self._sequence = 0
 
     def __len__(self) -> int:
         """Return the number of cached blocks."""
@@ -70,13 +70,13 @@ class Cache:
             self._journal.stored(key, parent)
         before = self._stored.get(parent) if parent is not None else None
         block.key, block.place = key, place if before is None else max(place, before.place + 1)
-        self._continue(block, parent)
+        self._set_parent(block, parent)
 
     def use(self, blocks: Collection[Block], *, counts: bool = True) -> None:
         """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``. Call before their state changes."""
-        self._take_out([block for block in blocks if block.state is BlockState.FREE])
+        self._dequeue([block for block in blocks if block.state is BlockState.FREE])
         for block in blocks:
-            if counts and block.uses < _MOST_USES:
+            if counts and block.uses < _MAX_USES:
                 block.uses += 1
 
     def store_copied(self, copy: Block, hold: Hold, place: int) -> None:
@@ -102,18 +102,18 @@ class Cache:
             self.use((block,))
             if block.state is BlockState.FREE:
                 let_go[block] = None
-        later = keys[place + 1] if place + 1 < len(keys) else None
-        if later is not None:
-            block.uses = max(block.uses, self._stored[later].uses)
-            if block.pin is None and self._stored[later].pin is not None:
+        child = keys[place + 1] if place + 1 < len(keys) else None
+        if child is not None:
+            block.uses = max(block.uses, self._stored[child].uses)
+            if block.pin is None and self._stored[child].pin is not None:
                 block.pin = Pin.SOFT  # The evicted original cannot have had a hard pin.
 
     def let_go(self, blocks: Collection[Block], now: float) -> None:
         """Mark released blocks as cached. ``blocks`` must list children before parents."""
-        self._turn += 1
+        self._sequence += 1
         pinned = False
         for block in blocks:
-            block.let_go = self._turn
+            block.let_go = self._sequence
             if block.pin is not None:
                 self._pinned[block.pin][block] = None
                 pinned = True
@@ -121,16 +121,16 @@ class Cache:
 
     def evict(self, count: int, spare: int = 0) -> list[Block]:
         """Evict and return ``count`` cached blocks, plus up to ``spare`` more unpinned ones."""
-        gone = self._policy.evict(count + spare)
+        evicted = self._policy.evict(count + spare)
         soft = self._pinned[Pin.SOFT]
-        gone += [soft.popitem(last=False)[0] for _ in range(min(count - len(gone), len(soft)))]
-        if len(gone) < count:
-            raise InternalError(f"cannot evict {count} cached blocks", why=f"only {len(gone)} are evictable")
-        return self._forget(gone)
+        evicted += [soft.popitem(last=False)[0] for _ in range(min(count - len(evicted), len(soft)))]
+        if len(evicted) < count:
+            raise InternalError(f"cannot evict {count} cached blocks", why=f"only {len(evicted)} are evictable")
+        return self._remove(evicted)
 
     def expire(self, now: float) -> list[Block]:
         """Evict and return the cached blocks whose TTL has passed."""
-        return self._forget(self._policy.expire(now), Removal.EXPIRED)
+        return self._remove(self._policy.expire(now), Removal.EXPIRED)
 
     def next_expiry(self) -> float | None:
         """Return the next time at which a cached block expires, or None."""
@@ -159,9 +159,9 @@ class Cache:
     def evict_from(self, keys: Collection[BlockKey], why: Removal = Removal.ASKED) -> list[Block]:
         """Evict and return the cached blocks among ``keys`` and their descendants, except those with a hard pin."""
         found = chains.from_on(self._stored, keys).values()
-        gone = [block for block in reversed(found) if block.state is BlockState.FREE and block.pin is not Pin.HARD]
-        self._take_out(gone)
-        return self._forget(gone, why)
+        evicted = [block for block in reversed(found) if block.state is BlockState.FREE and block.pin is not Pin.HARD]
+        self._dequeue(evicted)
+        return self._remove(evicted, why)
 
     def give_up(self, blocks: list[Block]) -> list[Block]:
         """Evict and return cached blocks that exceed their namespace's quota, together with their descendants.
@@ -170,26 +170,26 @@ class Cache:
         request uses them, and a shorter request assigns only the start of such a chain.
         """
         keys = {block.key for block in blocks if block.key is not None}
-        if sum(self._continued.get(key, 0) for key in keys) > sum(block.parent in keys for block in blocks):
+        if sum(self._num_children.get(key, 0) for key in keys) > sum(block.parent in keys for block in blocks):
             return self.evict_from(keys, Removal.QUOTA)
-        self._take_out(blocks)
-        return self._forget(blocks, Removal.QUOTA)
+        self._dequeue(blocks)
+        return self._remove(blocks, Removal.QUOTA)
 
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> list[Block]:
         """Evict and return exactly ``count`` blocks that ``may_go`` accepts, or none if there are too few."""
-        found = list(islice(chains.loose(self._stored, self._continued, may_go), count))
+        found = list(islice(chains.loose(self._stored, self._num_children, may_go), count))
         if len(found) < count:
             return []
-        self._take_out(found)
-        return self._forget(found)
+        self._dequeue(found)
+        return self._remove(found)
 
     def prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
         """Return the key chains of the most recently used cached prefixes whose last keys are not in ``known``."""
         cached = [block for block in self._stored.values() if block.state is BlockState.FREE]
-        continued = {block.parent for block in cached}
-        ends = [block for block in cached if block.key not in continued and block.key not in known]
-        ends.sort(key=lambda block: block.let_go, reverse=True)
-        return tuple(islice(filter(None, (chains.prompt(self._stored, block) for block in ends)), _MOST_PROMPTS))
+        parents = {block.parent for block in cached}
+        leaves = [block for block in cached if block.key not in parents and block.key not in known]
+        leaves.sort(key=lambda block: block.let_go, reverse=True)
+        return tuple(islice(filter(None, (chains.prompt(self._stored, block) for block in leaves)), _MAX_PREFIXES))
 
     @property
     def position(self) -> int:
@@ -211,8 +211,8 @@ class Cache:
         pinned = [block for block in keyed if block.pin is not None]
         cached = len([block for block in keyed if block.state is BlockState.FREE])
         holds_true(self._stored == {block.key: block for block in keyed}, "each key must map to its block")
-        continued = dict(Counter([block.parent for block in keyed if block.parent is not None]))
-        holds_true(self._continued == continued, "child counts must match the parent links")
+        parents = dict(Counter([block.parent for block in keyed if block.parent is not None]))
+        holds_true(self._num_children == parents, "child counts must match the parent links")
         for pin, queue in self._pinned.items():
             expected = {block for block in pinned if block.pin is pin and block.state is BlockState.FREE}
             holds_true(queue.keys() == expected, "each pin queue must hold the cached blocks with that pin")
@@ -221,10 +221,12 @@ class Cache:
         holds_true(self._hard_pins == sum(block.pin is Pin.HARD for block in pinned), "the hard pin count must match the blocks")
         rest = [block for block in blocks if block.key is None and (block.pin is not None or block.uses)]
         holds_true(not rest, "only stored blocks may have a pin or a hit count")
-        ends = [self._stored.get(key) for key in self.pinned]
-        holds_true(all(end is not None and end.pin is not None for end in ends), "each pinned prefix must end in a pinned block")
+        leaves = [self._stored.get(key) for key in self.pinned]
+        holds_true(
+            all(end is not None and end.pin is not None for end in leaves), "each pinned prefix must end in a pinned block"
+        )
 
-    def _take_out(self, blocks: Sequence[Block]) -> None:
+    def _dequeue(self, blocks: Sequence[Block]) -> None:
         """Remove cached blocks from the eviction policy or from their pin queue."""
         pinned = [block for block in blocks if block.pin is not None]
         for block in pinned:
@@ -232,41 +234,41 @@ class Cache:
                 del self._pinned[block.pin][block]
         self._policy.remove([block for block in blocks if block.pin is None] if pinned else blocks)
 
-    def _forget(self, blocks: list[Block], why: Removal = Removal.NEEDED) -> list[Block]:
+    def _remove(self, blocks: list[Block], why: Removal = Removal.NEEDED) -> list[Block]:
         for block in blocks:
             if block.key is None:
                 raise InternalError(f"cannot evict block {block.id}, which has no key")
             del self._stored[block.key]
             self.pinned.discard(block.key)
             self._journal.removed(block.key, why)
-            self._continue(block, None)
+            self._set_parent(block, None)
             block.key = block.pin = None
             block.uses = 0
         return blocks
 
-    def _continue(self, block: Block, parent: BlockKey | None) -> None:
+    def _set_parent(self, block: Block, parent: BlockKey | None) -> None:
         """Set the block's parent and update the child counts."""
         before = block.parent
         if before == parent:
             return
         if before is not None:
-            self._continued[before] -= 1
-            if not self._continued[before]:
-                del self._continued[before]
+            self._num_children[before] -= 1
+            if not self._num_children[before]:
+                del self._num_children[before]
         if parent is not None:
-            self._continued[parent] = self._continued.get(parent, 0) + 1
+            self._num_children[parent] = self._num_children.get(parent, 0) + 1
         block.parent = parent
 
     def _set_pin(self, blocks: Sequence[Block], pin: Pin | None, now: float) -> None:
         """Change the pin of ``blocks``, which must list children before parents."""
         cached = [block for block in blocks if block.state is BlockState.FREE]
-        self._take_out(cached)
+        self._dequeue(cached)
         for block in blocks:
             block.pin = pin
         self.let_go(cached, now)
 
     def _require_room_for_pins(self, more: int) -> None:
-        limit = int(self._size * _MOST_HARD_PINS)
+        limit = int(self._size * _MAX_HARD_PIN_FRACTION)
         if self._hard_pins + more > limit:
             raise OutOfBlocksError(
                 f"cannot hard-pin {more} more blocks",

@@ -44,17 +44,17 @@ def up_to(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool
     found: dict[BlockKey, L] = {}
     broken: set[BlockKey] = set()
     for last in keys:
-        later: list[tuple[BlockKey, L]] = []
+        chain: list[tuple[BlockKey, L]] = []
         key: BlockKey | None = last
         while key is not None and key not in found and key not in broken and (block := stored.get(key)) is not None:
-            if len(later) == len(stored):
+            if len(chain) == len(stored):
                 break  # An engine has supplied keys that form a cycle.
-            later.append((key, block))
+            chain.append((key, block))
             key = block.parent
         if not whole or key is None or key in found:
-            found.update(reversed(later))
+            found.update(reversed(chain))
         else:
-            broken.update(key for key, _ in later)
+            broken.update(key for key, _ in chain)
     return found
 
 
@@ -75,12 +75,17 @@ def loose(
 
     ``continued`` maps each key to its number of stored children.
     """
-    gone: Counter[BlockKey | None] = Counter()
+    num_yielded: Counter[BlockKey | None] = Counter()
     for key, end in stored.items():
         block: Block | None = end if key not in continued else None
-        while block is not None and block.key is not None and gone[block.key] == continued.get(block.key, 0) and may_go(block):
+        while (
+            block is not None
+            and block.key is not None
+            and num_yielded[block.key] == continued.get(block.key, 0)
+            and may_go(block)
+        ):
             yield block
-            gone[block.parent] += 1
+            num_yielded[block.parent] += 1
             block = stored.get(block.parent) if block.parent is not None else None
 
 

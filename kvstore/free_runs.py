@@ -12,7 +12,7 @@ from kvferry.types import BlockId
 
 __all__ = ["FreeRuns"]
 
-_IN, _OUT = b"\1", b"\0"
+_FREE, _USED = b"\1", b"\0"
 
 
 class FreeRuns:
@@ -23,38 +23,38 @@ class FreeRuns:
     """
 
     def __init__(self, size: int) -> None:
-        self._has = bytearray(size + 1)  # One byte per block, plus a sentinel that is never free.
+        self._is_free = bytearray(size + 1)  # One byte per block, plus a sentinel that is never free.
         # First blocks of the runs of each length. A plain dict would scan deleted entries to find its first item.
-        self._firsts: dict[int, OrderedDict[int, None]] = {}
+        self._run_starts: dict[int, OrderedDict[int, None]] = {}
         self._lengths: list[int] = []  # Sorted in ascending order.
-        self._blocks = 0
+        self._num_free = 0
         if size:
             self._put(0, size)
 
     def __len__(self) -> int:
         """Return the number of free blocks."""
-        return self._blocks
+        return self._num_free
 
     def __iter__(self) -> Iterator[BlockId]:
         """Iterate over the free blocks. O(size)."""
-        return map(BlockId, compress(range(len(self._has)), self._has))
+        return map(BlockId, compress(range(len(self._is_free)), self._is_free))
 
     def has(self, blocks: Iterable[BlockId]) -> bool:
         """Return whether all of ``blocks`` are free."""
-        return all(0 <= block < len(self._has) and self._has[block] for block in blocks)
+        return all(0 <= block < len(self._is_free) and self._is_free[block] for block in blocks)
 
     def add(self, blocks: Collection[BlockId]) -> None:
         """Free allocated blocks and merge them with adjacent runs."""
-        for first, end in _runs(blocks):
-            before, after = self._start(first), self._has.find(_OUT, end)
+        for first, end in _find_runs(blocks):
+            before, after = self._find_run_start(first), self._is_free.find(_USED, end)
             self._drop(before, first)
             self._drop(end, after)
             self._put(before, after)
 
     def remove(self, blocks: Collection[BlockId]) -> None:
         """Allocate specific blocks, which must be free."""
-        for first, end in _runs(blocks):
-            before, after = self._start(first), self._has.find(_OUT, end)
+        for first, end in _find_runs(blocks):
+            before, after = self._find_run_start(first), self._is_free.find(_USED, end)
             self._drop(before, after)
             self._put(before, first)
             self._put(end, after)
@@ -62,8 +62,8 @@ class FreeRuns:
     def take(self, count: int, after: BlockId | None = None) -> list[BlockId]:
         """Allocate ``count`` blocks: those directly following ``after``, then others in ascending order. Enough must be free."""
         taken: list[BlockId] = []
-        if after is not None and self._has[after + 1]:
-            end = self._has.find(_OUT, after + 1, after + 1 + count)
+        if after is not None and self._is_free[after + 1]:
+            end = self._is_free.find(_USED, after + 1, after + 1 + count)
             taken += map(BlockId, range(after + 1, end if end > 0 else after + 1 + count))
             self.remove(taken)
         rest: list[BlockId] = []
@@ -75,48 +75,48 @@ class FreeRuns:
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the run index disagrees with the byte map. O(size)."""
-        runs = {(end - first, first) for first, end in _runs(list(self))}
-        indexed = {(length, first) for length, same in self._firsts.items() for first in same}
+        runs = {(end - first, first) for first, end in _find_runs(list(self))}
+        indexed = {(length, first) for length, starts in self._run_starts.items() for first in starts}
         holds_true(indexed == runs, "the run index must match the byte map")
-        holds_true(self._lengths == sorted(self._firsts), "the list of lengths must match the run index")
-        holds_true(self._blocks == sum(length for length, _ in runs), "the free block count must match the runs")
+        holds_true(self._lengths == sorted(self._run_starts), "the list of lengths must match the run index")
+        holds_true(self._num_free == sum(length for length, _ in runs), "the free block count must match the runs")
 
     def _find(self, count: int) -> range:
         """Return the start of the shortest run that fits ``count`` blocks, or the longest run. Raises IndexError if empty."""
         length = self._lengths[min(bisect_left(self._lengths, count), len(self._lengths) - 1)]
-        first = next(iter(self._firsts[length]))
+        first = next(iter(self._run_starts[length]))
         return range(first, first + min(count, length))
 
-    def _start(self, block: int) -> int:
+    def _find_run_start(self, block: int) -> int:
         """Return the first block of the free run that ends just before ``block``."""
-        return self._has.rfind(_OUT, 0, block) + 1
+        return self._is_free.rfind(_USED, 0, block) + 1
 
     def _put(self, first: int, end: int) -> None:
         length = end - first
         if not length:
             return
-        self._blocks += length
-        self._has[first:end] = _IN * length
-        same = self._firsts.get(length)
-        if same is None:
-            same = self._firsts[length] = OrderedDict()
+        self._num_free += length
+        self._is_free[first:end] = _FREE * length
+        starts = self._run_starts.get(length)
+        if starts is None:
+            starts = self._run_starts[length] = OrderedDict()
             insort(self._lengths, length)
-        same[first] = None
+        starts[first] = None
 
     def _drop(self, first: int, end: int) -> None:
         length = end - first
         if not length:
             return
-        self._blocks -= length
-        self._has[first:end] = _OUT * length
-        same = self._firsts[length]
-        del same[first]
-        if not same:
-            del self._firsts[length]
+        self._num_free -= length
+        self._is_free[first:end] = _USED * length
+        starts = self._run_starts[length]
+        del starts[first]
+        if not starts:
+            del self._run_starts[length]
             del self._lengths[bisect_left(self._lengths, length)]
 
 
-def _runs(blocks: Collection[BlockId]) -> Iterator[tuple[int, int]]:
+def _find_runs(blocks: Collection[BlockId]) -> Iterator[tuple[int, int]]:
     """Group blocks into contiguous runs and yield each as a half-open range (first, end)."""
     first = end = -1
     for block in sorted(blocks):

@@ -92,10 +92,10 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
             zip(hold.blocks, count())
         ):
             raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")
-        waits = hold.state is HoldState.QUARANTINE
+        is_quarantined = hold.state is HoldState.QUARANTINE
         for block in hold.blocks:
             held[block] += 1
-            quarantined[block] += waits
+            quarantined[block] += is_quarantined
         for block in hold.blocks[hold.shared :]:
             written[block] = True
         writes = [blocks[block].writer == owner for block in hold.blocks]
@@ -110,20 +110,20 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
         or [entry.judged() for entry in blocks] != states
         or [entry for entry in blocks if entry.holders > 1 and entry.key is None]
     ):
-        raise AssertionError(_told(blocks, holds))
+        raise AssertionError(_describe_mismatch(blocks, holds))
     empty = [entry.id for entry in blocks if entry.key is None and entry.state is BlockState.FREE]
     holds_true(sorted(plain) == empty, "the free list must contain each empty block once")
     holds_true(all(counts[state] == states.count(state) for state in BlockState), "the state counts must match the blocks")
 
 
-def _told(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:
+def _describe_mismatch(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:
     """Describe the first block whose record disagrees with the holds."""
     for index, entry in enumerate(blocks):
         owners = [owner for owner, hold in holds.items() if index in hold.places]
         quarantined = sum(holds[owner].state is HoldState.QUARANTINE for owner in owners)
-        right = (index, len(owners), quarantined) == (entry.id, entry.holders, entry.quarantined)
-        right = right and (entry.writer is None or entry.writer in owners) and (len(owners) < 2 or entry.key is not None)
-        if not right or entry.state is not entry.judged():
+        valid = (index, len(owners), quarantined) == (entry.id, entry.holders, entry.quarantined)
+        valid = valid and (entry.writer is None or entry.writer in owners) and (len(owners) < 2 or entry.key is not None)
+        if not valid or entry.state is not entry.judged():
             return f"block {index} is held by {owners}, but its record is {entry}"
     return "an unshared block of a hold has no writer"
 

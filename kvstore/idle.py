@@ -21,13 +21,13 @@ ROOM = 4
 """Idle or empty blocks required per replicated block. Open grants may occupy half of a prefill pool, and the grants of requests
 must still fit beside the replica's."""
 
-_LOOKED_AT = 4096
+_SAMPLE_SIZE = 4096
 
 
 def about(pool: BlockPool, now: float) -> int:
     """Return the number of idle blocks. For a large pool it is estimated from a sample."""
     stored = pool.stored()
-    step = len(stored) // _LOOKED_AT + 1
+    step = len(stored) // _SAMPLE_SIZE + 1
     return step * sum(_is_idle(block, pool, now) for block in islice(stored.values(), 0, None, step))
 
 

@@ -12,7 +12,7 @@ from kvferry.keys import BlockKey
 __all__ = ["Changes", "Journal", "Removal", "Removed", "Stored"]
 
 # Replacing 1 MiB blocks at 1 GB/s fills this in about 30 s, far longer than the readers' polling interval of one second.
-_MOST_EVENTS = 1 << 16
+_MAX_EVENTS = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Journal:
     """
 
     def __init__(self) -> None:
-        self._events: deque[tuple[BlockKey, BlockKey | Removal | None] | BlockKey] = deque(maxlen=_MOST_EVENTS)
+        self._events: deque[tuple[BlockKey, BlockKey | Removal | None] | BlockKey] = deque(maxlen=_MAX_EVENTS)
         self._position = 0
 
     def stored(self, key: BlockKey, parent: BlockKey | None) -> None:
@@ -75,7 +75,7 @@ class Journal:
         if not 0 <= missing <= len(self._events):
             return None
         latest = islice(self._events, len(self._events) - missing, None)
-        return Changes(self._position, tuple(map(_event, latest)))
+        return Changes(self._position, tuple(map(_make_event, latest)))
 
     @property
     def position(self) -> int:
@@ -83,7 +83,7 @@ class Journal:
         return self._position
 
 
-def _event(entry: tuple[BlockKey, BlockKey | Removal | None] | BlockKey) -> Stored | Removed:
+def _make_event(entry: tuple[BlockKey, BlockKey | Removal | None] | BlockKey) -> Stored | Removed:
     if not isinstance(entry, tuple):
         return Removed(entry)
     key, other = entry

@@ -32,9 +32,9 @@ def available_memory(root: Path = Path("/")) -> Available:
 
     ``root`` is the directory that contains ``proc`` and ``sys``.
     """
-    bounds = [Available(_meminfo(root).get("MemAvailable", 0), "the machine's available memory")]
+    bounds = [Available(_read_meminfo(root).get("MemAvailable", 0), "the machine's available memory")]
     for directory, maximum, usage in _cgroup_files(root):
-        found = _room(directory, maximum, usage)
+        found = _read_headroom(directory, maximum, usage)
         if found is not None:
             bounds.append(Available(found, f"the memory cgroup {directory}"))
     return min(bounds, key=lambda bound: bound.size)
@@ -42,11 +42,11 @@ def available_memory(root: Path = Path("/")) -> Available:
 
 def free_huge_pages(root: Path = Path("/")) -> HugePages:
     """Return the free capacity of the default huge page pool, which is 0 if none is configured."""
-    info = _meminfo(root)
+    info = _read_meminfo(root)
     return HugePages(info.get("Hugepagesize", 0), max(0, info.get("HugePages_Free", 0) - info.get("HugePages_Rsvd", 0)))
 
 
-def _meminfo(root: Path) -> dict[str, int]:
+def _read_meminfo(root: Path) -> dict[str, int]:
     values = {}
     for line in (root / "proc/meminfo").read_text().splitlines():
         name, _, rest = line.partition(":")
@@ -78,7 +78,7 @@ def _ancestors(mount: Path, path: str) -> list[Path]:
     return [inner, *(parent for parent in inner.parents if parent.is_relative_to(mount))]
 
 
-def _room(directory: Path, maximum: str, usage: str) -> int | None:
+def _read_headroom(directory: Path, maximum: str, usage: str) -> int | None:
     """Return a cgroup's headroom in bytes, counting reclaimable page cache as free, or None if it has no limit."""
     try:
         limit = int((directory / maximum).read_text())

@@ -33,9 +33,9 @@ __all__ = [
 TAG_BYTES = 4
 
 # At 150 bytes per placement, this limits the index to 3 GB.
-_MOST_PLACEMENTS = 20_000_000
+_MAX_PLACEMENTS = 20_000_000
 # A batch takes 3 ms. Every announcement reclaims one, and each node announces once per second.
-_GIVEN_BACK_AT_ONCE = 2_000
+_RECLAIM_BATCH = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,17 +83,17 @@ def split(tags: bytes) -> frozenset[bytes]:
 def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
     """Return the length of the prefix that each inventory holds, given the set of inventory tags for each key of a chain."""
     found: dict[bytes, int] = {}
-    staying: frozenset[bytes] | None = None
+    remaining: frozenset[bytes] | None = None
     count = 0
     for count, present in enumerate(holders):
-        if staying is None:
-            staying = present
-        elif not staying <= present:
-            found.update(dict.fromkeys(staying - present, count))
-            staying &= present
-        if not staying:
+        if remaining is None:
+            remaining = present
+        elif not remaining <= present:
+            found.update(dict.fromkeys(remaining - present, count))
+            remaining &= present
+        if not remaining:
             return found
-    found.update(dict.fromkeys(staying or (), count + 1))
+    found.update(dict.fromkeys(remaining or (), count + 1))
     return found
 
 
@@ -120,7 +120,7 @@ class Placements:
         self._inventories: dict[NodeAddress, _Inventory] = {}
         self._holders: dict[BlockKey, bytes] = {}
         self._valid: dict[bytes, _Inventory] = {}
-        self._void: list[_Inventory] = []
+        self._invalidated: list[_Inventory] = []
         self._tags = (number.to_bytes(TAG_BYTES, "little") for number in count())
         self._count = 0
 
@@ -139,7 +139,7 @@ class Placements:
             if key in inventory.keys:
                 del inventory.keys[key]
                 self._drop(inventory, key)
-        if self._count + len(report.stored) > _MOST_PLACEMENTS:
+        if self._count + len(report.stored) > _MAX_PLACEMENTS:
             hint = "Use Redis for a cluster of this size: --directory redis://HOST:PORT."
             raise OverloadedError(f"the embedded directory is full at {self._count} placements", hint=hint)
         for key in report.stored:
@@ -149,7 +149,7 @@ class Placements:
 
     def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         """Return the nodes that store a prefix of ``keys``, longest prefix first. O(keys found * holders)."""
-        found = leading(self._holders_of(keys))
+        found = leading(self._iter_holders(keys))
         return replicas((self._valid[tag].address, blocks) for tag, blocks in found.items() if tag in self._valid)
 
     def forget(self, address: NodeAddress) -> None:
@@ -157,16 +157,16 @@ class Placements:
         inventory = self._inventories.pop(address, None)
         if inventory is not None:
             del self._valid[inventory.tag]
-            self._void.append(inventory)
+            self._invalidated.append(inventory)
 
     def give_back(self) -> None:
         """Reclaim one batch of placements from invalidated inventories."""
-        for _ in range(_GIVEN_BACK_AT_ONCE):
-            while self._void and not self._void[-1].keys:
-                self._void.pop()
-            if not self._void:
+        for _ in range(_RECLAIM_BATCH):
+            while self._invalidated and not self._invalidated[-1].keys:
+                self._invalidated.pop()
+            if not self._invalidated:
                 return
-            self._drop(self._void[-1], self._void[-1].keys.popitem()[0])
+            self._drop(self._invalidated[-1], self._invalidated[-1].keys.popitem()[0])
 
     def __len__(self) -> int:
         """Return the number of placements in memory, including invalidated ones."""
@@ -175,7 +175,7 @@ class Placements:
     def check_invariants(self) -> None:
         """Raise AssertionError if the key index disagrees with the inventories. O(placements)."""
         holders: dict[BlockKey, set[bytes]] = {}
-        for inventory in (*self._inventories.values(), *self._void):
+        for inventory in (*self._inventories.values(), *self._invalidated):
             for key in inventory.keys:
                 holders.setdefault(key, set()).add(inventory.tag)
         if holders != {key: split(tags) for key, tags in self._holders.items()}:
@@ -183,7 +183,7 @@ class Placements:
         if self._count != sum(len(tags) for tags in self._holders.values()) // TAG_BYTES:
             raise AssertionError("the placement count must match the index")
 
-    def _holders_of(self, keys: Sequence[BlockKey]) -> Iterator[frozenset[bytes]]:
+    def _iter_holders(self, keys: Sequence[BlockKey]) -> Iterator[frozenset[bytes]]:
         """Yield each key's inventory tags, stopping at the first key that no node stores."""
         before, present = b"", frozenset[bytes]()
         for key in keys:

@@ -40,9 +40,9 @@ __all__ = ["BlockPool"]
 
 # Each eviction frees this extra fraction of the pool, so that isolated free blocks can merge into runs. In a long-running full
 # pool of 10,000 blocks, a 100-block allocation then spans 15 runs instead of 68.
-_SPARE = 1 / 256
+_EXTRA_EVICTION_FRACTION = 1 / 256
 
-_NOTHING = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
+_NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
 """Placeholder for an owner that holds no blocks."""
 
 
@@ -54,8 +54,8 @@ class BlockPool:
         self._blocks = [Block(BlockId(block)) for block in range(blocks)]
         self._counts: Counter[BlockState] = Counter({BlockState.FREE: blocks})
         self._holds: dict[OwnerId, Hold] = {}
-        self._plain = FreeRuns(blocks)
-        self._spare = int(blocks * _SPARE)
+        self._empty = FreeRuns(blocks)
+        self._spare = int(blocks * _EXTRA_EVICTION_FRACTION)
         self._cache = Cache(blocks, S3Fifo(blocks) if policy is None else policy)
         self.quotas = Quotas(quotas)
         self._deadlines: Deadlines[OwnerId] = Deadlines()
@@ -128,7 +128,7 @@ class BlockPool:
         self._now = max(self._now, now)
         expiry = self._cache.next_expiry()
         if expiry is not None and expiry <= now:
-            self._plain.add(self._emptied(self._cache.expire(now)))
+            self._empty.add(self._uncharge(self._cache.expire(now)))
 
     def acquire(
         self,
@@ -152,7 +152,7 @@ class BlockPool:
             OutOfBlocksError: Too few blocks are free.
             ProtocolError: The owner already holds blocks, ``blocks`` is below 1, or ``keys`` has duplicates.
         """
-        state = self._taken(owner, deadline)
+        state = self._get_initial_state(owner, deadline)
         if blocks < 1:
             raise ProtocolError(f"{owner} requested {blocks} blocks", why="an allocation needs at least one block")
         if len(set(keys)) != len(keys):
@@ -162,11 +162,11 @@ class BlockPool:
         new = blocks - len(prefix)
         needed = new + sum(entry.state is BlockState.FREE and entry.pin is not Pin.HARD for entry in prefix)
         self._require_free(owner, needed, blocks)
-        hold = self._hold(owner, state, prefix, keys, deadline, now, counts=counts)
+        hold = self._create_hold(owner, state, prefix, keys, deadline, now, counts=counts)
         if namespace:
             self.quotas.claim(namespace, prefix)
         hold.namespace = prefix[0].namespace if prefix else namespace
-        self._add_new(owner, hold, new)
+        self._allocate(owner, hold, new)
         return Acquired(tuple(hold.blocks), len(prefix))
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId], deadline: float, now: float) -> None:
@@ -175,15 +175,15 @@ class BlockPool:
         Raises:
             ProtocolError: A block is in use, repeated or out of range, or the owner already holds blocks.
         """
-        state = self._taken(owner, deadline)
+        state = self._get_initial_state(owner, deadline)
         if not blocks or len(set(blocks)) != len(blocks):
             raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="the list of blocks is empty or has duplicates")
         self.pass_time(now)
-        if not self._plain.has(blocks):
-            taken = min(block for block in blocks if not self._plain.has((block,)))
+        if not self._empty.has(blocks):
+            taken = min(block for block in blocks if not self._empty.has((block,)))
             raise ProtocolError(f"{owner} cannot claim block {taken}", why="the block is in use or outside the pool")
-        self._plain.remove(blocks)
-        self._own(owner, self._hold(owner, state, (), (), deadline, now), blocks)
+        self._empty.remove(blocks)
+        self._assign(owner, self._create_hold(owner, state, (), (), deadline, now), blocks)
 
     def lease(
         self,
@@ -202,7 +202,7 @@ class BlockPool:
         Raises:
             ProtocolError: The owner already holds blocks, or ``keys`` has duplicates.
         """
-        state = self._taken(owner, deadline)
+        state = self._get_initial_state(owner, deadline)
         if len(set(keys)) != len(keys):
             raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
         self.pass_time(now)
@@ -210,7 +210,7 @@ class BlockPool:
         if namespace:
             self.quotas.claim(namespace, prefix)
         if prefix:
-            self._hold(owner, state, prefix, keys, deadline, now, counts=counts).namespace = prefix[0].namespace
+            self._create_hold(owner, state, prefix, keys, deadline, now, counts=counts).namespace = prefix[0].namespace
         return tuple(entry.id for entry in prefix)
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
@@ -229,7 +229,7 @@ class BlockPool:
         if blocks < 1:
             raise ProtocolError(f"{owner} requested {blocks} more blocks", why="an extension needs at least one block")
         self._require_free(owner, blocks, len(hold.blocks) + blocks)
-        return self._add_new(owner, hold, blocks)
+        return self._allocate(owner, hold, blocks)
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
         """Publish the owner's fully written blocks in the prefix cache, each under its key.
@@ -252,7 +252,7 @@ class BlockPool:
         for place, block, key in zip(places, blocks, keys, strict=True):
             known = hold.keys[place] if place >= 0 else None
             if place < 0 or (known != key and (known is not None or place < hold.shared)):
-                raise self._not_sealed(owner, hold, block, place)
+                raise self._make_seal_error(owner, hold, block, place)
         if after is not None:
             hold.after = after
         for place, block, key in zip(places, blocks, keys, strict=True):
@@ -268,7 +268,7 @@ class BlockPool:
             wanted: A request is about to acquire these blocks, so defer quota enforcement until that allocation.
         """
         hold = self._step(owner, Event.LET_GO)
-        if hold is not _NOTHING:
+        if hold is not _NO_HOLD:
             self._drop(owner, hold, wanted=wanted)
 
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
@@ -283,7 +283,7 @@ class BlockPool:
         self._deadlines.drop(owner)
         for block in hold.blocks:
             self._blocks[block].quarantined += 1
-            self._judge(self._blocks[block])
+            self._update_state(self._blocks[block])
 
     def release_quarantine(self, owner: OwnerId) -> None:
         """Release quarantined blocks once no peer can access them. Raises InternalError if the owner is not quarantined."""
@@ -297,16 +297,16 @@ class BlockPool:
 
         Owners in ``touched`` are quarantined instead, because a peer may still access their blocks.
         """
-        gone = []
+        removed = []
         while (due := self._deadlines.first()) is not None and due[1] <= now:
             owner = due[0]
             if owner in touched:
                 self.quarantine(owner)
             else:
                 self._drop(owner, self._step(owner, Event.EXPIRED))
-            gone.append(owner)
+            removed.append(owner)
         self.pass_time(now)
-        return tuple(gone)
+        return tuple(removed)
 
     def next_deadline(self) -> float | None:
         """Return the next time at which a hold or cached block expires, or None."""
@@ -334,18 +334,18 @@ class BlockPool:
 
     def evict(self, keys: Collection[BlockKey]) -> int:
         """Evict ``keys`` and their descendants, except held or hard-pinned blocks. Returns the count. O(stored blocks)."""
-        gone = self._cache.evict_from(keys)
-        self._plain.add(self._emptied(gone))
-        return len(gone)
+        removed = self._cache.evict_from(keys)
+        self._empty.add(self._uncharge(removed))
+        return len(removed)
 
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
         """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(stored blocks).
 
         ``may_go`` must accept only cached blocks. Older prefixes are evicted first, each from its last block backwards.
         """
-        gone = self._cache.give_way(count, may_go)
-        self._plain.add(self._emptied(gone))
-        return len(gone) == count
+        removed = self._cache.give_way(count, may_go)
+        self._empty.add(self._uncharge(removed))
+        return len(removed) == count
 
     def stored(self) -> Mapping[BlockKey, Block]:
         """Return the stored blocks by key. Do not modify the mapping; it is valid until the next call."""
@@ -373,8 +373,8 @@ class BlockPool:
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the pool's bookkeeping is inconsistent. O(blocks)."""
-        check(self._blocks, self._holds, self._counts, list(self._plain))
-        self._plain.check_invariants()
+        check(self._blocks, self._holds, self._counts, list(self._empty))
+        self._empty.check_invariants()
         self._cache.check_invariants(self._blocks)
         self.quotas.check_invariants(self._blocks)
         self._deadlines.check_invariants()
@@ -398,24 +398,24 @@ class BlockPool:
                 hint="Retry when other requests have ended.",
             )
 
-    def _taken(self, owner: OwnerId, deadline: float | None) -> HoldState:
+    def _get_initial_state(self, owner: OwnerId, deadline: float | None) -> HoldState:
         """Return the initial state of a new hold. Raises ProtocolError if the owner already has one."""
         event = Event.TAKEN if deadline is None else Event.TAKEN_UNTIL
-        return follow(owner, self._holds.get(owner, _NOTHING).state, event)
+        return follow(owner, self._holds.get(owner, _NO_HOLD).state, event)
 
     def _step(self, owner: OwnerId, event: Event) -> Hold:
         """Apply ``event`` to the owner's hold and return the hold. Raises if the transition is invalid."""
-        hold = self._holds.get(owner, _NOTHING)
+        hold = self._holds.get(owner, _NO_HOLD)
         hold.state = follow(owner, hold.state, event)
         return hold
 
-    def _not_sealed(self, owner: OwnerId, hold: Hold, block: BlockId, place: int) -> ProtocolError:
+    def _make_seal_error(self, owner: OwnerId, hold: Hold, block: BlockId, place: int) -> ProtocolError:
         if place >= hold.shared:
             return ProtocolError(f"{owner} cannot seal block {block}", why="the block is already sealed under another key")
         why = "the owner does not hold the block" if place < 0 else "the block is shared and was already sealed by its writer"
         return ProtocolError(f"{owner} cannot seal block {block}", why=why)
 
-    def _hold(
+    def _create_hold(
         self,
         owner: OwnerId,
         state: HoldState,
@@ -438,32 +438,32 @@ class BlockPool:
                 entry.state = BlockState.LEASED
                 cached += 1
             else:
-                self._judge(entry)
-        self._count(cached, BlockState.FREE, BlockState.LEASED)
+                self._update_state(entry)
+        self._move_count(cached, BlockState.FREE, BlockState.LEASED)
         if deadline is not None:
             self._deadlines.set(owner, deadline)
         return hold
 
-    def _add_new(self, owner: OwnerId, hold: Hold, count: int) -> tuple[BlockId, ...]:
+    def _allocate(self, owner: OwnerId, hold: Hold, count: int) -> tuple[BlockId, ...]:
         """Allocate ``count`` blocks in few contiguous runs, because each run transfers as one copy.
 
         Contiguity does not influence eviction: overriding the policy would lower the hit rate.
         """
-        self._keep_to_quota(hold.namespace, count)
-        if len(self._plain) < count:
-            self._plain.add(self._emptied(self._cache.evict(count - len(self._plain), self._spare)))
-        taken = self._plain.take(count, hold.blocks[-1] if hold.blocks else None)
-        self._own(owner, hold, taken)
+        self._enforce_quota(hold.namespace, count)
+        if len(self._empty) < count:
+            self._empty.add(self._uncharge(self._cache.evict(count - len(self._empty), self._spare)))
+        taken = self._empty.take(count, hold.blocks[-1] if hold.blocks else None)
+        self._assign(owner, hold, taken)
         return tuple(taken)
 
-    def _own(self, owner: OwnerId, hold: Hold, taken: Sequence[BlockId]) -> None:
+    def _assign(self, owner: OwnerId, hold: Hold, taken: Sequence[BlockId]) -> None:
         """Append empty blocks to a hold, with the owner as their writer."""
         count = len(taken)
         self.quotas.take(hold.namespace, count)
         for block in taken:
             entry = self._blocks[block]
             entry.state, entry.writer, entry.holders, entry.namespace = BlockState.OWNED, owner, 1, hold.namespace
-        self._count(count, BlockState.FREE, BlockState.OWNED)
+        self._move_count(count, BlockState.FREE, BlockState.OWNED)
         hold.places.update(zip(taken, range(len(hold.blocks), len(hold.blocks) + count), strict=True))
         hold.blocks += taken
         hold.keys += [None] * count
@@ -473,57 +473,57 @@ class BlockPool:
         del self._holds[owner]
         self._deadlines.drop(owner)
         free = 0
-        plain: list[BlockId] = []
+        empty: list[BlockId] = []
         cached: dict[Block, None] = {}
-        copies = {
+        duplicates = {
             place for place, block in enumerate(hold.blocks) if hold.keys[place] is not None and self._blocks[block].key is None
         }
-        for place in sorted(copies):
+        for place in sorted(duplicates):
             self._cache.store_copied(self._blocks[hold.blocks[place]], hold, place)
         for place in reversed(range(len(hold.blocks))):
             entry = self._blocks[hold.blocks[place]]
-            if place in copies:
+            if place in duplicates:
                 self._cache.use_copied(entry, hold, place, cached)
             entry.holders -= 1
             if entry.writer == owner:
                 entry.writer = None
             if entry.holders:
-                self._judge(entry)
+                self._update_state(entry)
                 continue
             self._counts[entry.state] -= 1
             entry.state = BlockState.FREE
             free += 1
             if entry.key is None:
-                plain.append(entry.id)
+                empty.append(entry.id)
             else:
                 entry.used_at = self._now
                 cached[entry] = None
         self._counts[BlockState.FREE] += free
-        self._plain.add(plain)
+        self._empty.add(empty)
         self._cache.let_go(cached, self._now)
-        self.quotas.give_back(hold.namespace, len(plain))
+        self.quotas.give_back(hold.namespace, len(empty))
         self.quotas.let_go(cached)
         if not wanted:
-            self._keep_to_quota(hold.namespace, 0)
+            self._enforce_quota(hold.namespace, 0)
 
-    def _keep_to_quota(self, namespace: Namespace, more: int) -> None:
+    def _enforce_quota(self, namespace: Namespace, more: int) -> None:
         """Evict the namespace's own cached blocks until ``more`` new ones fit within its quota."""
         excess = self.quotas.excess(namespace, more)
         if excess:
-            self._plain.add(self._emptied(self._cache.give_up(excess)))
+            self._empty.add(self._uncharge(self._cache.give_up(excess)))
 
-    def _emptied(self, blocks: Sequence[Block]) -> list[BlockId]:
+    def _uncharge(self, blocks: Sequence[Block]) -> list[BlockId]:
         """Remove evicted blocks from their namespaces' usage and return their IDs."""
         for entry in blocks:
             self.quotas.give_back(entry.namespace, 1)
         return [entry.id for entry in blocks]
 
-    def _judge(self, entry: Block) -> None:
+    def _update_state(self, entry: Block) -> None:
         state = entry.judged()
         if state is not entry.state:
-            self._count(1, entry.state, state)
+            self._move_count(1, entry.state, state)
             entry.state = state
 
-    def _count(self, blocks: int, before: BlockState, after: BlockState) -> None:
+    def _move_count(self, blocks: int, before: BlockState, after: BlockState) -> None:
         self._counts[before] -= blocks
         self._counts[after] += blocks

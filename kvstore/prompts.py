@@ -115,20 +115,20 @@ def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: 
         depths[key] = depths[block.parent] + 1 if block.parent is not None else 1
         if block.parent in wanted or key.hex().startswith(digits):
             wanted.add(key)
-    continued = {stored[key].parent for key in depths}
-    ends = [stored[key] for key in wanted - continued]
-    ends.sort(key=_idleness)
-    return StoredPrompts(tuple(_prompt(block, depths, now) for block in ends[:most]), len(ends))
+    parents = {stored[key].parent for key in depths}
+    ends = [stored[key] for key in wanted - parents]
+    ends.sort(key=_rank_by_recency)
+    return StoredPrompts(tuple(_describe_prefix(block, depths, now) for block in ends[:most]), len(ends))
 
 
-def _idleness(end: Entry) -> tuple[int, float]:
+def _rank_by_recency(end: Entry) -> tuple[int, float]:
     """Return a sort key that puts recently used prefixes first."""
     if isinstance(end, Record):
         return 2, -end.turn
     return int(end.state is BlockState.FREE), -end.used_at
 
 
-def _prompt(end: Entry, depths: Mapping[BlockKey, int], now: float) -> StoredPrompt:
+def _describe_prefix(end: Entry, depths: Mapping[BlockKey, int], now: float) -> StoredPrompt:
     if isinstance(end, Record):
         return StoredPrompt(end.key, depths[end.key], NO_NAMESPACE, None, None, on_disk=True)
     assert end.key is not None  # noqa: S101 - stored blocks have keys
@@ -153,10 +153,10 @@ def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool
         counts: Selects the blocks to consider when looking for branches.
         ends: Last keys of other prefixes. These count as shared even without a branch.
     """
-    continuing = Counter(block.parent for block in stored.values() if counts(block))
+    num_children = Counter(block.parent for block in stored.values() if counts(block))
     for _ in stored:  # Bounded, because an engine may have supplied keys that form a cycle.
         parent = stored[key].parent
-        if parent is None or parent not in stored or continuing[parent] > 1 or parent in ends:
+        if parent is None or parent not in stored or num_children[parent] > 1 or parent in ends:
             break
         key = parent
     return key

@@ -65,17 +65,17 @@ class Quotas:
         if cached is None:
             return []
         over = self._blocks[namespace] + more - self.most[namespace]
-        gone: list[Block] = []
-        while len(gone) < over and cached:
+        victims: list[Block] = []
+        while len(victims) < over and cached:
             block, _ = cached.popitem(last=False)
             if block.state is BlockState.FREE and block.key is not None and block.pin is None and block.namespace == namespace:
-                gone.append(block)
-        return gone
+                victims.append(block)
+        return victims
 
     def check_invariants(self, blocks: Sequence[Block]) -> None:
         """Raise AssertionError if the accounting disagrees with the pool's ``blocks``. O(blocks)."""
-        had = Counter([block.namespace for block in blocks if block.state is not BlockState.FREE or block.key is not None])
-        holds_true(dict(self._blocks) == dict(had), "namespace usage must match the blocks")
+        usage = Counter([block.namespace for block in blocks if block.state is not BlockState.FREE or block.key is not None])
+        holds_true(dict(self._blocks) == dict(usage), "namespace usage must match the blocks")
         for namespace, cached in self._cached.items():
             own = [block for block in blocks if block.state is BlockState.FREE and block.key and block.namespace == namespace]
             holds_true(all(block in cached for block in own if block.pin is None), "unpinned cached blocks must be evictable")

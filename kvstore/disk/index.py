@@ -33,17 +33,17 @@ class DiskIndex:
         self._records: dict[BlockKey, Record] = {}
         self._used: dict[BlockKey, int] = {}  # Sequence number of each block's latest use.
         self._free: list[int] = []  # A min-heap, so that consecutive blocks get adjacent slots and share one write.
-        self._continued: Counter[BlockKey] = Counter()  # Includes parents that are not on disk.
+        self._num_children: Counter[BlockKey] = Counter()  # Includes parents that are not on disk.
         # Leaves in LRU order: one queue per tenant with a quota, and one under None for all other tenants.
-        self._ends: dict[int | None, Deadlines[BlockKey]] = {tenant: Deadlines() for tenant in (None, *quotas)}
+        self._leaves: dict[int | None, Deadlines[BlockKey]] = {tenant: Deadlines() for tenant in (None, *quotas)}
         self._quotas = quotas
         self._blocks = dict.fromkeys(quotas, 0)
-        self._turn = 0
+        self._sequence = 0
         for record in sorted(records, key=lambda record: record.turn):
             if record.slot < slots:
                 self.forget(record.key)
                 self._add(record)
-                self._turn = record.turn
+                self._sequence = record.turn
         taken = {record.slot for record in self._records.values()}
         self._free = [slot for slot in range(slots) if slot not in taken]
 
@@ -76,10 +76,10 @@ class DiskIndex:
         """Mark a block as most recently used, if it is on disk."""
         record = self._records.get(key)
         if record is not None:
-            self._turn += 1
-            self._used[key] = self._turn
-            if key not in self._continued:
-                self._ends_beside(record).set(key, self._turn)
+            self._sequence += 1
+            self._used[key] = self._sequence
+            if key not in self._num_children:
+                self._get_leaves(record).set(key, self._sequence)
 
     def place(self, block: Stored, checksum: int, tenant: int = NOBODY) -> Record | None:
         """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
@@ -90,36 +90,36 @@ class DiskIndex:
         before = None if block.parent is None else self._records.get(block.parent)
         if tenant == NOBODY and before is not None:
             tenant = before.tenant  # No request has used the block yet, but a whole prefix belongs to one tenant.
-        own = tenant in self._quotas and self._blocks[tenant] >= self._quotas[tenant]
-        if own and block.parent is not None and before is None:
+        at_quota = tenant in self._quotas and self._blocks[tenant] >= self._quotas[tenant]
+        if at_quota and block.parent is not None and before is None:
             return None
         if block.parent is not None:
-            self._continue(block.parent)
+            self._add_child(block.parent)
         try:
-            if own or not self._free:
-                oldest = self._oldest((tenant,) if own else self._ends)
+            if at_quota or not self._free:
+                oldest = self._find_oldest((tenant,) if at_quota else self._leaves)
                 if oldest is None:
                     return None
                 slot = self._remove(oldest).slot
             else:
                 slot = heapq.heappop(self._free)
-            self._turn += 1
-            record = Record(slot, block.key, block.parent, checksum, self._turn, tenant)
+            self._sequence += 1
+            record = Record(slot, block.key, block.parent, checksum, self._sequence, tenant)
             self._add(record)
             return record
         finally:
             if block.parent is not None:
-                self._discontinue(block.parent)
+                self._remove_child(block.parent)
 
     def keep_to_quotas(self) -> list[Record]:
         """Evict and return the records that exceed their tenants' quotas, which may have been lowered since the last run."""
-        gone = []
-        for tenant, most in self._quotas.items():
-            while self._blocks[tenant] > most and (oldest := self._oldest((tenant,))) is not None:
-                gone.append(self._remove(oldest))
-        for record in gone:
+        evicted = []
+        for tenant, limit in self._quotas.items():
+            while self._blocks[tenant] > limit and (oldest := self._find_oldest((tenant,))) is not None:
+                evicted.append(self._remove(oldest))
+        for record in evicted:
             heapq.heappush(self._free, record.slot)
-        return gone
+        return evicted
 
     def forget(self, key: BlockKey) -> Record | None:
         """Free a block's slot and return its record, or None if it is not on disk."""
@@ -134,10 +134,10 @@ class DiskIndex:
 
         O(blocks) if there are descendants.
         """
-        seen, looked = set(keys), 0
+        seen, num_visited = set(keys), 0
         found = [self.forget(key) for key in seen if key not in kept]
-        while len(seen) > looked and any(key in self._continued for key in seen):
-            looked = len(seen)  # One pass usually finds them all, because children are written after their parents.
+        while len(seen) > num_visited and any(key in self._num_children for key in seen):
+            num_visited = len(seen)  # One pass usually finds them all, because children are written after their parents.
             for key, record in list(self._records.items()):
                 if record.parent in seen:
                     seen.add(key)
@@ -148,18 +148,18 @@ class DiskIndex:
     def check_invariants(self) -> None:
         """Raise AssertionError if the index is inconsistent."""
         slots = [record.slot for record in self._records.values()]
-        _holds_true(len({*slots, *self._free}) == len(slots) + len(self._free), "each slot must be free or hold one block")
+        _require(len({*slots, *self._free}) == len(slots) + len(self._free), "each slot must be free or hold one block")
         parents = Counter(record.parent for record in self._records.values() if record.parent is not None)
-        _holds_true(parents == self._continued, "child counts must match the parent links")
+        _require(parents == self._num_children, "child counts must match the parent links")
         for key, record in self._records.items():
-            _holds_true((self._ends_beside(record).get(key) is None) == (key in parents), "exactly the leaves must be evictable")
-        _holds_true(self._used.keys() == self._records.keys(), "each record must have a time of last use")
+            _require((self._get_leaves(record).get(key) is None) == (key in parents), "exactly the leaves must be evictable")
+        _require(self._used.keys() == self._records.keys(), "each record must have a time of last use")
         num_leaves = len(self._records.keys() - parents.keys())
-        _holds_true(sum(map(len, self._ends.values())) == num_leaves, "the eviction queues must have no stale entries")
-        had = Counter(record.tenant for record in self._records.values())
-        _holds_true(self._blocks == {tenant: had[tenant] for tenant in self._quotas}, "tenant usage must match the records")
-        for ends in self._ends.values():
-            ends.check_invariants()
+        _require(sum(map(len, self._leaves.values())) == num_leaves, "the eviction queues must have no stale entries")
+        usage = Counter(record.tenant for record in self._records.values())
+        _require(self._blocks == {tenant: usage[tenant] for tenant in self._quotas}, "tenant usage must match the records")
+        for leaves in self._leaves.values():
+            leaves.check_invariants()
 
     def _add(self, record: Record) -> None:
         self._records[record.key] = record
@@ -167,10 +167,10 @@ class DiskIndex:
         self._used[record.key] = record.turn
         if record.tenant in self._blocks:
             self._blocks[record.tenant] += 1
-        if record.key not in self._continued:
-            self._ends_beside(record).set(record.key, record.turn)
+        if record.key not in self._num_children:
+            self._get_leaves(record).set(record.key, record.turn)
         if record.parent is not None:
-            self._continue(record.parent)
+            self._add_child(record.parent)
 
     def _remove(self, key: BlockKey) -> Record:
         """Remove and return a record. The caller must reuse or free its slot."""
@@ -179,33 +179,33 @@ class DiskIndex:
         del self._used[key]
         if record.tenant in self._blocks:
             self._blocks[record.tenant] -= 1
-        self._ends_beside(record).drop(key)
+        self._get_leaves(record).drop(key)
         if record.parent is not None:
-            self._discontinue(record.parent)
+            self._remove_child(record.parent)
         return record
 
-    def _ends_beside(self, record: Record) -> Deadlines[BlockKey]:
+    def _get_leaves(self, record: Record) -> Deadlines[BlockKey]:
         """Return the eviction queue for the record's tenant."""
-        return self._ends.get(record.tenant, self._ends[None])
+        return self._leaves.get(record.tenant, self._leaves[None])
 
-    def _oldest(self, tenants: Iterable[int | None]) -> BlockKey | None:
+    def _find_oldest(self, tenants: Iterable[int | None]) -> BlockKey | None:
         """Return the least recently used leaf of these tenants, or None."""
-        ends = [first for tenant in tenants if (first := self._ends[tenant].first()) is not None]
-        return min(ends, key=lambda end: end[1])[0] if ends else None
+        leaves = [first for tenant in tenants if (first := self._leaves[tenant].first()) is not None]
+        return min(leaves, key=lambda end: end[1])[0] if leaves else None
 
-    def _continue(self, parent: BlockKey) -> None:
-        self._continued[parent] += 1
+    def _add_child(self, parent: BlockKey) -> None:
+        self._num_children[parent] += 1
         if parent in self._records:
-            self._ends_beside(self._records[parent]).drop(parent)
+            self._get_leaves(self._records[parent]).drop(parent)
 
-    def _discontinue(self, parent: BlockKey) -> None:
-        self._continued[parent] -= 1
-        if not self._continued[parent]:
-            del self._continued[parent]
+    def _remove_child(self, parent: BlockKey) -> None:
+        self._num_children[parent] -= 1
+        if not self._num_children[parent]:
+            del self._num_children[parent]
             if parent in self._records:
-                self._ends_beside(self._records[parent]).set(parent, self._used[parent])
+                self._get_leaves(self._records[parent]).set(parent, self._used[parent])
 
 
-def _holds_true(condition: bool, what: str) -> None:
+def _require(condition: bool, what: str) -> None:
     if not condition:
         raise AssertionError(what)

@@ -13,7 +13,7 @@ from kvferry.types import BlockId
 __all__ = ["Tiers"]
 
 # A batch takes 6 ms on the event loop. At one batch per second, a disk with 100,000 blocks is listed in 25 s.
-_MOST_LISTED = 4096
+_MAX_LISTED = 4096
 
 
 class Pool(Protocol):
@@ -59,8 +59,8 @@ class Tiers:
             written = Changes(self._disk.journal.position, ())
             self._unlisted = self._disk.keys()
         self._position = written.position
-        keys = [event.key for event in written.events] + self._unlisted[: -_MOST_LISTED - 1 : -1]
-        del self._unlisted[-_MOST_LISTED:]
+        keys = [event.key for event in written.events] + self._unlisted[: -_MAX_LISTED - 1 : -1]
+        del self._unlisted[-_MAX_LISTED:]
         events = [event for event in changes.events if isinstance(event, Stored) or event.key not in self._disk]
         for key, block in zip(keys, self._pool.find(keys), strict=True):
             events.append(Stored(key, None) if block is not None or key in self._disk else Removed(key))

@@ -21,7 +21,7 @@ __all__ = ["S3Fifo"]
 
 # The small queue's fraction of the pool. The paper's 0.1 is too short for the pause between chat turns. Hit rates on the Mooncake
 # conversation trace with 10,000 blocks are 0.201 at 0.1, 0.229 at 0.5 and 0.219 at 0.7, against 0.212 for LRU.
-_SMALL = 0.5
+_SMALL_FRACTION = 0.5
 
 
 class S3Fifo(Policy):
@@ -31,51 +31,51 @@ class S3Fifo(Policy):
         self._small: OrderedDict[Block, int] = OrderedDict()  # The values are insertion sequence numbers.
         self._main: OrderedDict[Block, int] = OrderedDict()
         self._ghosts: OrderedDict[BlockKey | None, None] = OrderedDict()
-        self._most_small = int(blocks * _SMALL)
-        self._most_ghosts = blocks
-        self._turn = 0
+        self._max_small = int(blocks * _SMALL_FRACTION)
+        self._max_ghosts = blocks
+        self._sequence = 0
 
     def add(self, blocks: Iterable[Block], now: float) -> None:
-        self._turn += 1
-        turn, small, main, ghosts = self._turn, self._small, self._main, self._ghosts
-        least = 0  # A parent must have at least as many uses as its child.
+        self._sequence += 1
+        sequence, small, main, ghosts = self._sequence, self._small, self._main, self._ghosts
+        min_uses = 0  # A parent must have at least as many uses as its child.
         for block in blocks:
-            if block.uses < least:
-                block.uses = least
+            if block.uses < min_uses:
+                block.uses = min_uses
             elif not block.uses and block.key in ghosts:
                 block.uses = 1
                 del ghosts[block.key]
             if block.uses:
-                least = block.uses
-                main[block] = turn
+                min_uses = block.uses
+                main[block] = sequence
             else:
-                small[block] = turn
+                small[block] = sequence
 
     def remove(self, blocks: Iterable[Block]) -> None:
         for block in blocks:
             del (self._main if block.uses else self._small)[block]
 
     def evict(self, count: int) -> list[Block]:
-        gone: list[Block] = []
-        while len(gone) < count and len(self):
-            if self._small_goes():
+        evicted: list[Block] = []
+        while len(evicted) < count and len(self):
+            if self._should_evict_small():
                 block, _ = self._small.popitem(last=False)
                 self._ghosts[block.key] = None
             else:
                 block, _ = self._main.popitem(last=False)
                 if block.uses > 1:
                     block.uses -= 1
-                    self._main[block] = self._turn
+                    self._main[block] = self._sequence
                     continue
-            gone.append(block)
-        while len(self._ghosts) > self._most_ghosts:
+            evicted.append(block)
+        while len(self._ghosts) > self._max_ghosts:
             self._ghosts.popitem(last=False)
-        return gone
+        return evicted
 
     def __len__(self) -> int:
         return len(self._small) + len(self._main)
 
-    def _small_goes(self) -> bool:
+    def _should_evict_small(self) -> bool:
         if not self._small or not self._main:
             return bool(self._small)
-        return len(self._small) > self._most_small or next(iter(self._main.values())) >= next(iter(self._small.values()))
+        return len(self._small) > self._max_small or next(iter(self._main.values())) >= next(iter(self._small.values()))

@@ -16,10 +16,10 @@ class Ttl(Lru):
         self._seconds = seconds
 
     def expire(self, now: float) -> list[Block]:
-        gone = []
+        expired = []
         while (due := self.next_expiry()) is not None and due <= now:
-            gone += self.evict(1)
-        return gone
+            expired += self.evict(1)
+        return expired
 
     def next_expiry(self) -> float | None:
         return next(iter(self._added.values())) + self._seconds if self._added else None

@@ -69,7 +69,7 @@ def _double_free() -> Iterator[Patch]:
 
     def dropped(self: BlockPool, owner: OwnerId, hold: Hold) -> None:
         drop(self, owner, hold)
-        twice.setdefault(self._plain, set()).update(block for block in hold.places if self._plain.has((block,)))
+        twice.setdefault(self._empty, set()).update(block for block in hold.places if self._empty.has((block,)))
 
     def taken(self: FreeRuns, count: int, after: BlockId | None = None) -> list[BlockId]:
         blocks = take(self, count, after)

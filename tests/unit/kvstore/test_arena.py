@@ -216,7 +216,7 @@ def test_where_memfd_is_forbidden_an_unnamed_file_in_dev_shm_serves(
     monkeypatch.setattr(os, "memfd_create", forbidden)
     arena = create_arena(MIB, None)
     assert arena.kind is ArenaKind.FILE
-    assert "memfd_create is not allowed here" in caplog.text
+    assert "memfd_create is unavailable" in caplog.text
     named = {path for path in Path("/dev/shm").iterdir() if "kvferry" in path.name}
     assert named <= before
     arena.close()

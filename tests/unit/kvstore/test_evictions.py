@@ -85,6 +85,6 @@ async def test_it_ends_where_nobody_can_say_what_is_gone(content: Content, monke
 
     assert await content.told_after(change_pool) is None
     assert [keys async for keys in Evictions(lambda: None).follow()] == []
-    monkeypatch.setattr(journal_module, "_MOST_EVENTS", 3)
+    monkeypatch.setattr(journal_module, "_MAX_EVENTS", 3)
     late = Content()
     assert await late.told_after(lambda: late.store(OTHER)) is None, "more has changed than the pool remembers"

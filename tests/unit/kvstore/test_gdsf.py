@@ -69,8 +69,8 @@ def test_prompts_that_never_come_again_leave_nothing_behind() -> None:
         keys = [BlockKey(b"%d/%d" % (turn, place)) for place in range(4)]
         pool.seal(A, pool.acquire(A, keys, 4, None, turn).blocks, keys)
         pool.release(A)
-    assert len(policy._continued) < 200
-    assert len(policy._least) < 200
+    assert len(policy._child_priority) < 200
+    assert len(policy._heap) < 200
 
 
 def test_a_long_prompt_outlives_a_short_one_that_came_later_but_not_forever() -> None:

@@ -26,9 +26,9 @@ class InventoryMachine(RuleBasedStateMachine):
     @initialize(step=st.integers(1, 4), events=st.integers(2, 40), found=st.integers(0, 6))
     def start(self, step: int, events: int, found: int) -> None:
         self.patch = pytest.MonkeyPatch()
-        self.patch.setattr(inventory_module, "_MOST_KEYS", step)
-        self.patch.setattr(journal_module, "_MOST_EVENTS", events)
-        self.patch.setattr(tiers_module, "_MOST_LISTED", step)
+        self.patch.setattr(inventory_module, "_MAX_KEYS", step)
+        self.patch.setattr(journal_module, "_MAX_EVENTS", events)
+        self.patch.setattr(tiers_module, "_MAX_LISTED", step)
         self.pool = BlockPool(10)
         self.disk = DiskIndex(12)
         for key in CHAINS[0][:found]:
@@ -90,14 +90,14 @@ class InventoryMachine(RuleBasedStateMachine):
         for chain in CHAINS:
             blocks = next((at for at, key in enumerate(chain) if key not in stored), len(chain))
             assert [one.blocks for one in self.placements.locate(chain)] == [blocks] * bool(blocks)
-        assert len(self.placements) - sum(len(void.keys) for void in self.placements._void) == len(stored)
+        assert len(self.placements) - sum(len(void.keys) for void in self.placements._invalidated) == len(stored)
 
     @invariant()
     def nothing_is_told_twice(self) -> None:
         if hasattr(self, "inventory"):
             report = self.inventory.report()
-            assert not set(report.stored) & self.inventory._told.keys()
-            assert set(report.removed) <= self.inventory._told.keys()
+            assert not set(report.stored) & self.inventory._reported.keys()
+            assert set(report.removed) <= self.inventory._reported.keys()
 
 
 TestInventory = InventoryMachine.TestCase

@@ -54,7 +54,7 @@ def test_an_evicted_block_is_missed_for_that_and_counted_so() -> None:
     world.prefill("r4-1", KEYS[:3], Namespace("other"))
     assert world.parts("r1-1") == (LookupPart(0, 3, MissReason.NEVER_STORED),)
     assert world.parts("r2") == (LookupPart(0, 3),)
-    assert world.parts("r4") == (LookupPart(0, 3, MissReason.EVICTED, "its room was needed", 7.0),)
+    assert world.parts("r4") == (LookupPart(0, 3, MissReason.EVICTED, "the pool was full", 7.0),)
     (lookup,) = world.lookups.of("r1")
     assert (lookup.request, lookup.stage, lookup.namespace, lookup.age_seconds) == ("r1-1", Stage.PREFILL, ACME, 12.0)
     assert world.lookups.uses() == (

@@ -21,7 +21,7 @@ def test_parts_name_the_last_that_is_known_of_each_block() -> None:
     misses.follow(Changes(4, (Stored(KEYS[7], None),)), now=13.0)
     assert misses.explain(KEYS, [key == KEYS[0] for key in KEYS], now=15.0) == (
         LookupPart(0, 1),
-        LookupPart(1, 2, MissReason.EVICTED, "its room was needed", 5.0),
+        LookupPart(1, 2, MissReason.EVICTED, "the pool was full", 5.0),
         LookupPart(3, 2, MissReason.PEER_UNREACHABLE, "n7: it does not answer", 3.0),
         LookupPart(5, 3, MissReason.NEVER_STORED),
     )

@@ -43,7 +43,7 @@ class PlacementsMachine(RuleBasedStateMachine):
     @initialize(step=st.integers(1, 3))
     def start(self, step: int) -> None:
         self.patch = pytest.MonkeyPatch()
-        self.patch.setattr(placements_module, "_GIVEN_BACK_AT_ONCE", step)
+        self.patch.setattr(placements_module, "_RECLAIM_BATCH", step)
         self.placements = Placements()
         self.stored: dict[NodeAddress, set[BlockKey]] = {}
 
@@ -89,7 +89,7 @@ TestPlacements = PlacementsMachine.TestCase
 
 
 def test_placements_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placements_module, "_MOST_PLACEMENTS", 3)
+    monkeypatch.setattr(placements_module, "_MAX_PLACEMENTS", 3)
     placements = Placements()
     placements.report(InventoryReport(NODES[0], tuple(KEYS[:3])))
     with pytest.raises(OverloadedError, match="3 placements"):
@@ -98,7 +98,7 @@ def test_placements_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_full_directory_still_hears_what_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placements_module, "_MOST_PLACEMENTS", 3)
+    monkeypatch.setattr(placements_module, "_MAX_PLACEMENTS", 3)
     placements = Placements()
     placements.report(InventoryReport(NODES[0], tuple(KEYS[:3])))
     with pytest.raises(OverloadedError, match="2 placements"):

@@ -175,18 +175,18 @@ def test_out_of_blocks_names_what_is_free_and_needed_and_changes_nothing() -> No
         (lambda pool: pool.acquire(B, [], 0, None, 0), "at least one"),
         (lambda pool: pool.acquire(B, [BlockKey(b"k"), BlockKey(b"k")], 2, None, 0), "twice"),
         (lambda pool: pool.lease(B, chain("p", 1) * 2, 1, 0), "twice"),
-        (lambda pool: pool.extend(B, 1), "holds nothing"),
+        (lambda pool: pool.extend(B, 1), "holds no blocks"),
         (lambda pool: pool.extend(A, 0), "at least one"),
-        (lambda pool: pool.seal(A, [BlockId(99)], [BlockKey(b"k")]), "not the owner's"),
-        (lambda pool: pool.seal(A, pool.blocks_of(A)[:1], []), "each block has one key"),
-        (lambda pool: pool.seal(A, pool.blocks_of(A)[:1] * 2, chain("xy", 2)), "each block has one key"),
+        (lambda pool: pool.seal(A, [BlockId(99)], [BlockKey(b"k")]), "does not hold"),
+        (lambda pool: pool.seal(A, pool.blocks_of(A)[:1], []), "one distinct key"),
+        (lambda pool: pool.seal(A, pool.blocks_of(A)[:1] * 2, chain("xy", 2)), "one distinct key"),
         (lambda pool: pool.seal(A, pool.blocks_of(A)[:1], [BlockKey(b"other")]), "another key"),
         (lambda pool: pool.seal(C, pool.blocks_of(C)[:1], [BlockKey(b"other")]), "shared"),
-        (lambda pool: pool.bind(B), "holds nothing"),
+        (lambda pool: pool.bind(B), "holds no blocks"),
         (lambda pool: pool.lease(A, chain("p", 1), 1, 0), "holds blocks already"),
-        (lambda pool: pool.renew(B, 1), "holds nothing"),
+        (lambda pool: pool.renew(B, 1), "holds no blocks"),
         (lambda pool: pool.renew(A, 1), "RENEWED while it is BOUND"),
-        (lambda pool: pool.quarantine(B), "holds nothing"),
+        (lambda pool: pool.quarantine(B), "holds no blocks"),
     ],
 )
 def test_what_no_correct_owner_does_is_refused(what, message: str) -> None:  # type: ignore[no-untyped-def]
@@ -329,7 +329,7 @@ def test_hard_pins_keep_blocks_until_they_are_taken_away_and_leave_half_of_the_p
     store(pool, "abc", "xyz")
     assert pool.pin(chain("abc", 3), Pin.HARD) == 3
     assert pool.pin(chain("abc", 3), Pin.SOFT) == 3, "which takes nothing from a hard pin"
-    with pytest.raises(OutOfBlocksError, match="1 more blocks cannot have a hard pin: 3 of 6 have one, and 3 may"):
+    with pytest.raises(OutOfBlocksError, match="cannot hard-pin 1 more blocks: 3 of 6 are hard-pinned, and the limit is 3"):
         pool.pin(chain("x", 1), Pin.HARD)
     with pytest.raises(OutOfBlocksError, match="needs 4 free blocks: 3 of 6 are free, and 3 are pinned"):
         pool.acquire(B, [], 4, None, 0)
