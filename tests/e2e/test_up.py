@@ -45,7 +45,13 @@ REFUSALS: dict[str, Callable[[Path], Refusal]] = {
     "pool-below-one-block": lambda d: Refusal(
         (f"--model={tiny_llama(d / 'model')}", "--pool-bytes=8KiB"), ("block", "--pool-bytes")
     ),
-    "unwritable-run-dir": lambda d: Refusal((f"--run-dir={_file(d)}/run",), (f"{d}/file/run", "--run-dir")),
+    "unwritable-run-dir": lambda d: Refusal(
+        (
+            f"--model={tiny_llama(d / 'model')}",
+            f"--run-dir={_file(d)}/run",
+        ),
+        (f"{d}/file/run", "--run-dir"),
+    ),
     "no-workers": lambda d: Refusal((f"--model={tiny_llama(d / 'model')}", "--decode=0"), ("--decode",)),
     "bad-size": lambda d: Refusal(("--pool-bytes=lots",), ("--pool-bytes", "lots")),
     "bad-path": lambda d: Refusal(("--path=pigeon",), ("--path", "auto, shm, rdma, tcp")),
