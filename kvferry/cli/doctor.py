@@ -1,4 +1,4 @@
-"""``kvferry doctor``: what this machine can do, what it cannot, and what would mend that."""
+"""``kvferry doctor``: checks whether this host can run kvferry and suggests fixes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _STYLES = {State.OK: "green", State.SLOW: "yellow", State.MISSING: "red"}
 
 
 def run(config: DoctorConfig) -> int:
-    """Print what was found; 1 where something that is needed is missing, else 0."""
+    """Run all checks and print the results. Return 1 if a required check failed, otherwise 0."""
     rows = examine(config)
     missing = [row for row in rows if row.prevents_serving]
     if config.json:
@@ -35,13 +35,13 @@ def run(config: DoctorConfig) -> int:
 
 
 def examine(config: DoctorConfig) -> list[Row]:
-    """A row for each check; nothing is left behind. The other host comes first: somebody waits there.
+    """Run all checks and return their results. The two-host checks run first because the peer is waiting.
 
-    Raises ConfigError for a --listen or --peer that cannot be.
+    Raises ConfigError if --listen, --peer or --wait is invalid.
     """
     needs_rdma = Path.RDMA in config.require
-    met = config.listen or config.peer
-    between = list(pair.examine(config.listen, config.peer, config.wait, needs_rdma)) if met else []
+    has_peer = config.listen or config.peer
+    peer_rows = list(pair.examine(config.listen, config.peer, config.wait, needs_rdma)) if has_peer else []
     shared = memory.shared()
     in_dev_shm = shared.state is not State.OK
     return [
@@ -59,28 +59,28 @@ def examine(config: DoctorConfig) -> list[Row]:
         network.ipv6(),
         *([network.directory(config.directory)] if config.directory else []),
         *rdma.examine(config.pool_bytes, needs_rdma),
-        *between,
+        *peer_rows,
         software.gpu(),
         software.cores(),
         software.packages("router", "the router"),
         software.packages("worker", "the reference worker"),
-        software.packages("redis", "a directory in Redis"),
+        software.packages("redis", "the Redis directory"),
     ]
 
 
 def _show(console: Console, rows: Sequence[Row], missing: Sequence[Row]) -> None:
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("state", no_wrap=True)
-    table.add_column("what", no_wrap=True)
-    table.add_column("why, and what would mend it", overflow="fold")
+    table.add_column("check", no_wrap=True)
+    table.add_column("details", overflow="fold")
     for row in rows:
-        # What is missing and not needed is no alarm.
+        # A missing optional feature is not an error, so it is not shown in red.
         style = _STYLES[row.state] if row.needed or row.state is not State.MISSING else "dim"
         text = escape(row.why) + (f"\n[dim]→ {escape(row.hint)}[/dim]" if row.hint else "")
         table.add_row(f"[{style}]{row.state.value}[/{style}]", escape(row.what), text)
     console.print(table)
     console.print()
     if missing:
-        console.print(f"[red]This machine lacks what was asked for:[/red] {escape(', '.join(row.what for row in missing))}.")
+        console.print(f"[red]Required checks failed:[/red] {escape(', '.join(row.what for row in missing))}.")
     else:
-        console.print("[green]This machine can serve.[/green]")
+        console.print("[green]All required checks passed.[/green]")

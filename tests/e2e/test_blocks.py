@@ -60,7 +60,7 @@ def test_a_miss_names_the_namespace_that_had_it_and_no_later_one(shared_cluster:
         assert fates(blocks("explain", other), node) == [(0, 3, "namespace")]
         assert fates(blocks("explain", again), node) == [(0, 3, "found")]
     assert "'red'" in blocks("explain", other)[0]["parts"][0]["detail"]
-    assert "no node remembers a request 'cmpl-0'" in blocks("explain", "cmpl-0")
+    assert "no node has a record of request 'cmpl-0'" in blocks("explain", "cmpl-0")
 
 
 def test_hits_and_misses_are_counted_by_namespace_and_no_tenant_reads_its_name(
@@ -95,7 +95,7 @@ def test_a_prompt_is_found_pinned_and_forgotten_by_text_and_by_key(shared_cluste
     assert [each["blocks"] for each in blocks("pin", key, "--hard")] == [7, 7]
     ((found,),) = [each["prompts"] for each in blocks("find", key, "--node=decode-0")]
     assert (found["key"], found["pin"]) == (listed[1]["key"], "hard")
-    assert "nothing is evicted" in blocks("evict", *text)
+    assert "no blocks were evicted" in blocks("evict", *text)
     assert [each["blocks"] for each in blocks("unpin", *text)] == [7, 7]
 
     assert [each["blocks"] for each in blocks("evict", *text, "--node=decode-0")] == [4]

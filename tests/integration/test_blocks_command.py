@@ -13,9 +13,13 @@ from typing import Any
 import pytest
 
 from kvferry.cli import main
+from kvferry.cli.blocks.options import FindConfig
+from kvferry.cli.blocks.tables import size
 from kvferry.config import PathPolicy
 from kvferry.handoff import Ticket
+from kvferry.options import parse
 from kvferry.types import OwnerId
+from tests.fakes.closed_port import reserve_closed_port
 from tests.fakes.cluster import FakeCluster, serving
 from tests.integration.daemons import LocalDaemon, Worker, directory_server, worker_info
 
@@ -47,7 +51,7 @@ async def scene(folder: Path) -> AsyncIterator[Scene]:
             await daemon.close()
 
 
-async def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
+async def run_blocks(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     status = await asyncio.to_thread(main, ["blocks", *arguments])
     captured = capsys.readouterr()
     assert status == 0, captured.err
@@ -62,7 +66,7 @@ async def test_each_held_block_has_its_request_stage_and_end(tmp_path: Path, cap
     async with scene(tmp_path) as world:
         assert world.daemon.info is not None
         control, router = f"--daemon={world.daemon.info.control}", f"--router={world.cluster.url}"
-        answers = [json.loads(await said(capsys, "--held", "--json", way)) for way in (control, router)]
+        answers = [json.loads(await run_blocks(capsys, "--held", "--json", way)) for way in (control, router)]
         for (node,) in answers:
             assert node["node"] == "n0"
             prefill, decode = sorted(node["held"], key=lambda held: held["request"])
@@ -76,11 +80,11 @@ async def test_each_held_block_has_its_request_stage_and_end(tmp_path: Path, cap
 
         block = world.ticket.grant.blocks[1]
         for filters in ([f"--block={block}"], ["--request=r2"], ["--request=r2", f"--block={block}", "--node=n0"]):
-            (node,) = json.loads(await said(capsys, "--json", router, *filters))
+            (node,) = json.loads(await run_blocks(capsys, "--json", router, *filters))
             assert [held["request"] for held in node["held"]] == ["r2"]
-        assert "r2" in await said(capsys, "--held", control)
-        assert "Nobody holds" in await said(capsys, "--request=r3", control)
-        counts = await said(capsys, router)
+        assert "r2" in await run_blocks(capsys, "--held", control)
+        assert "No held blocks" in await run_blocks(capsys, "--request=r3", control)
+        counts = await run_blocks(capsys, router)
         assert "n0" in counts
         assert "quarantined" in counts
 
@@ -92,12 +96,12 @@ async def test_a_dead_daemon_hides_no_other(tmp_path: Path, capsys: pytest.Captu
         both = f"--daemon={nobody},{world.daemon.info.control}"
         for command in ([], ["--json"], ["list"]):
             assert await asyncio.to_thread(main, ["blocks", *command, both]) == 1
-            said_of_both = capsys.readouterr().out
-            assert "nobody" in said_of_both
-            assert "n0" in said_of_both or command == ["list"]
+            output = capsys.readouterr().out
+            assert "nobody" in output
+            assert "n0" in output or command == ["list"]
 
 
-async def test_what_cannot_be_asked_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_errors_are_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     nobody = f"unix:{tmp_path / 'nobody'}"
 
     async def speak_no_http(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -109,15 +113,64 @@ async def test_what_cannot_be_asked_is_one_line(tmp_path: Path, capsys: pytest.C
     no_http = server.sockets[0].getsockname()[1]
     async with server, serving([], wait_ready=False) as cluster:
         for arguments, status, expected in (
-            (["--router=http://127.0.0.1:1"], 1, "no router answers at http://127.0.0.1:1"),
             ([f"--router={cluster.url}/other"], 1, "no router answers"),
-            ([f"--router=http://127.0.0.1:{no_http}"], 1, "no router answers"),
+            ([f"--router=http://127.0.0.1:{no_http}"], 1, f"http://127.0.0.1:{no_http}"),
             (["--router=ftp://x"], 2, "--router cannot be 'ftp://x'"),
-            ([f"--daemon={nobody}"], 1, f"no daemon answers at {nobody}"),
-            ([f"--router={cluster.url}", "--node=n7"], 2, "there is no node 'n7'"),
+            ([f"--daemon={nobody}"], 1, f"cannot reach a daemon at {nobody}"),
+            ([f"--router={cluster.url}", "--node=n7"], 2, "unknown node 'n7'"),
         ):
             assert await asyncio.to_thread(main, ["blocks", *arguments]) == status
             captured = capsys.readouterr()
             assert expected in captured.err
             assert len(captured.err.splitlines()) == 1
             assert captured.out == ""
+
+
+def test_unreachable_router_is_named(capsys):
+    with reserve_closed_port() as port:
+        assert main(["blocks", f"--router=127.0.0.1:{port}"]) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert f"http://127.0.0.1:{port}" in line
+
+
+async def test_options_accept_ordinary_spellings(tmp_path, capsys):
+    async with scene(tmp_path) as world:
+        url, control = world.cluster.url, world.daemon.info.control
+        bare = url.removeprefix("http://")
+        routers = [("--router", each) for each in (f"{url}/v1", f"{url}/v1/", f" {url}/ ", bare, f"{bare}/v1", url.upper())]
+        for flags in (
+            *routers,
+            ("--daemon", f"grpc://{control}"),
+            ("--daemon", f" {control}, "),
+            ("--router", url, "--node", " n0 "),
+        ):
+            for arguments in (
+                ["--json", *flags],
+                ["list", "--json", "--limit=5G", *flags],
+                [*flags, "--json", "list", "--most=1k"],
+            ):
+                (node,) = json.loads(await run_blocks(capsys, *arguments))
+                assert (node["node"], node["error"], "prompts" in node) == ("n0", None, "list" in arguments)
+        assert "r2" in await run_blocks(capsys, "--router", url, "--request", " r2 ")
+        assert "No held blocks" in await run_blocks(capsys, "--router", url, "--request", "list")
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [("3F9C02B1", "3f9c02b1"), (" 3f9c02b1\n", "3f9c02b1"), ("0x3f9c02b1", "3f9c02b1"), (" Some Text\n", " Some Text\n")],
+)
+def test_keys_are_normalized_and_text_is_not(typed, expected):
+    assert parse(FindConfig, [typed], {}, prog="find").prompt == expected
+
+
+@pytest.mark.parametrize("flag", ["--router=http://", "--router=", "--daemon=", "--daemon=redis://"])
+@pytest.mark.parametrize("action", [[], ["find", "text"]])
+def test_credentials_are_not_printed(flag, action, capsys):
+    with reserve_closed_port() as port:
+        assert main(["blocks", *action, f"{flag}user:s3cret@127.0.0.1:{port}"]) == 2
+    assert "s3cret" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(("nbytes", "expected"), [(0, "0 B"), (1000 << 10, "1000 KiB"), (1280 << 10, "1.25 MiB")])
+def test_sizes_have_no_exponent(nbytes, expected):
+    assert size(nbytes) == expected

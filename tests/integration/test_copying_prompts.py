@@ -97,13 +97,13 @@ async def test_a_moved_prompt_is_forgotten_unless_others_continue_it(
         await store(source, "chat", KEYS[:5], seed=1)
         await workers_listed(tmp_path, 2)
         assert await migrate(here, to="b", flags=["--move"]) == 2
-        assert "has 1 that continue it" in capsys.readouterr().err
+        assert "that extend it (1)" in capsys.readouterr().err
         assert (await cached(here), await cached(there)) == (5, 0)
         await asyncio.to_thread(main, ["blocks", "evict", KEYS[4].hex(), f"--daemon={here.node.control}"])
         await store(source, "chat", KEYS[:4], seed=1)
         capsys.readouterr()
         assert await migrate(here, to="b", flags=["--move"]) == 0
-        assert "b has the prompt's 4 blocks; 4 came from a, which has forgotten 4" in capsys.readouterr().out
+        assert "b now has 4 blocks of the prefix; 4 copied from a, 4 evicted there" in capsys.readouterr().out
         assert (await cached(here), await cached(there)) == (0, 4)
 
 
@@ -126,7 +126,7 @@ async def test_what_somebody_continues_while_it_is_copied_is_not_forgotten(
         await store(source, "chat", KEYS[:4], seed=1)
         await workers_listed(tmp_path, 2)
         assert await migrate(here, to="b", flags=["--move"]) == 2
-        assert "has 1 that continue it" in capsys.readouterr().err
+        assert "that extend it (1)" in capsys.readouterr().err
         assert (await cached(here), await cached(there)) == (5, 4)
 
 
@@ -144,7 +144,7 @@ async def test_what_cannot_be_copied_is_one_line(tmp_path: FilePath, capsys: pyt
         await full.acquire(OwnerId("all"), full.layout.blocks - 1)
         await workers_listed(tmp_path, 4)
         for to, status, expected in (
-            ("b", 2, "no node but b that answers has such a prompt"),
+            ("b", 2, "no reachable node other than b has it cached"),
             ("nobody", 2, "there is no other node 'nobody': those that are there: full, idle, model, size"),
             ("size", 1, "block_tokens"),
             ("model", 1, "revision"),

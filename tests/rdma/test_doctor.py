@@ -55,8 +55,8 @@ def test_pages_cross_each_port_but_those_of_iwarp(port: Port, iwarp: str, capsys
     found = json.loads(capsys.readouterr().out)
     rows = {row["what"]: row for row in found["rows"]}
     assert (status, rows["RDMA"]["state"], rows["RDMA"]["needed"]) == (0, "ok", True)
-    assert "written and read back" in rows[f"RDMA {port}"]["why"]
-    assert "dma-bufs of GPUs" in rows[f"RDMA {port}"]["why"]
+    assert "write/read test passed" in rows[f"RDMA {port}"]["why"]
+    assert "dma-buf support" in rows[f"RDMA {port}"]["why"]
     assert str(port) in rows["RDMA"]["why"]
     assert rows[f"RDMA {iwarp}/1"]["state"] == "missing"
     assert "connection manager" in rows[f"RDMA {iwarp}/1"]["why"]
@@ -109,7 +109,7 @@ def test_pages_cross_between_two_hosts(
     for (status, rows), peer, smaller in zip(examine_both(hosts, DOCTOR, DOCTOR), hosts[::-1], whose, strict=True):
         (between,) = (row for what, row in rows.items() if "↔" in what)
         assert (status, between["state"]) == (0, state), between
-        assert "a page was written there and read back" in between["why"]
+        assert "write/read test passed" in between["why"]
         assert smaller in between["hint"]
         assert rows[f"RDMA to {peer.ipv4}"]["state"] == "ok"
         assert "GB/s" in rows[f"TCP to {peer.ipv4}"]["why"]

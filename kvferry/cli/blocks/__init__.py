@@ -1,4 +1,4 @@
-"""``kvferry blocks``: what the pools of a cluster hold, for whom, and why requests did not find more in them."""
+"""``kvferry blocks``: inspects block pools, manages cached prefixes and explains cache misses."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvferry.cli import drain
-from kvferry.cli.blocks import explain, keeping, listing, migrate, namespaces, states
+from kvferry.cli.blocks import explain, listing, migrate, namespaces, retention, states
 from kvferry.cli.blocks.options import (
     EvictConfig,
     ExplainConfig,
@@ -20,14 +20,14 @@ from kvferry.cli.blocks.options import (
     UnpinConfig,
 )
 from kvferry.config import DrainConfig
-from kvferry.options import parse
+from kvferry.options import grouped_options, parse
 
 __all__ = ["run"]
 
 
 @dataclass(frozen=True, slots=True)
 class _Action:
-    """``examples``: what follows ``kvferry blocks``."""
+    """A subcommand. Each example holds the arguments that follow ``kvferry blocks``."""
 
     config: type[Any]
     run: Callable[[Any], int]
@@ -36,39 +36,44 @@ class _Action:
 
 
 _ACTIONS = {
-    "list": _Action(ListConfig, listing.show, "which prompts are stored, and where", ("list", "list --node decode-0 --most 100")),
+    "list": _Action(ListConfig, listing.show, "List cached prefixes.", ("list", "list --node decode-0 --limit 100")),
     "find": _Action(
         FindConfig,
         listing.find,
-        "which nodes have stored how much of a prompt",
+        "Show how much of a prompt each node has cached.",
         ('find "What is a KV cache?" --chat', 'find "What is a KV cache?" --chat --namespace acme', "find 3f9c02b1d4e8"),
     ),
     "explain": _Action(
         ExplainConfig,
         explain.run,
-        "why blocks of a recent request were found, or were not",
+        "Explain the cache hits and misses of a recent request.",
         ("explain cmpl-5d0c7e", "explain chatcmpl-81b2f4 --json"),
     ),
     "pin": _Action(
         PinConfig,
-        keeping.pin,
-        "keep a prompt while nobody uses it",
+        retention.pin,
+        "Protect a cached prefix from eviction.",
         ('pin "What is a KV cache?" --chat', "pin 3f9c02b1d4e8 --hard"),
     ),
-    "unpin": _Action(UnpinConfig, keeping.unpin, "keep it no more than others", ("unpin 3f9c02b1d4e8",)),
-    "evict": _Action(EvictConfig, keeping.evict, "forget a prompt", ("evict 3f9c02b1d4e8", "evict 3f9c02b1d4e8 --node decode-0")),
+    "unpin": _Action(UnpinConfig, retention.unpin, "Remove the pin from a cached prefix.", ("unpin 3f9c02b1d4e8",)),
+    "evict": _Action(
+        EvictConfig, retention.evict, "Evict a cached prefix.", ("evict 3f9c02b1d4e8", "evict 3f9c02b1d4e8 --node decode-0")
+    ),
     "migrate": _Action(
         MigrateConfig,
         migrate.run,
-        "copy a prompt to another node",
+        "Copy or move a cached prefix to another node.",
         ('migrate "What is a KV cache?" --chat --to prefill-1', "migrate 3f9c02b1d4e8 --to prefill-1 --move"),
     ),
-    "drain": _Action(DrainConfig, drain.run, "take nodes out of service, as `kvferry drain`", ("drain decode-0",)),
+    "drain": _Action(DrainConfig, drain.run, "Take nodes out of service (same as `kvferry drain`).", ("drain decode-0",)),
     "namespaces": _Action(
-        NamespacesConfig, namespaces.run, "what each namespace found and missed", ("namespaces", "namespaces --node decode-0")
+        NamespacesConfig,
+        namespaces.run,
+        "Show usage, hits and misses per namespace.",
+        ("namespaces", "namespaces --node decode-0"),
     ),
 }
-_STATES = (
+_STATE_EXAMPLES = (
     "--node decode-0",
     "--held --request cmpl-1f3a",
     "--held --daemon decode-0:7100 --block 42 --json",
@@ -76,15 +81,30 @@ _STATES = (
 
 
 def run(arguments: Sequence[str]) -> int:
-    """With an action's name first that action, else the blocks' states. Raises as what it runs does."""
+    """Run the subcommand named in ``arguments``, or show block states if there is none. Return the exit status."""
+    arguments = _move_action_first(arguments)
     action = _ACTIONS.get(arguments[0]) if arguments else None
     if action is None:
         actions = "\n".join(f"  {name:<11} {each.summary}" for name, each in _ACTIONS.items())
-        epilog = f"actions, each with a --help of its own:\n{actions}\n\n{_shown(_STATES)}"
+        epilog = f"actions (see `kvferry blocks ACTION --help`):\n{actions}\n\n{_format_examples(_STATE_EXAMPLES)}"
         return states.run(parse(StatesConfig, arguments, prog="kvferry blocks", examples=epilog))
-    config = parse(action.config, arguments[1:], prog=f"kvferry blocks {arguments[0]}", examples=_shown(action.examples))
+    config = parse(
+        action.config, arguments[1:], prog=f"kvferry blocks {arguments[0]}", examples=_format_examples(action.examples)
+    )
     return action.run(config)
 
 
-def _shown(examples: Sequence[str]) -> str:
+def _move_action_first(arguments: Sequence[str]) -> Sequence[str]:
+    """Accept options before the action, as in ``--router URL list``. An option's value is never taken for the action."""
+    groups = grouped_options(StatesConfig).values()
+    switches = {flag for group in groups for option in group if option.is_switch for flag in option.flags}
+    is_value = False
+    for index, word in enumerate(arguments):
+        if word in _ACTIONS and not is_value:
+            return [word, *arguments[:index], *arguments[index + 1 :]]
+        is_value = word.startswith("--") and "=" not in word and word not in switches
+    return arguments
+
+
+def _format_examples(examples: Sequence[str]) -> str:
     return "\n  kvferry blocks ".join(["examples:", *examples])

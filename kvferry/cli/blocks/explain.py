@@ -1,4 +1,4 @@
-"""``kvferry blocks explain REQUEST``: which blocks of its prompt were found stored, and why the others were not."""
+"""``kvferry blocks explain REQUEST``: shows a request's cache hits and the reason for each miss."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 from rich.markup import escape
 
-from kvferry.cli.blocks.elsewhere import Guess, Sighting, guesses, refined
+from kvferry.cli.blocks.miss_causes import Guess, Sighting, guesses, refined
 from kvferry.cli.blocks.nodes import Asked, Place, ask, ask_all, places, show_silent
 from kvferry.cli.blocks.options import ExplainConfig
 from kvferry.cli.blocks.tables import ago, new_console, new_table
@@ -29,56 +29,56 @@ __all__ = ["run"]
 
 @dataclass(frozen=True, slots=True)
 class Explained:
-    """A lookup at a node. ``worker`` is who asked; ``silence``: why it was not compared with what is stored otherwise."""
+    """A cache lookup by ``worker`` on one node. ``search_error`` says why other namespaces and models were not searched."""
 
     place: Place
     lookup: Lookup
     worker: WorkerInfo | None
-    silence: str = ""
+    search_error: str = ""
 
 
 def run(config: ExplainConfig) -> int:
-    """Raises InvalidRequestError for a request that no node remembers."""
-    asked, found = asyncio.run(_explain(config))
+    """Print the request's lookups and return the exit status. Raises InvalidRequestError if no node has a record of it."""
+    responses, found = asyncio.run(_explain(config))
     if not found:
-        silent = ", ".join(each.place.node for each in asked if isinstance(each.answer, KvferryError))
+        unreachable = ", ".join(each.place.node for each in responses if isinstance(each.answer, KvferryError))
         raise InvalidRequestError(
-            f"no node remembers a request {config.request!r}",
-            why="each remembers the last 1,024, and those of before its start are forgotten"
-            + (f"; {silent} did not answer" if silent else ""),
-            hint="Its id is the field `id` of its answer, and `request=` in the router's log.",
+            f"no node has a record of request {config.request!r}",
+            why="each daemon keeps only the latest 1,024 requests since it started"
+            + (f"; {unreachable} did not respond" if unreachable else ""),
+            hint="Use the `id` field of the response, or the `request=` value in the router's log.",
         )
     console = new_console()
     if config.json:
-        print(json.dumps([_fields(each) for each in found], indent=2))
+        print(json.dumps([_to_json(each) for each in found], indent=2))
     else:
         for each in found:
             _show(console, each)
-        show_silent(console, asked)
-    return EXIT_FAILED if any(isinstance(each.answer, KvferryError) for each in asked) else 0
+        show_silent(console, responses)
+    return EXIT_FAILED if any(isinstance(each.answer, KvferryError) for each in responses) else 0
 
 
 async def _explain(config: ExplainConfig) -> tuple[list[Asked[tuple[Lookup, ...]]], list[Explained]]:
     nodes = await places(config)
-    asked = await ask_all(nodes, api.GET_LOOKUPS, RequestId(config.request))
+    responses = await ask_all(nodes, api.GET_LOOKUPS, RequestId(config.request))
     clock = SystemClock()
-    told_at = clock.now()
+    reported_at = clock.now()
     statuses = await ask_all(nodes, api.GET_STATUS, Empty())
     answers = {each.place: each.answer for each in statuses if isinstance(each.answer, NodeStatus)}
     found = [
         Explained(each.place, lookup, answers[each.place].info.worker if each.place in answers else None)
-        for each in asked
+        for each in responses
         if not isinstance(each.answer, KvferryError)
         for lookup in each.answer
     ]
     found.sort(key=lambda each: -each.lookup.age_seconds)
-    return asked, [await _look_elsewhere(each, answers, lambda: clock.now() - told_at) for each in found]
+    return responses, [await _refine_misses(each, answers, lambda: clock.now() - reported_at) for each in found]
 
 
-async def _look_elsewhere(each: Explained, answers: dict[Place, NodeStatus], since: Callable[[], float]) -> Explained:
-    """Whether what was never stored there was stored under other conditions before the request came.
+async def _refine_misses(each: Explained, answers: dict[Place, NodeStatus], since: Callable[[], float]) -> Explained:
+    """Refine NEVER_STORED misses by searching for blocks that were cached under other key parameters before the lookup.
 
-    ``since``: seconds since the node said how long ago that was.
+    ``since`` returns the seconds elapsed since the node reported the lookup's age.
     """
     lookup, worker = each.lookup, each.worker
     if worker is None or all(part.missed is not MissReason.NEVER_STORED for part in lookup.parts):
@@ -89,15 +89,15 @@ async def _look_elsewhere(each: Explained, answers: dict[Place, NodeStatus], sin
         seen = [
             sighting
             for guess in guesses(lookup.namespace, worker, namespaces, workers)
-            for sighting in await _sightings(lookup, worker, guess, tuple(answers), since)
+            for sighting in await _search(lookup, worker, guess, tuple(answers), since)
         ]
     except KvferryError as error:
-        return replace(each, silence=str(error))
+        return replace(each, search_error=str(error))
     parts = refined(lookup.parts, worker.layout.block_tokens, seen)
     return replace(each, lookup=replace(lookup, parts=parts))
 
 
-async def _sightings(
+async def _search(
     lookup: Lookup, worker: WorkerInfo, guess: Guess, nodes: Sequence[Place], since: Callable[[], float]
 ) -> list[Sighting]:
     keys = await ask(
@@ -111,7 +111,7 @@ async def _sightings(
     return [Sighting(guess, each.place.node, each.answer * guess.block_tokens) for each in found if isinstance(each.answer, int)]
 
 
-def _fields(each: Explained) -> dict[str, Any]:
+def _to_json(each: Explained) -> dict[str, Any]:
     lookup = each.lookup
     return {
         "request": lookup.request,
@@ -120,7 +120,7 @@ def _fields(each: Explained) -> dict[str, Any]:
         "namespace": lookup.namespace,
         "age_seconds": lookup.age_seconds,
         "block_tokens": each.worker.layout.block_tokens if each.worker else None,
-        "not_compared": each.silence or None,
+        "not_compared": each.search_error or None,
         "parts": [
             {
                 "first": part.first,
@@ -140,19 +140,19 @@ def _show(console: Console, each: Explained) -> None:
     when = f"{ago(lookup.age_seconds)} ago"
     console.print(lookup.request, markup=False)
     console.print(f"{lookup.stage.value} at {each.place.node}{namespace}, {when}:", markup=False)
-    table = new_table("blocks", "tokens", "stored?")
+    table = new_table("blocks", "tokens", "outcome")
     size = each.worker.layout.block_tokens if each.worker else 0
     for part in lookup.parts:
         end = part.first + part.blocks
         tokens = f"{part.first * size}-{end * size - 1}" if size else ""
-        table.add_row(f"{part.first}-{end - 1}" if part.blocks > 1 else str(part.first), tokens, escape(_fate(part)))
+        table.add_row(f"{part.first}-{end - 1}" if part.blocks > 1 else str(part.first), tokens, escape(_format_outcome(part)))
     console.print(table)
-    if each.silence:
-        console.print(f"Not compared with other namespaces and models: {each.silence}", markup=False)
+    if each.search_error:
+        console.print(f"Could not search other namespaces and models: {each.search_error}", markup=False)
 
 
-def _fate(part: LookupPart) -> str:
+def _format_outcome(part: LookupPart) -> str:
     if part.missed is None:
         return "found"
-    when = "" if part.seconds_before is None else f" {ago(part.seconds_before)} before"
+    when = "" if part.seconds_before is None else f" {ago(part.seconds_before)} earlier"
     return part.missed.value.replace("_", " ") + when + (f": {part.detail}" if part.detail else "")

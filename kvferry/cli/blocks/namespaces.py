@@ -1,4 +1,4 @@
-"""``kvferry blocks namespaces``: what each tenant asked the pools for, how much of it was found, and why the rest was not."""
+"""``kvferry blocks namespaces``: shows each tenant's block usage, cache hits and miss reasons."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvferry.stored import MissReason, NamespaceUse
 __all__ = ["run"]
 
 
-_NUMBERS = ("blocks", "sent", "found", "missed")
+_NUMERIC_COLUMNS = ("blocks", "sent", "hits", "misses")
 
 
 @dataclass(slots=True)
@@ -37,30 +37,30 @@ class _Sum:
 
 
 def run(config: NamespacesConfig) -> int:
-    """All nodes together."""
-    asked = asyncio.run(_ask(config))
-    sums = _summed(use for each in asked if isinstance(each.answer, NodeStatus) for use in each.answer.namespaces)
+    """Print per-namespace totals over the selected nodes. Return 1 if a node did not respond, otherwise 0."""
+    responses = asyncio.run(_fetch_statuses(config))
+    sums = _sum_by_namespace(use for each in responses if isinstance(each.answer, NodeStatus) for use in each.answer.namespaces)
     console = new_console()
     if config.json:
-        print(json.dumps([_fields(namespace, total) for namespace, total in sums.items()], indent=2))
+        print(json.dumps([_to_json(namespace, total) for namespace, total in sums.items()], indent=2))
     else:
-        table = new_table("namespace", "label", "blocks", "sent", "found", "missed", "of them", right=_NUMBERS)
+        table = new_table("namespace", "label", *_NUMERIC_COLUMNS, "miss reasons", right=_NUMERIC_COLUMNS)
         for namespace, total in sums.items():
             reasons = ", ".join(f"{count} {reason.value.replace('_', ' ')}" for reason, count in total.missed.most_common())
             label = namespace_label(namespace)
             blocks = f"{total.blocks} of {total.quota}" if total.quota else str(total.blocks)
             counts = blocks, size(total.sent_bytes), str(total.found), str(total.missed.total())
             table.add_row(escape(namespace or "(none)"), label, *counts, reasons)
-        console.print(table if sums else "No request has asked for blocks.")
-        show_silent(console, asked)
-    return EXIT_FAILED if any(isinstance(each.answer, KvferryError) for each in asked) else 0
+        console.print(table if sums else "No cache lookups have been recorded.")
+        show_silent(console, responses)
+    return EXIT_FAILED if any(isinstance(each.answer, KvferryError) for each in responses) else 0
 
 
-async def _ask(config: NamespacesConfig) -> list[Asked[NodeStatus]]:
+async def _fetch_statuses(config: NamespacesConfig) -> list[Asked[NodeStatus]]:
     return await ask_all(await places(config), api.GET_STATUS, Empty())
 
 
-def _summed(uses: Iterable[NamespaceUse]) -> dict[Namespace, _Sum]:
+def _sum_by_namespace(uses: Iterable[NamespaceUse]) -> dict[Namespace, _Sum]:
     sums: dict[Namespace, _Sum] = {}
     for use in uses:
         total = sums.setdefault(use.namespace, _Sum())
@@ -72,7 +72,7 @@ def _summed(uses: Iterable[NamespaceUse]) -> dict[Namespace, _Sum]:
     return dict(sorted(sums.items()))
 
 
-def _fields(namespace: Namespace, total: _Sum) -> dict[str, object]:
+def _to_json(namespace: Namespace, total: _Sum) -> dict[str, object]:
     return {
         "namespace": namespace,
         "label": namespace_label(namespace),

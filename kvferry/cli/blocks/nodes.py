@@ -1,4 +1,4 @@
-"""Asking daemons about their blocks. The router only tells where they are: what tenants must not know passes it by."""
+"""Finds daemons and calls their control API directly, so that tenant data never passes through the router's HTTP port."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from kvferry.proto.codec import api, rpc
 
 __all__ = ["Asked", "Place", "ask", "ask_all", "places", "show_silent", "statuses"]
 
-_SECONDS = 5.0
+_RPC_SECONDS = 5.0
 
 A = TypeVar("A")
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A node and its control API."""
+    """A node's name and the address of its control API."""
 
     node: str
     control: str
@@ -34,14 +34,19 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Asked(Generic[A]):
-    """What one node answered, or why it did not."""
+    """One node's response to an RPC, or the error that the call raised."""
 
     place: Place
     answer: A | KvferryError
 
 
 async def places(config: NodesConfig) -> list[Place]:
-    """The nodes that are meant. Raises ConfigError for a name that is not there, and as ``ask_nodes`` and ``statuses``."""
+    """Return the nodes that --router or --daemon provides, filtered by --node.
+
+    Raises:
+        ConfigError: No node matches.
+        PeerUnavailableError: The router or all of the given daemons are unreachable.
+    """
     if config.daemon:
         known = [
             Place(answer.info.address.node if isinstance(answer, NodeStatus) else target, target)
@@ -51,51 +56,50 @@ async def places(config: NodesConfig) -> list[Place]:
         known = await asyncio.to_thread(ask_nodes, config.router, lambda node: Place(str(node["node"]), str(node["control"])))
     found = [place for place in known if config.node in ("", place.node)]
     if not found:
-        there = ", ".join(place.node for place in known) or "none"
-        missing = f"there is no node {config.node!r}" if config.node else "there is no node"
-        raise ConfigError(missing, why=f"those that are there: {there}")
+        names = ", ".join(place.node for place in known) or "none"
+        raise ConfigError(f"unknown node {config.node!r}" if config.node else "no nodes found", why=f"known nodes: {names}")
     return found
 
 
 async def statuses(targets: Sequence[str]) -> dict[str, NodeStatus | KvferryError]:
-    """Of the daemons whose control APIs these are. Raises PeerUnavailableError where none of them answers."""
+    """Fetch the status of the daemon at each control address. Raises PeerUnavailableError if none responds."""
     asked = await ask_all([Place(target, target) for target in targets], api.GET_STATUS, Empty())
-    silent = {each.place.control: each.answer for each in asked if isinstance(each.answer, KvferryError)}
-    if len(silent) == len(asked):
-        target, error = next(iter(silent.items()))
+    errors = {each.place.control: each.answer for each in asked if isinstance(each.answer, KvferryError)}
+    if len(errors) == len(asked):
+        target, error = next(iter(errors.items()))
         raise PeerUnavailableError(
-            f"no daemon answers at {target}",
+            f"cannot reach a daemon at {target}",
             where=Where(peer=target),
             why=error.why or error.what,
-            hint="Name the HOST:PORT that it logs as control=… when it starts.",
+            hint="Use the HOST:PORT that the daemon logs as control= at start-up.",
         ) from error
     return {each.place.control: each.answer for each in asked}
 
 
 async def ask(target: str, method: rpc.Rpc[Any, A], request: object) -> A:
-    """One call over a channel of its own. Raises what the other side raises, or that it does not answer."""
+    """Make one RPC on a temporary channel. Raises KvferryError if it fails or times out."""
     channel = rpc.connect(target)
     try:
-        return await rpc.call(channel, method, request, _SECONDS, target)
+        return await rpc.call(channel, method, request, _RPC_SECONDS, target)
     finally:
         await channel.close()
 
 
 async def ask_all(asked: Sequence[Place], method: rpc.Rpc[Any, A], request: object) -> list[Asked[A]]:
-    """The same question to all of them at once."""
+    """Send the same RPC to all given nodes concurrently and return each response or error."""
 
-    async def one(place: Place) -> Asked[A]:
+    async def call(place: Place) -> Asked[A]:
         try:
             answer = await ask(place.control, method, request)
         except KvferryError as error:
             return Asked(place, error)
         return Asked(place, answer)
 
-    return list(await asyncio.gather(*map(one, asked)))
+    return list(await asyncio.gather(*map(call, asked)))
 
 
 def show_silent(console: Console, asked: Iterable[Asked[Any]]) -> None:
-    """A line for each node that did not answer."""
+    """Print one line for each node whose RPC failed."""
     for each in asked:
         if isinstance(each.answer, KvferryError):
-            console.print(f"[red]{escape(each.place.node)} did not say: {escape(str(each.answer))}[/red]")
+            console.print(f"[red]Request to {escape(each.place.node)} failed: {escape(str(each.answer))}[/red]")

@@ -1,12 +1,14 @@
-"""What each action of ``kvferry blocks`` can be told."""
+"""Options of ``kvferry blocks`` and its subcommands. Each class docstring is the description in ``--help``."""
 
 from __future__ import annotations
 
 import dataclasses
+import re
 from dataclasses import dataclass
 
 from kvferry.config import Common
-from kvferry.options import name_list, option
+from kvferry.options import option
+from kvferry.values import list_of, parse_name, parse_target, parse_url
 
 __all__ = [
     "EvictConfig",
@@ -22,82 +24,103 @@ __all__ = [
     "UnpinConfig",
 ]
 
+_NODES = "node selection"
+_OWNERS = "block owners"
+_TEXT = "prompt text"
+
+
+def _parse_prompt(text: str) -> str:
+    """Normalize a block key to lowercase hex. Prompt text is returned unchanged, because whitespace affects its tokens."""
+    key = re.fullmatch(r"(?:0x)?([0-9a-f]{8,32})", text.strip().lower())
+    return key[1] if key else text
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodesConfig(Common):
-    """Which nodes are asked, and how it is told."""
+    """Node selection and output format, shared by all subcommands."""
 
-    router: str = option("http://127.0.0.1:8000", "URL of a router, which knows the nodes")
-    daemon: tuple[str, ...] = option((), "ask these daemons instead, by the HOST:PORT of their control API", name_list)
-    node: str = option("", "this node only", variable="BLOCKS_NODE")
-    json: bool = option(False, "print JSON")
+    router: str = option("http://127.0.0.1:8000", "Router that lists the nodes and tokenizes text.", parse_url, group=_NODES)
+    daemon: tuple[str, ...] = option(
+        (),
+        "Control addresses of the daemons to query, instead of those that the router lists.",
+        list_of(parse_target),
+        group=_NODES,
+        metavar="HOST:PORT",
+    )
+    node: str = option("", "Select only the node with this name.", parse_name, variable="BLOCKS_NODE", group=_NODES)
+    json: bool = option(False, "Print the result as JSON.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatesConfig(NodesConfig):
-    """Count each node's blocks by state, and tell who holds them. With ACTION, what is stored in them: see below."""
+    """Count each node's KV blocks by state, or show their owners. The actions below manage cached prefixes."""
 
-    held: bool = option(False, "show who holds which blocks: for which request, since when, until when, at which stage")
-    request: str = option("", "as --held, for requests whose id contains this")
-    block: int | None = option(None, "as --held, for the block with this number")
+    held: bool = option(False, "Show the request, stage, age and deadline of held blocks.", group=_OWNERS)
+    request: str = option(
+        "", "Show requests whose ID contains this text. Implies --held.", parse_name, group=_OWNERS, metavar="ID"
+    )
+    block: int | None = option(None, "Show the owners of this block ID. Implies --held.", group=_OWNERS, metavar="ID")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamespacesConfig(NodesConfig):
-    """Tell what each namespace asked the pools for: how much was found, and why the rest was not."""
+    """Show each namespace's block usage, cache hits and miss reasons."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExplainConfig(NodesConfig):
-    """Tell which blocks of a recent request were found stored, and why the others were not."""
+    """Show which blocks of a recent request were cache hits, and the reason for each miss."""
 
-    request: str = option(dataclasses.MISSING, "id of the request, as its answer and the log have it", operand="REQUEST")
+    request: str = option(dataclasses.MISSING, "Request ID from the response or the router's log.", parse_name, operand="REQUEST")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListConfig(NodesConfig):
-    """List the prompts that are stored, the latest used first. One that another continues is part of that."""
+    """List cached prefixes, most recently used first. A prefix of a longer entry is not listed separately."""
 
-    most: int = option(20, "so many of each node")
+    most: int = option(20, "Maximum number of prefixes per node.", aliases=("--limit",))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PromptConfig(NodesConfig):
-    """A stored prompt is named by its text, or by its key."""
+    """Identifies a cached prefix by its text or its block key."""
 
     prompt: str = option(
-        dataclasses.MISSING, "text that it begins with, or the first 8 or more digits of its key in the list", operand="PROMPT"
+        dataclasses.MISSING,
+        "Prompt text, or at least 8 leading hex digits of a key from `kvferry blocks list`.",
+        _parse_prompt,
+        operand="PROMPT",
     )
-    model: str = option("", "whose tokens the text has, where several are served", variable="BLOCKS_MODEL")
-    chat: bool = option(False, "the text is the first message of a chat, not of a plain completion")
-    namespace: str = option("", "in which the text is looked for")
+    model: str = option("", "Model to look up. Required if several are served.", parse_name, variable="BLOCKS_MODEL", group=_TEXT)
+    chat: bool = option(False, "Treat the text as the first user message and apply the chat template.", group=_TEXT)
+    namespace: str = option("", "Tenant namespace in which to look up the text.", parse_name, group=_TEXT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FindConfig(PromptConfig):
-    """Tell which nodes have stored how much of a prompt."""
+    """Show how much of a prompt each node has cached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PinConfig(PromptConfig):
-    """Keep what is stored of a prompt while nobody uses it."""
+    """Protect the cached prefix of a prompt from eviction."""
 
-    hard: bool = option(False, "never evict it; without, it is evicted when nothing else is left")
+    hard: bool = option(False, "Never evict the prefix. By default it is evicted only when no unpinned block is left.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnpinConfig(PromptConfig):
-    """Keep a prompt no more than others."""
+    """Remove the pin from a cached prefix, so that the normal eviction policy applies."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MigrateConfig(PromptConfig):
-    """Copy what is stored of a prompt to another node, behind all other traffic: from --node, or from who has the most of it."""
+    """Copy a cached prefix to another node at background priority. The source is --node, or the node with the longest match."""
 
-    to: str = option(dataclasses.MISSING, "the node that is to have it")
-    move: bool = option(False, "forget it where it came from")
+    to: str = option(dataclasses.MISSING, "Name of the destination node.", parse_name, group=_NODES)
+    move: bool = option(False, "Evict the prefix from the source after copying it.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvictConfig(PromptConfig):
-    """Forget a stored prompt and all that continue it, but for what they share with others and what is in use."""
+    """Evict a cached prefix and all prefixes that extend it. Blocks that are in use or shared with other prefixes are kept."""

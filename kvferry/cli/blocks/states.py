@@ -1,4 +1,4 @@
-"""``kvferry blocks``: how many blocks each node has in which state, and with ``--held`` who holds which, for what, how long."""
+"""``kvferry blocks`` without an action: counts each node's blocks by state or, with ``--held``, lists their owners."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _STYLES = {BlockState.OWNED: "blue", BlockState.LEASED: "yellow", BlockState.QUA
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """One owner's blocks, as :class:`kvferry.node.Holding` has them. What is not known is None."""
+    """One owner's blocks: :class:`kvferry.node.Holding` in output form, with None for unknown values."""
 
     owner: str
     request: str
@@ -42,7 +42,7 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class NodeBlocks:
-    """``pool`` is None where the node did not answer; ``error`` says why."""
+    """One node's block counts and owners. If the node did not respond, ``pool`` is None and ``error`` gives the cause."""
 
     node: str
     pool: PoolCounts | None
@@ -51,13 +51,13 @@ class NodeBlocks:
 
 
 def run(config: StatesConfig) -> int:
-    """Print the table, or JSON; 1 where a node does not answer. Raises a KvferryError where nobody does."""
-    nodes = asyncio.run(_ask_daemons(config.daemon)) if config.daemon else ask_nodes(config.router, _read_node)
+    """Print the block states. Return 1 if a node did not respond; raise KvferryError if the cluster is unreachable."""
+    nodes = asyncio.run(_query_daemons(config.daemon)) if config.daemon else ask_nodes(config.router, _read_node)
     held = config.held or bool(config.request) or config.block is not None
     nodes = select(nodes, config.node, config.request, config.block)
     console = new_console()
     if config.json:
-        print(json.dumps([_fields(node) if held else _counts(node) for node in nodes], indent=2))
+        print(json.dumps([_to_json(node) if held else _counts_to_json(node) for node in nodes], indent=2))
     elif held:
         _show_held(console, nodes)
     else:
@@ -66,27 +66,27 @@ def run(config: StatesConfig) -> int:
 
 
 def select(nodes: Sequence[NodeBlocks], node: str, request: str, block: int | None) -> list[NodeBlocks]:
-    """What the filters leave; empty strings and None let all pass. Raises ConfigError for a node that is not there."""
+    """Filter by node name, request ID substring and block ID, each if given. Raises ConfigError for an unknown node."""
     if node and node not in {each.node for each in nodes}:
-        there = ", ".join(each.node for each in nodes) or "none"
-        raise ConfigError(f"there is no node {node!r}", why=f"those that are there: {there}")
+        names = ", ".join(each.node for each in nodes) or "none"
+        raise ConfigError(f"unknown node {node!r}", why=f"known nodes: {names}")
 
-    def wanted(held: Held) -> bool:
+    def matches(held: Held) -> bool:
         has_block = block is None or any(each.first <= block < each.first + each.blocks for each in held.ranges)
         return has_block and (not request or request in held.request)
 
     return [
-        NodeBlocks(each.node, each.pool, tuple(held for held in each.held if wanted(held)), each.error)
+        NodeBlocks(each.node, each.pool, tuple(held for held in each.held if matches(held)), each.error)
         for each in nodes
         if not node or each.node == node
     ]
 
 
-async def _ask_daemons(targets: Sequence[str]) -> list[NodeBlocks]:
-    return [_told(target, answer) for target, answer in (await statuses(targets)).items()]
+async def _query_daemons(targets: Sequence[str]) -> list[NodeBlocks]:
+    return [_convert_status(target, answer) for target, answer in (await statuses(targets)).items()]
 
 
-def _told(target: str, status: NodeStatus | KvferryError) -> NodeBlocks:
+def _convert_status(target: str, status: NodeStatus | KvferryError) -> NodeBlocks:
     if isinstance(status, KvferryError):
         return NodeBlocks(target, None, (), str(status))
     held = tuple(
@@ -117,53 +117,53 @@ def _read_held(fields: dict[str, Any]) -> Held:
     return Held(**{**fields, "ranges": ranges})
 
 
-def _counts(node: NodeBlocks) -> dict[str, Any]:
+def _counts_to_json(node: NodeBlocks) -> dict[str, Any]:
     pool = node.pool and {"total": node.pool.total, **asdict(node.pool)}
     return {"node": node.node, "error": node.error, "pool": pool}
 
 
-def _fields(node: NodeBlocks) -> dict[str, Any]:
+def _to_json(node: NodeBlocks) -> dict[str, Any]:
     held = [
         {**asdict(each), "ranges": [{**asdict(part), "state": part.state.value} for part in each.ranges]} for each in node.held
     ]
-    return {**_counts(node), "held": held}
+    return {**_counts_to_json(node), "held": held}
 
 
 def _show_counts(console: Console, nodes: Sequence[NodeBlocks]) -> None:
-    table = new_table("node", "blocks", "free", "of them cached", "owned", "leased", "quarantined")
+    table = new_table("node", "blocks", "free", "free (cached)", "owned", "leased", "quarantined")
     for node in nodes:
         pool = node.pool
         if pool is not None:
             counts = (pool.total, pool.free, pool.cached, pool.owned, pool.leased, pool.quarantined)
             table.add_row(escape(node.node), *map(str, counts))
-    console.print(table if nodes else "No daemon has announced itself.")
-    _show_silent(console, nodes)
+    console.print(table if nodes else "No daemons are registered.")
+    _show_errors(console, nodes)
 
 
 def _show_held(console: Console, nodes: Sequence[NodeBlocks]) -> None:
-    table = new_table("node", "held for request", "stage", "blocks", "since", "until")
+    table = new_table("node", "request", "stage", "blocks", "acquired", "released")
     for node in nodes:
         for held in node.held:
             table.add_row(
                 escape(node.node),
                 escape(held.request),
                 (held.stage or "") + (f" to {escape(held.peer)}" if held.peer else ""),
-                _which(held.ranges),
+                _format_ranges(held.ranges),
                 f"{held.held_seconds:.1f} s ago",
-                _until(held),
+                _format_release(held),
             )
-    console.print(table if table.row_count else "Nobody holds such blocks.")
-    _show_silent(console, nodes)
+    console.print(table if table.row_count else "No held blocks found.")
+    _show_errors(console, nodes)
 
 
-def _show_silent(console: Console, nodes: Sequence[NodeBlocks]) -> None:
+def _show_errors(console: Console, nodes: Sequence[NodeBlocks]) -> None:
     for node in nodes:
         if node.pool is None:
-            console.print(f"[red]{escape(node.node)} did not say: {escape(node.error or 'no answer')}[/red]")
+            console.print(f"[red]Request to {escape(node.node)} failed: {escape(node.error or 'no response')}[/red]")
 
 
-def _which(ranges: Sequence[BlockRange]) -> str:
-    """ "owned 3-7 12" of each state that is there."""
+def _format_ranges(ranges: Sequence[BlockRange]) -> str:
+    """Format block IDs with one line per state, such as ``owned 3-7 12``."""
     parts = []
     for state, style in _STYLES.items():
         numbers = [
@@ -176,9 +176,9 @@ def _which(ranges: Sequence[BlockRange]) -> str:
     return "\n".join(parts)
 
 
-def _until(held: Held) -> str:
+def _format_release(held: Held) -> str:
     if held.remaining_seconds is not None:
-        return f"in {held.remaining_seconds:.1f} s at most"
+        return f"within {held.remaining_seconds:.1f} s"
     if any(each.state is BlockState.QUARANTINED for each in held.ranges):
-        return "no peer can touch them"
-    return "its worker lets go"
+        return "when remote access ends"
+    return "by the worker"

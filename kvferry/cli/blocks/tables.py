@@ -1,4 +1,4 @@
-"""Tables of ``kvferry blocks``: they fit a terminal, and where they are piped, each row is one line that can be searched."""
+"""Table formatting for ``kvferry blocks``. Tables wrap to fit a terminal; piped output is wide enough to grep."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rich.table import Table
 __all__ = ["ago", "new_console", "new_table", "size"]
 
 _PIPED_WIDTH = 200
-_NAMES = ("node", "held for request", "prompt")
+_IDENTIFIER_COLUMNS = ("node", "request", "key")
 _UNITS = ((86400.0, "d"), (3600.0, "h"), (60.0, "min"))
 
 
@@ -20,16 +20,16 @@ def new_console() -> Console:
 
 
 def new_table(*columns: str, right: Collection[str] = ()) -> Table:
-    """``right``: columns of numbers."""
+    """Create a borderless table in which the columns named in ``right`` are right-aligned."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        # Names are copied, so they stay in one piece.
-        table.add_column(column, overflow="fold", no_wrap=column in _NAMES, justify="right" if column in right else "left")
+        no_wrap = column in _IDENTIFIER_COLUMNS  # Users copy identifiers into other commands.
+        table.add_column(column, overflow="fold", no_wrap=no_wrap, justify="right" if column in right else "left")
     return table
 
 
 def ago(seconds: float) -> str:
-    """A time for people: "4.2 s", "7 min", "3 h"."""
+    """Format a duration for display, such as ``4.2 s``, ``7 min`` or ``3 h``."""
     for size, unit in _UNITS:
         if seconds >= size:
             return f"{seconds / size:.0f} {unit}"
@@ -37,6 +37,7 @@ def ago(seconds: float) -> str:
 
 
 def size(nbytes: int) -> str:
-    """Three digits or so."""
+    """Format a byte count in binary units with three significant digits, such as ``1.25 MiB``."""
     unit = next((power for power in (3, 2, 1) if nbytes >= 1024**power), 0)
-    return f"{nbytes / 1024**unit:.3g} {('B', 'KiB', 'MiB', 'GiB')[unit]}"
+    rounded = float(f"{nbytes / 1024**unit:.3g}")  # Printing .3g directly would show 1000 as 1e+03.
+    return f"{rounded:g} {('B', 'KiB', 'MiB', 'GiB')[unit]}"

@@ -1,5 +1,5 @@
-"""What ``kvferry doctor`` looks at: each function tries one thing on this machine and returns a row about it.
+"""The checks of ``kvferry doctor``. Each reports its result as a ``row.Row``.
 
-``row`` is what they return; ``memory``, ``network``, ``rdma`` and ``software`` hold them by what they are about.
-``pair`` tries what lies between two hosts, in a ``talk`` with the doctor on the other.
+``memory``, ``network``, ``rdma`` and ``software`` check the local host. ``pair`` checks the network between two hosts, using
+``peer_protocol`` to coordinate with the doctor on the other host.
 """

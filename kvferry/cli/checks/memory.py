@@ -1,4 +1,4 @@
-"""Checks of memory: that a daemon can take and share its arena, in which pages, and how peers may read private memory."""
+"""Memory checks: arena allocation, huge pages and cross-process reads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["available", "dev_shm", "huge_pages", "reading_peers", "shared", "tra
 _ROOT = Path("/")
 _CHILD_SECONDS = 20.0
 
-# Prints what lies in another process's memory, in hex; ends with the error's number where the kernel refuses.
+# Prints a range of another process's memory in hex, or exits with the errno of process_vm_readv.
 _READER = """
 import ctypes, sys
 pid, address, size = map(int, sys.argv[1:])
@@ -39,7 +39,7 @@ print(copy.raw.hex())
 
 
 def shared() -> Row:
-    """Whether an arena can be had, tried with one of a page."""
+    """Check shared memory by creating a one-page arena."""
     what = "shared memory"
     try:
         with contextlib.closing(create_arena(mmap.PAGESIZE, None)) as arena:
@@ -47,68 +47,67 @@ def shared() -> Row:
     except KvferryError as error:
         return Row(what, State.MISSING, error.why or error.what, error.hint, needed=True)
     if kind is ArenaKind.FILE:
-        hint = "Let the sandbox or seccomp profile allow memfd_create."
-        return Row(
-            what, State.SLOW, "memfd_create is refused: arenas are files in /dev/shm, bounded by its size", hint, needed=True
-        )
-    return Row(what, State.OK, f"an arena is a {kind.value}, passed by descriptor", needed=True)
+        why = "memfd_create is blocked, so arenas are files in /dev/shm and limited by its size"
+        return Row(what, State.SLOW, why, "Allow memfd_create in the sandbox or seccomp profile.", needed=True)
+    return Row(what, State.OK, f"arenas are shared by file descriptor ({kind.value})", needed=True)
 
 
 def available(pool_bytes: int, root: Path = _ROOT) -> Row:
-    """Whether an arena of ``pool_bytes`` fits in what the machine and the container allow."""
+    """Check that an arena of ``pool_bytes`` fits within the host and container memory limits."""
     found = available_memory(root)
     enough = pool_bytes <= found.size
-    why = f"{found.limit} allows {shown_bytes(found.size)} more; one arena takes {shown_bytes(pool_bytes)}"
-    hint = "" if enough else "Ask for less with --pool-bytes, or give the machine or container more memory."
+    why = f"{shown_bytes(found.size)} available ({found.limit}); one arena needs {shown_bytes(pool_bytes)}"
+    hint = "" if enough else "Lower --pool-bytes, or give the host or container more memory."
     return Row("memory", State.OK if enough else State.MISSING, why, hint, needed=True)
 
 
 def huge_pages(pool_bytes: int, root: Path = _ROOT) -> Row:
-    """Whether the arena would lie in huge pages of the machine's pool."""
+    """Check whether enough reserved huge pages are free for an arena of ``pool_bytes``."""
     what = "huge pages"
     pages = free_huge_pages(root)
     free = pages.free * pages.page_bytes
     if pages.page_bytes and pool_bytes <= free:
-        return Row(what, State.OK, f"{shown_bytes(free)} are free in pages of {shown_bytes(pages.page_bytes)}")
-    why = f"{shown_bytes(free)} are free: an arena of {shown_bytes(pool_bytes)} takes normal pages"
-    wanted = -(-pool_bytes // pages.page_bytes) if pages.page_bytes else 0
-    return Row(what, State.SLOW, why, f"sysctl vm.nr_hugepages={wanted}, for one arena" if wanted else "")
+        return Row(what, State.OK, f"{shown_bytes(free)} free in {shown_bytes(pages.page_bytes)} pages")
+    why = f"{shown_bytes(free)} free, so a {shown_bytes(pool_bytes)} arena will use normal pages"
+    num_pages = -(-pool_bytes // pages.page_bytes) if pages.page_bytes else 0
+    return Row(what, State.SLOW, why, f"Reserve enough for one arena: sysctl vm.nr_hugepages={num_pages}" if num_pages else "")
 
 
 def transparent_huge_pages(root: Path = _ROOT) -> Row:
-    """Whether the kernel gives huge pages to shared memory that asks for them, as arenas do."""
+    """Check whether transparent huge pages are enabled for shared memory that requests them, as arenas do."""
     what = "transparent huge pages"
     switch = root / "sys/kernel/mm/transparent_hugepage/shmem_enabled"
     try:
-        chosen = switch.read_text().partition("[")[2].partition("]")[0]
+        mode = switch.read_text().partition("[")[2].partition("]")[0]
     except OSError:
-        return Row(what, State.SLOW, "this kernel has none for shared memory")
-    if chosen in ("always", "within_size", "advise", "force"):
-        return Row(what, State.OK, f"arenas lie in them where memory is not too fragmented ({chosen})")
-    return Row(what, State.SLOW, f"shared memory takes none ({chosen})", f"echo advise > {switch}, before daemons start")
+        return Row(what, State.SLOW, "not supported for shared memory by this kernel")
+    if mode in ("always", "within_size", "advise", "force"):
+        return Row(what, State.OK, f"enabled for shared memory ({mode})")
+    return Row(what, State.SLOW, f"disabled for shared memory ({mode})", f"Before starting daemons, run: echo advise > {switch}")
 
 
 def dev_shm(pool_bytes: int, needed: bool, root: Path = _ROOT) -> Row:
-    """The size of /dev/shm; ``needed``: arenas lie there, since memfd_create is refused."""
+    """Check the free space in /dev/shm. Pass ``needed`` if arenas are stored there because memfd_create is blocked."""
     mount = root / "dev/shm"
-    what = "/dev/shm"  # noqa: S108 - its name; nothing is made there
+    what = "/dev/shm"  # noqa: S108 (the name of the check; no file is created)
     try:
         status = os.statvfs(mount)
     except OSError as error:
-        return Row(what, State.MISSING, f"{error.strerror}", "" if not needed else "Mount a tmpfs there.", needed)
+        return Row(what, State.MISSING, f"{error.strerror}", f"Mount a tmpfs at {mount}." if needed else "", needed)
     free = status.f_bavail * status.f_frsize
     if not needed:
-        return Row(what, State.OK, f"{shown_bytes(free)} are free; used only with --arena-dir {mount}")
+        return Row(what, State.OK, f"{shown_bytes(free)} free; used only with --arena-dir {mount}")
     enough = pool_bytes <= free
-    why = f"{shown_bytes(free)} are free; one arena takes {shown_bytes(pool_bytes)}"
-    hint = "" if enough else f"Enlarge it: mount -o remount,size=… {mount}, or docker run --shm-size."
+    why = f"{shown_bytes(free)} free; one arena needs {shown_bytes(pool_bytes)}"
+    hint = "" if enough else f"Enlarge it with `mount -o remount,size=SIZE {mount}` or `docker run --shm-size`."
     return Row(what, State.OK if enough else State.MISSING, why, hint, needed)
 
 
 def reading_peers() -> Row:
-    """Whether another process of ours may read our private memory (process_vm_readv).
+    """Check whether another process of the same user can read this process's memory with process_vm_readv.
 
-    A child reads from this process, as peers are no descendants of each other; of a descendant Yama allows more.
+    A child reads its parent. The reverse would prove less: Yama allows access to descendants, and daemons are not descendants
+    of each other.
     """
     what = "reading a peer's memory"
     secret = secrets.token_bytes(16)
@@ -118,9 +117,9 @@ def reading_peers() -> Row:
     try:
         done = subprocess.run(child, capture_output=True, text=True, timeout=_CHILD_SECONDS, check=False)
     except subprocess.TimeoutExpired:
-        return Row(what, State.MISSING, f"process_vm_readv: no answer in {_CHILD_SECONDS:g} s")
+        return Row(what, State.MISSING, f"process_vm_readv timed out after {_CHILD_SECONDS:g} s")
     if done.returncode == 0 and done.stdout.strip() == secret.hex():
         return Row(what, State.OK, "process_vm_readv is allowed")
-    said = os.strerror(done.returncode) if done.returncode > 0 and not done.stderr else done.stderr.strip()[-200:] or "no data"
-    hint = "Only memory that is not an arena needs it: sysctl kernel.yama.ptrace_scope=0, or the capability SYS_PTRACE."
-    return Row(what, State.MISSING, f"process_vm_readv: {said}", hint)
+    cause = os.strerror(done.returncode) if done.returncode > 0 and not done.stderr else done.stderr.strip()[-200:] or "no data"
+    hint = "Needed only for memory outside an arena. Set kernel.yama.ptrace_scope=0 or grant the SYS_PTRACE capability."
+    return Row(what, State.MISSING, f"process_vm_readv failed: {cause}", hint)

@@ -1,4 +1,4 @@
-"""What one check of the machine found. Pure."""
+"""The result type of ``kvferry doctor`` checks. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["Row", "State", "missing", "shown_bytes"]
 
 
 class State(Enum):
-    """OK: it is there. SLOW: something takes its place, at a price. MISSING: it is not there."""
+    """The outcome of a check: the feature works (OK), works with reduced performance (SLOW), or is unavailable (MISSING)."""
 
     OK = "ok"
     SLOW = "slow"
@@ -20,9 +20,13 @@ class State(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """``what`` was looked at, the ``state`` it is in and ``why``; ``hint``: what would mend it.
+    """The result of one check.
 
-    needed: nothing can be served without it.
+    Attributes:
+        what: Name of the check. Scripts match it in ``--json`` output, so it must stay stable.
+        why: The finding.
+        hint: How to fix the problem, if there is one.
+        needed: Whether a MISSING state makes the doctor fail.
     """
 
     what: str
@@ -37,12 +41,12 @@ class Row:
 
 
 def missing(what: str, error: KvferryError, about: str = "", *, needed: bool = False) -> Row:
-    """A row that says what stood in the way; ``about``: what is known all the same."""
+    """Return a MISSING row that reports ``error``, preceded by the context in ``about``."""
     return Row(what, State.MISSING, "; ".join(part for part in (about, error.what, error.why) if part), error.hint, needed)
 
 
 def shown_bytes(size: int) -> str:
-    """ "1.5 GiB", for a human."""
+    """Format a byte count for display, such as ``1.5 GiB``."""
     for unit, name in ((1 << 30, "GiB"), (1 << 20, "MiB")):
         if size >= unit:
             return f"{size / unit:.1f} {name}"

@@ -1,4 +1,4 @@
-"""Checks of what is installed and what computes."""
+"""Checks of installed packages, CPU cores and GPUs."""
 
 from __future__ import annotations
 
@@ -16,54 +16,54 @@ _ROOT = Path("/")
 
 
 def native_core() -> Row:
-    """What moves the bytes: the compiled core or its twin."""
+    """Check whether transfers use the native core or the pure-Python fallback."""
     from kvferry.transfer.native import DETAIL
 
     if DETAIL.startswith("native core"):
         return Row("native core", State.OK, "compiled and loaded")
-    hint = "Install kvferry where a C++17 compiler (g++ or clang++) is, and leave KVFERRY_NATIVE unset."
-    return Row("native core", State.SLOW, f"pages are moved by the {DETAIL}", hint)
+    hint = "Install a C++17 compiler (g++ or clang++), reinstall kvferry, and leave KVFERRY_NATIVE unset."
+    return Row("native core", State.SLOW, f"transfers use the {DETAIL}", hint)
 
 
 def packages(extra: str, purpose: str) -> Row:
-    """Whether the packages of one extra of ours are installed."""
+    """Check that the packages of a kvferry extra are installed. ``purpose`` names the component that needs them."""
     what = f"packages of {extra}"
     hint = f"pip install 'kvferry[{extra}]'"
     try:
-        wanted = _requirements(extra)
+        required = _list_requirements(extra)
     except metadata.PackageNotFoundError:
         return Row(what, State.MISSING, "kvferry itself is not installed", hint)
-    absent = [name for name in wanted if not _installed(name)]
+    absent = [name for name in required if not _is_installed(name)]
     if absent:
-        return Row(what, State.MISSING, f"{', '.join(absent)}: {purpose} needs them", hint)
-    return Row(what, State.OK, f"all that {purpose} needs is installed")
+        return Row(what, State.MISSING, f"{purpose} needs {', '.join(absent)}", hint)
+    return Row(what, State.OK, f"all dependencies of {purpose} are installed")
 
 
 def cores(root: Path = _ROOT) -> Row:
-    """How many cores this process may use."""
+    """Check how many CPU cores the affinity mask and the cgroup quota allow."""
     allowed = len(os.sched_getaffinity(0))
-    quota = _cpu_quota(root)
+    quota = _read_cpu_quota(root)
     usable = min(float(allowed), quota)
     why = f"{allowed}" + (f", of which the container's quota allows {quota:g}" if quota < allowed else "")
     if usable < 2:
-        return Row("cores", State.SLOW, why, "Copies by several threads, and one process beside another, need two or more.")
+        return Row("cores", State.SLOW, why, "Allocate at least two cores so that copies and computation can run in parallel.")
     return Row("cores", State.OK, why)
 
 
 def gpu(root: Path = _ROOT) -> Row:
-    """Which accelerators there are, by what their drivers show."""
-    names = [name for folder in _entries(root / "proc/driver/nvidia/gpus") if (name := _nvidia_name(folder))]
+    """Report the GPUs that the NVIDIA and AMD drivers expose, without importing torch."""
+    names = [name for folder in _list_dir(root / "proc/driver/nvidia/gpus") if (name := _read_nvidia_name(folder))]
     if (root / "dev/kfd").exists():
         names.append("an AMD GPU")
-    torch = next((metadata.version(name) for name in ["torch"] if _installed(name)), None)
+    torch = next((metadata.version(name) for name in ["torch"] if _is_installed(name)), None)
     build = f"torch {torch}" if torch else "torch is not installed"
     if not names:
-        return Row("GPU", State.MISSING, f"none; the worker computes on the CPU ({build})")
-    return Row("GPU", State.SLOW, f"{', '.join(names)}: not yet used; the worker computes on the CPU ({build})")
+        return Row("GPU", State.MISSING, f"no GPU found; the reference worker runs on the CPU ({build})")
+    return Row("GPU", State.SLOW, f"{', '.join(names)}: not used by the reference worker, which runs on the CPU ({build})")
 
 
-def _requirements(extra: str) -> list[str]:
-    """Names of the distributions that an extra of ours asks for."""
+def _list_requirements(extra: str) -> list[str]:
+    """Return the names of the distributions that a kvferry extra requires."""
     found = []
     for line in metadata.requires("kvferry") or []:
         requirement, _, marker = line.partition(";")
@@ -72,7 +72,7 @@ def _requirements(extra: str) -> list[str]:
     return found
 
 
-def _installed(distribution: str) -> bool:
+def _is_installed(distribution: str) -> bool:
     try:
         metadata.version(distribution)
     except metadata.PackageNotFoundError:
@@ -80,8 +80,8 @@ def _installed(distribution: str) -> bool:
     return True
 
 
-def _cpu_quota(root: Path) -> float:
-    """Cores that the enclosing control groups (v2) allow; infinity where they set no bound."""
+def _read_cpu_quota(root: Path) -> float:
+    """Return the lowest CPU quota, in cores, of the enclosing v2 cgroups, or infinity if there is none."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -99,14 +99,14 @@ def _cpu_quota(root: Path) -> float:
     return min(quotas)
 
 
-def _entries(folder: Path) -> list[Path]:
+def _list_dir(folder: Path) -> list[Path]:
     try:
         return sorted(folder.iterdir())
     except OSError:
         return []
 
 
-def _nvidia_name(folder: Path) -> str | None:
+def _read_nvidia_name(folder: Path) -> str | None:
     try:
         lines = (folder / "information").read_text().splitlines()
     except OSError:

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import redis
 
 from kvferry.cli import main
 from kvferry.cli.checks import memory, network, rdma, software
@@ -27,6 +28,8 @@ from kvferry.transfer import native
 from kvferry.transfer.verbs import connection
 from kvferry.transfer.verbs.binding import load
 from kvferry.transfer.verbs.connection import Capacity
+from tests.conformance.far_end import wait_until
+from tests.fakes.closed_port import reserve_closed_port
 from tests.unit.kvstore.redis_server import RedisServer
 from tests.unit.transfer.rdma_machine import add_device
 
@@ -62,7 +65,7 @@ def test_the_table_says_the_same(capsys: pytest.CaptureFixture[str]) -> None:
     for row in examine(DoctorConfig(port=0, pool_bytes=64 << 10)):
         (state,) = re.findall(rf"^(\w+) +{re.escape(row.what)} {{2,}}", shown, re.MULTILINE)
         assert state == row.state.value
-    assert "This machine can serve." in shown
+    assert "All required checks passed." in shown
 
 
 def test_torch_is_not_imported() -> None:
@@ -76,15 +79,23 @@ def test_a_taken_port_prevents_serving(capsys: pytest.CaptureFixture[str]) -> No
         port = taken.getsockname()[1]
         assert main(["doctor", f"--port={port}", "--pool-bytes=64KiB"]) == 1
     shown = capsys.readouterr().out
-    assert f"This machine lacks what was asked for: port {port}." in shown
+    assert f"Required checks failed: port {port}." in shown
     assert "--port" in shown
 
 
-@pytest.mark.parametrize("port", [-1, 65536])
-def test_a_port_that_is_none(port: int, capsys: pytest.CaptureFixture[str]) -> None:
-    status, found = run_json(capsys, f"--port={port}")
-    assert status == 1
-    assert row_of(found, f"port {port}")["state"] == "missing"
+@pytest.mark.parametrize("flag", ["--port=-1", "--port=65536", "--directory=router", "--host=a..b", "--require=roce"])
+def test_invalid_option_is_a_usage_error(flag: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["doctor", flag]) == 2
+    assert f"{flag.partition('=')[0]} cannot be" in capsys.readouterr().err
+
+
+def test_options_accept_ordinary_spellings(capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ("--pool-bytes", "2 mib", "--require", "TCP, RDMA", "--host", " 127.0.0.1 ")
+    _, found = run_json(capsys, *flags, "--listen", "tcp://127.0.0.1:0", "--wait", "50ms")
+    assert "needs 2.0 MiB" in row_of(found, "memory")["why"]
+    assert row_of(found, "RDMA")["needed"]
+    assert row_of(found, "port 0")["state"] == "ok"
+    assert "after 0.05 s" in row_of(found, "other host")["why"]
 
 
 def test_an_arena_larger_than_the_machine(capsys: pytest.CaptureFixture[str]) -> None:
@@ -93,9 +104,10 @@ def test_an_arena_larger_than_the_machine(capsys: pytest.CaptureFixture[str]) ->
     assert "--pool-bytes" in row_of(found, "memory")["hint"]
 
 
-@pytest.mark.parametrize("target", ["redis://127.0.0.1:1", "127.0.0.1:1", "unix:/nowhere/at/all", "carrier://pigeon", "router"])
+@pytest.mark.parametrize("target", ["redis://127.0.0.1:{}", "127.0.0.1:{}", "unix:/nowhere/at/all", "carrier://pigeon"])
 def test_a_directory_that_does_not_answer(target: str, capsys: pytest.CaptureFixture[str]) -> None:
-    status, found = run_json(capsys, f"--directory={target}")
+    with reserve_closed_port() as port:
+        status, found = run_json(capsys, f"--directory={target.format(port)}")
     row = row_of(found, "directory")
     assert (status, row["state"], row["needed"]) == (1, "missing", True)
 
@@ -112,6 +124,34 @@ def test_a_redis_that_answers(tmp_path: Path) -> None:
     assert row.state is State.OK, row
     assert "0 nodes" in row.why
     assert network.directory(server.url).state is State.MISSING
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@pytest.mark.parametrize("url", ["unix://default:{password}@{socket}", "unix://{socket}?password={password}"])
+def test_redis_password_is_never_printed(url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "1000")  # Wrapping could split the password.
+    server = RedisServer(tmp_path)
+    try:
+        wait_until(lambda: network.directory(server.url).state is State.OK)
+        with redis.Redis.from_url(server.url) as client:
+            client.config_set("requirepass", "s3cret")
+        for password, status in (("s3cret", 0), ("wrong-s3cret", 1)):
+            directory = url.format(password=password, socket=server.socket)
+            for flags in ([], ["--json"]):
+                assert main(["doctor", "--port=0", "--pool-bytes=64KiB", f"--directory={directory}", *flags]) == status
+                output = "".join(capsys.readouterr())
+                assert "s3cret" not in output
+                assert status or str(server.socket) in output
+    finally:
+        server.kill()
+
+
+@pytest.mark.parametrize("flag", ["--directory=redis://", "--directory=", "--peer=", "--listen=", "--host="])
+@pytest.mark.parametrize("password", ["s3cret", "s3cret/s3cret", "s3cret#s3cret"])
+def test_password_is_not_printed_in_errors(flag: str, password: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with reserve_closed_port() as port:
+        assert main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", f"{flag}user:{password}@127.0.0.1:{port}"]) != 0
+    assert "s3cret" not in "".join(capsys.readouterr())
 
 
 def test_no_memfd_means_slow_arenas_that_dev_shm_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,7 +225,7 @@ def test_descriptors_that_do_not_arrive_prevent_serving(monkeypatch: pytest.Monk
     monkeypatch.setattr("socket.recv_fds", lambda sock, size, count: (b"x", [], 0, None))
     row = network.descriptor_passing()
     assert row.prevents_serving
-    assert "came without it" in row.why
+    assert "without the descriptor" in row.why
 
 
 def test_unix_sockets_that_cannot_be_made_prevent_serving(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -302,7 +342,7 @@ def test_gpus_are_named_by_what_their_drivers_show(tmp_path: Path) -> None:
     )
     row = software.gpu(root)
     assert row.state is State.SLOW
-    assert row.why.startswith("NVIDIA H200, an AMD GPU: not yet used")
+    assert row.why.startswith("NVIDIA H200, an AMD GPU: not used")
 
 
 @pytest.mark.parametrize(
@@ -328,7 +368,7 @@ def test_packages_that_are_absent_are_named(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("importlib.metadata.requires", lambda name: wanted)
     row = software.packages("router", "the router")
     assert row.state is State.MISSING
-    assert row.why == "no-such-thing: the router needs them"
+    assert row.why == "the router needs no-such-thing"
     assert row.hint == "pip install 'kvferry[router]'"
 
 

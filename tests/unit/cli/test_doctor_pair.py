@@ -15,11 +15,12 @@ import pytest
 
 from kvferry.cli import main
 from kvferry.cli.checks import pair
+from kvferry.cli.checks.peer_protocol import Talk
 from kvferry.cli.checks.row import Row, State
-from kvferry.cli.checks.talk import Talk
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.transfer.verbs.device import Gid, Port, discover
+from tests.fakes.closed_port import reserve_closed_port
 from tests.unit.transfer.rdma_machine import add_device
 
 SECONDS = 30.0
@@ -56,7 +57,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(pair, "discover", lambda: discover(tmp_path))
     monkeypatch.setattr(pair, "Adapter", FakeAdapter)
     monkeypatch.setattr(pair, "Trial", FakeTrial)
-    monkeypatch.setattr(pair, "_ENOUGH_SECONDS", 0.0)
+    monkeypatch.setattr(pair, "_MIN_SAMPLE_SECONDS", 0.0)
     return tmp_path
 
 
@@ -106,11 +107,11 @@ def test_a_pair_that_fails_is_told_on_both_sides_and_others_go_on(machine: Path,
     sides = both()
     failed = sorted((rows["RDMA mlx5_0/1 ↔ mlx5_0/1"] for rows in sides), key=lambda row: row.why)
     assert [row.state for row in failed] == [State.MISSING, State.MISSING]
-    assert failed[1].why == "the other host says: bytes changed [2J; they differ"
-    assert (failed[0].hint, failed[1].hint) == ("Look at the cable.", "There: Look at the cable.")
+    assert failed[1].why == "the peer reports: bytes changed [2J; they differ"
+    assert (failed[0].hint, failed[1].hint) == ("Look at the cable.", "On the peer: Look at the cable.")
     for rows in sides:
         assert rows["RDMA mlx5_1/1 ↔ mlx5_1/1"].state is State.OK
-        assert rows["RDMA to 127.0.0.1"].why == "pages can travel by mlx5_1/1 ↔ mlx5_1/1"
+        assert rows["RDMA to 127.0.0.1"].why == "usable port pairs: mlx5_1/1 ↔ mlx5_1/1"
 
 
 def test_no_pair_that_works_prevents_serving_where_rdma_is_required(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +137,7 @@ def test_no_pair_that_works_prevents_serving_where_rdma_is_required(machine: Pat
 def test_mtus_that_differ_are_slow(here: int, there: int, state: State, whose: str) -> None:
     row = pair.judge_mtu("x", here, there)
     assert row.state is state
-    assert f"{here} bytes here, {there} there" in row.why
+    assert f"local MTU {here}, remote MTU {there}" in row.why
     assert whose in row.hint
 
 
@@ -194,16 +195,16 @@ def impostor() -> Iterator[Callable[[bytes], str]]:
 @pytest.mark.parametrize(
     ("says", "why"),
     [
-        (b"", "does not answer"),
-        (GREETING[:-1], "does not answer"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "nothing that a doctor says"),
+        (b"", "stopped responding"),
+        (GREETING[:-1], "stopped responding"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "invalid message"),
         (struct.pack("<I", 65537), "at most 65536"),
         (message([1]), "not a JSON object"),
-        (struct.pack("<I", 3) + b"\xff{}", "nothing that a doctor says"),
+        (struct.pack("<I", 3) + b"\xff{}", "invalid message"),
         (message({"doctor": True}), "not an integer"),
-        (message({"doctor": 2}), "version 2 there, 1 here"),
+        (message({"doctor": 2}), "the peer uses version 2"),
         (GREETING + message({}) * 21 + message({"bytes": 1 << 31}), "not an integer"),
-        (GREETING + message({}) * 21 + message({"bytes": 0}) * 99, "without end"),
+        (GREETING + message({}) * 21 + message({"bytes": 0}) * 99, "did not finish"),
         (GREETING + MEASURED + message({"ports": []}), "1 to 32 ports"),
         (GREETING + MEASURED + message({"ports": [["mlx5_0/1", "10.0.0.0/8"]] * 33}), "1 to 32 ports"),
         (GREETING + MEASURED + message({"ports": [["\x1b[2J/1", "10.0.0.0/8"]]}), "DEVICE/NUMBER"),
@@ -238,12 +239,14 @@ def test_addresses_that_cannot_be(flags: list[str], capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.parametrize(
-    ("flag", "other"), [("--listen=127.0.0.1:0", "--peer 127.0.0.1:"), ("--peer=127.0.0.1:1", "--listen 0.0.0.0:1")]
+    ("flag", "other"), [("--listen=127.0.0.1:0", "--peer 127.0.0.1:"), ("--peer=127.0.0.1:{}", "--listen 0.0.0.0:{}")]
 )
 def test_a_host_that_stays_alone_is_told_what_to_run_on_the_other(
     flag: str, other: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", "--wait=0.05", flag]) == 1
+    with reserve_closed_port() as port:
+        assert main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", "--wait=0.05", flag.format(port)]) == 1
+    other = other.format(port)
     shown = capsys.readouterr()
     (row,) = (row for row in json.loads(shown.out)["rows"] if row["what"] == "other host")
     assert f"kvferry doctor {other}" in row["hint"]
@@ -251,5 +254,5 @@ def test_a_host_that_stays_alone_is_told_what_to_run_on_the_other(
 
 
 def test_who_leaves_at_once_is_a_peer_that_is_gone() -> None:
-    with pytest.raises(PeerUnavailableError, match="left at once"):
+    with pytest.raises(PeerUnavailableError, match="disconnected"):
         Talk(socket.socket())

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SCRIPT = """
 import sys
 from kvferry.errors import ConfigError
@@ -42,3 +44,11 @@ def test_nothing_else_of_its_folder_can_be_imported(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", script, str(tmp_path)], capture_output=True, text=True, check=False)
     assert done.stdout.strip() == str(tmp_path / "pyverbs/device.py")
     assert "No module named 'kvferry_neighbour'" in done.stderr
+
+
+@pytest.mark.parametrize("module", ["__init__", "device"])
+def test_any_import_error_is_reported(module: str, tmp_path: Path) -> None:
+    (tmp_path / "pyverbs").mkdir()
+    (tmp_path / "pyverbs/__init__.py").touch()
+    (tmp_path / f"pyverbs/{module}.py").write_text("raise ValueError('Context size changed')")
+    assert "cannot load pyverbs: ValueError: Context size changed" in loaded_from(tmp_path)

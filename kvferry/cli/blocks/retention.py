@@ -1,4 +1,4 @@
-"""``kvferry blocks pin``, ``unpin`` and ``evict``: how long a stored prompt is kept."""
+"""``kvferry blocks pin``, ``unpin`` and ``evict``: control the retention of cached prefixes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rich.markup import escape
 
 from kvferry.cli.blocks.nodes import Asked, ask, places, show_silent
 from kvferry.cli.blocks.options import EvictConfig, PinConfig, PromptConfig, UnpinConfig
-from kvferry.cli.blocks.prompts import StoredText, is_key, stored_text
+from kvferry.cli.blocks.prefixes import StoredText, is_key, stored_text
 from kvferry.cli.blocks.tables import new_console, new_table
 from kvferry.cli.status import EXIT_FAILED
 from kvferry.control import PinPrompt
@@ -22,36 +22,37 @@ from kvferry.types import Pin
 __all__ = ["evict", "pin", "unpin"]
 
 _Request = Callable[[str], object]
-"""What is asked of a node for the prompt with this key."""
+"""Builds the RPC request for the prefix with the given key."""
 
 
 def pin(config: PinConfig) -> int:
-    """What is stored of a text, be it only its beginning."""
-    kept = Pin.HARD if config.hard else Pin.SOFT
-    return _change(config, api.PIN_PROMPT, lambda key: PinPrompt(key, kept), "pinned")
+    """Pin the longest cached prefix of the prompt on each selected node."""
+    level = Pin.HARD if config.hard else Pin.SOFT
+    return _change(config, api.PIN_PROMPT, lambda key: PinPrompt(key, level), "pinned")
 
 
 def unpin(config: UnpinConfig) -> int:
+    """Unpin the longest cached prefix of the prompt on each selected node."""
     return _change(config, api.PIN_PROMPT, lambda key: PinPrompt(key, None), "unpinned")
 
 
 def evict(config: EvictConfig) -> int:
-    """Of a text, only where all its blocks are stored: what has its beginning in common with it is another's."""
+    """Evict a prefix. Text must be fully cached on a node, because a partial match belongs to a different prompt."""
     return _change(config, api.EVICT_PROMPT, lambda key: key, "evicted", whole=True)
 
 
 def _change(config: PromptConfig, method: rpc.Rpc[Any, int], request: _Request, done: str, *, whole: bool = False) -> int:
-    """Raises InvalidRequestError where no node has stored such a prompt."""
-    changed = asyncio.run(_ask(config, method, request, whole=whole))
-    silent = any(isinstance(each.answer, KvferryError) for each in changed)
-    if not silent and not any(each.answer for each in changed):
+    """Call ``method`` on each selected node and print the block counts. Raises InvalidRequestError if nothing changed."""
+    changed = asyncio.run(_call_nodes(config, method, request, whole=whole))
+    failed = any(isinstance(each.answer, KvferryError) for each in changed)
+    if not failed and not any(each.answer for each in changed):
         raise InvalidRequestError(
-            f"nothing is {done}",
-            why="no node has such a prompt, or it is in use, or pinned",
-            hint="`kvferry blocks list` shows what is stored.",
+            f"no blocks were {done}",
+            why="the prefix is not cached on any selected node, or is in use or pinned",
+            hint="Run `kvferry blocks list` to see the cached prefixes.",
         )
     if config.json:
-        print(json.dumps([_fields(each) for each in changed], indent=2))
+        print(json.dumps([_to_json(each) for each in changed], indent=2))
     else:
         console = new_console()
         table = new_table("node", f"blocks {done}", right=(f"blocks {done}",))
@@ -60,16 +61,16 @@ def _change(config: PromptConfig, method: rpc.Rpc[Any, int], request: _Request, 
                 table.add_row(escape(each.place.node), str(each.answer))
         console.print(table)
         show_silent(console, changed)
-    return EXIT_FAILED if silent else 0
+    return EXIT_FAILED if failed else 0
 
 
-async def _ask(config: PromptConfig, method: rpc.Rpc[Any, int], request: _Request, *, whole: bool) -> Sequence[Asked[int]]:
+async def _call_nodes(config: PromptConfig, method: rpc.Rpc[Any, int], request: _Request, *, whole: bool) -> Sequence[Asked[int]]:
     if is_key(config.prompt):
-        named = [Asked(place, config.prompt) for place in await places(config)]
+        keys = [Asked(place, config.prompt) for place in await places(config)]
     else:
-        named = [_named(each, whole=whole) for each in await stored_text(config, disk=whole)]
+        keys = [_resolve_key(each, whole=whole) for each in await stored_text(config, disk=whole)]
 
-    async def one(each: Asked[str]) -> Asked[int]:
+    async def call(each: Asked[str]) -> Asked[int]:
         if isinstance(each.answer, KvferryError):
             return Asked(each.place, each.answer)
         try:
@@ -78,11 +79,11 @@ async def _ask(config: PromptConfig, method: rpc.Rpc[Any, int], request: _Reques
             return Asked(each.place, error)
         return Asked(each.place, blocks)
 
-    return await asyncio.gather(*map(one, named))
+    return await asyncio.gather(*map(call, keys))
 
 
-def _named(each: Asked[StoredText], *, whole: bool) -> Asked[str]:
-    """The key that a text has at a node; empty where it is not stored."""
+def _resolve_key(each: Asked[StoredText], *, whole: bool) -> Asked[str]:
+    """Return the hex key of the text's last cached block on a node, or "" if there is no match (no full match if ``whole``)."""
     if isinstance(each.answer, KvferryError):
         return Asked(each.place, each.answer)
     text = each.answer
@@ -90,6 +91,6 @@ def _named(each: Asked[StoredText], *, whole: bool) -> Asked[str]:
     return Asked(each.place, text.keys[text.stored - 1].hex() if found and text.stored else "")
 
 
-def _fields(each: Asked[int]) -> dict[str, object]:
-    silent = isinstance(each.answer, KvferryError)
-    return {"node": each.place.node, "error": str(each.answer) if silent else None, "blocks": None if silent else each.answer}
+def _to_json(each: Asked[int]) -> dict[str, object]:
+    failed = isinstance(each.answer, KvferryError)
+    return {"node": each.place.node, "error": str(each.answer) if failed else None, "blocks": None if failed else each.answer}

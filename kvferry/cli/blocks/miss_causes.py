@@ -1,7 +1,7 @@
-"""Whether what was never stored for a request was stored otherwise: in another namespace, by another model, in other blocks.
+"""Attributes cache misses to a different namespace, model fingerprint or block size. Pure.
 
-Pure. A key is a hash, so nobody can tell that from keys. The worker, which knows the prompt, makes the keys that it would have
-otherwise, and all pools are asked for these. Only who may ask daemons can do that, and no tenant.
+Block keys are hashes and do not reveal why they differ. Instead, the worker that has the prompt computes its keys under each
+alternative, and every pool is searched for them. This needs access to the daemons' control API, which tenants do not have.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["Guess", "Sighting", "guesses", "refined"]
 
 @dataclass(frozen=True, slots=True)
 class Guess:
-    """Blocks may be stored under keys made so; if they are, that is why they were missed."""
+    """Alternative key parameters to search with, and the miss reason to report if they produce a hit."""
 
     reason: MissReason
     detail: str
@@ -30,7 +30,7 @@ class Guess:
 
 @dataclass(frozen=True, slots=True)
 class Sighting:
-    """A guess was right for the first ``tokens`` of the prompt, at ``node``."""
+    """A hit for ``guess``: ``node`` has cached the first ``tokens`` tokens of the prompt under its parameters."""
 
     guess: Guess
     node: str
@@ -40,7 +40,7 @@ class Sighting:
 def guesses(
     namespace: Namespace, asked: WorkerInfo, namespaces: Collection[Namespace], workers: Collection[WorkerInfo]
 ) -> tuple[Guess, ...]:
-    """All that differ in one thing from what was asked for, by the worker ``asked``, in ``namespace``."""
+    """Return the alternatives to a lookup by worker ``asked`` in ``namespace``: each other namespace, model and block size."""
     ours, size = asked.fingerprint, asked.layout.block_tokens
     found = [
         Guess(MissReason.NAMESPACE, f"stored in namespace {other!r}", other, ours, size)
@@ -57,14 +57,14 @@ def guesses(
 
 
 def refined(parts: Sequence[LookupPart], block_tokens: int, seen: Sequence[Sighting]) -> tuple[LookupPart, ...]:
-    """``parts`` with a better reason for blocks that were never stored where they were looked for, but seen elsewhere."""
+    """Return ``parts`` with NEVER_STORED replaced by a specific reason for the blocks that the longest hit in ``seen`` covers."""
     best = max(seen, key=lambda sighting: sighting.tokens, default=None)
     covered = best.tokens // block_tokens if best else 0
-    told: list[LookupPart] = []
+    result: list[LookupPart] = []
     for part in parts:
-        there = min(max(covered - part.first, 0), part.blocks) if part.missed is MissReason.NEVER_STORED else 0
-        if best is not None and there:
-            told.append(LookupPart(part.first, there, best.guess.reason, f"{best.guess.detail}, at {best.node}"))
-        if there < part.blocks:
-            told.append(replace(part, first=part.first + there, blocks=part.blocks - there))
-    return tuple(told)
+        num_matched = min(max(covered - part.first, 0), part.blocks) if part.missed is MissReason.NEVER_STORED else 0
+        if best is not None and num_matched:
+            result.append(LookupPart(part.first, num_matched, best.guess.reason, f"{best.guess.detail}, at {best.node}"))
+        if num_matched < part.blocks:
+            result.append(replace(part, first=part.first + num_matched, blocks=part.blocks - num_matched))
+    return tuple(result)

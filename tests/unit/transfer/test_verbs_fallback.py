@@ -1,0 +1,162 @@
+"""Failure injection at each step of RDMA set-up, with a mock pyverbs and a fake sysfs. No device is needed."""
+
+import contextlib
+import errno
+import json
+import sys
+from importlib.machinery import ModuleSpec
+from operator import attrgetter
+from types import ModuleType, SimpleNamespace
+from unittest.mock import MagicMock
+
+import numpy as np
+import pytest
+
+from kvferry.cli import main
+from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.errors import ConfigError, KvferryError
+from kvferry.kvstore.daemon.main import serve
+from kvferry.transfer.native.verbs import require_core
+from kvferry.transfer.verbs.adapters import allowed_ports
+from kvferry.transfer.verbs.device import discover
+from kvferry.types import OwnerId, Path
+from tests.conformance.ferry_rig import LAYOUT, PATIENCE, Rig, send, spans_by_layer
+from tests.integration.daemons import Worker, directory_server, worker_info
+from tests.unit.transfer.rdma_machine import add_device
+
+MEMORY = np.zeros(4096, np.uint8)
+START_STEPS = [
+    "discover",
+    "device.Context",
+    "context.query_device",
+    "context.query_port",
+    "pd.PD",
+    "cq.CompChannel",
+    "cq.CQ",
+    "qp.QP",
+    "mr.MR",
+    "pair.close",
+    "context.close",
+]
+CONNECT_STEPS = ["cq.CQ", "qp.QP", "mr.MR", "addr.GID", "pair.to_rts", "mr.MW", "wr.SendWR", "pair.post_send"]
+
+
+class RdmaError(Exception):
+    """Stands in for PyverbsRDMAError."""
+
+    error_code = errno.ENOMEM
+
+
+@pytest.fixture
+def verbs(tmp_path, monkeypatch):
+    """A host with one port and a pyverbs that, like version 59, has no ``enums`` module."""
+    try:
+        require_core()
+    except ConfigError as error:
+        pytest.skip(str(error))
+    mock = MagicMock()
+    package = ModuleType("pyverbs")
+    package.__spec__, package.__path__ = ModuleSpec("pyverbs", None), [str(tmp_path)]
+    monkeypatch.setitem(sys.modules, "pyverbs", package)
+    monkeypatch.setitem(sys.modules, "pyverbs.enums", None)
+    for name in ("addr", "cq", "device", "mr", "pd", "pyverbs_error", "qp", "wr"):
+        monkeypatch.setitem(sys.modules, f"pyverbs.{name}", getattr(mock, name))
+    mock.pyverbs_error.PyverbsError = mock.pyverbs_error.PyverbsRDMAError = RdmaError
+    mock.device.Context.return_value = mock.context
+    limits = ("sge", "qp_wr", "cqe", "qp_rd_atom", "qp_init_rd_atom", "qp", "cq", "mr", "mw")
+    mock.context.query_device.return_value = SimpleNamespace(**{f"max_{name}": 8192 for name in limits})
+    mock.context.query_port.return_value = SimpleNamespace(lid=0, active_mtu=5)
+    mock.qp.QPInitAttr.return_value.max_inline_data = 128
+    mock.qp.QP.return_value = mock.pair
+    mock.pair.qp_num = 7
+    mock.cq.CQ.return_value.poll.return_value = 1, [SimpleNamespace(status=0)]
+
+    add_device(tmp_path, "mlx5_0", {0: ("10.0.1.1", "RoCE v2", "eth1")})
+    mock.discover.return_value = discover(tmp_path)
+    monkeypatch.setattr("kvferry.transfer.verbs.adapters.discover", mock.discover)
+    monkeypatch.setattr("kvferry.cli.checks.rdma.discover", mock.discover)
+    monkeypatch.setattr("tests.conformance.target_rig.PORTS", discover(tmp_path))
+    return mock
+
+
+def test_pyverbs_without_an_enums_module_is_usable(verbs):
+    assert [str(port) for port in allowed_ports(PathPolicy.parse("rdma"), MEMORY)] == ["mlx5_0/1"]
+
+
+@pytest.mark.parametrize("step", START_STEPS)
+@pytest.mark.parametrize("kind", [RdmaError, TypeError, OSError, MemoryError])
+def test_start_up_failure_falls_back_unless_rdma_is_required(step, kind, verbs, caplog):
+    attrgetter(step)(verbs).side_effect = kind("injected")
+    cause = "ulimit -l" if kind is RdmaError else f"{kind.__name__}: injected"
+    assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
+    (record,) = caplog.records
+    assert "instead=shm, tcp" in record.message
+    assert cause in record.message
+    with pytest.raises(KvferryError, match=cause):
+        allowed_ports(PathPolicy.parse("rdma"), MEMORY)
+
+
+@pytest.mark.parametrize("module", ["device", "pd", "cq", "qp", "mr"])
+def test_import_failure_falls_back(module, verbs, monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, f"pyverbs.{module}", None)
+    assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
+    assert f"pyverbs.{module}" in caplog.text
+
+
+def test_device_is_closed_if_opening_fails_halfway(verbs):
+    verbs.pd.PD.side_effect = RdmaError()
+    assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
+    verbs.context.close.assert_called_once()
+
+
+def test_unknown_link_layer_does_not_hide_other_ports(tmp_path):
+    add_device(tmp_path, "efa_0", {}, node="7: unspecified", link_layer="Unknown")
+    add_device(tmp_path, "mlx5_0", {0: ("10.0.1.1", "RoCE v2", "eth1")})
+    assert [port.device for port in discover(tmp_path)] == ["efa_0", "mlx5_0"]
+
+
+@pytest.mark.parametrize("num_successes", [0, 1], ids=["at start-up", "at attachment"])
+async def test_daemon_serves_after_registration_fails(num_successes, verbs, tmp_path, caplog):
+    verbs.mr.MR.side_effect = [MagicMock()] * num_successes + [RuntimeError("injected")]
+    socket = tmp_path / "directory.sock"
+    config = DaemonConfig(node="n", socket_dir=tmp_path / "n", directory=f"unix:{socket}", pool_bytes=64 << 10)
+    async with directory_server(socket), serve(config), Worker(config.socket_dir, worker_info()) as worker:
+        assert len((await worker.acquire(OwnerId("r/prefill"), 3)).blocks) == 3
+    assert "RuntimeError: injected" in caplog.text
+
+
+def hand_off(rig, break_rdma):
+    """Hand off 20 tokens after RDMA has started and then broken. Verify the pages and return the report."""
+    target, source = rig.target(), rig.source(PathPolicy.parse("allow=rdma,tcp"))
+    break_rdma()
+    grant, blocks = target.gate.open(20), source.blocks(20)
+    handoff = source.engine.open(target.ticket(grant), blocks, PATIENCE)
+    send(handoff, spans_by_layer(grant, LAYOUT.layers))
+    report = handoff.finish().result(PATIENCE)
+    assert np.array_equal(target.pages(grant), source.pages(blocks, 20))
+    return report
+
+
+@pytest.mark.parametrize("step", CONNECT_STEPS)
+def test_connection_failure_falls_back_to_tcp(step, verbs, tmp_path):
+    with contextlib.closing(Rig(tmp_path)) as rig:
+        report = hand_off(rig, lambda: attrgetter(step)(verbs).configure_mock(side_effect=TypeError("injected")))
+    assert report.path is Path.TCP
+    assert "TypeError: injected" in report.detail
+
+
+def test_bind_timeout_on_the_target_falls_back_to_tcp(verbs, tmp_path, monkeypatch):
+    with contextlib.closing(Rig(tmp_path)) as rig:
+        report = hand_off(rig, lambda: monkeypatch.setattr("kvferry.transfer.verbs.connection._REQUEST_SECONDS", 0))
+    assert report.path is Path.TCP
+    assert "cannot bind a memory window" in report.detail
+
+
+@pytest.mark.parametrize("step", sorted({*START_STEPS, *CONNECT_STEPS, "wr.SGE"}))
+def test_doctor_reports_the_failure(step, verbs, capsys):
+    attrgetter(step)(verbs).side_effect = TypeError("injected")
+    for flags, status in (([], 0), (["--require=rdma"], 1)):
+        assert main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", *flags]) == status
+        rows = [row for row in json.loads(capsys.readouterr().out)["rows"] if row["what"].startswith("RDMA")]
+        assert {row["state"] for row in rows} == {"missing"}
+        assert "TypeError: injected" in rows[0]["why"]
