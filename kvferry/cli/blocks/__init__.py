@@ -87,10 +87,13 @@ def run(arguments: Sequence[str]) -> int:
     if action is None:
         actions = "\n".join(f"  {name:<11} {each.summary}" for name, each in _ACTIONS.items())
         epilog = f"actions (see `kvferry blocks ACTION --help`):\n{actions}\n\n{_format_examples(_STATE_EXAMPLES)}"
-        return states.run(parse(StatesConfig, arguments, prog="kvferry blocks", examples=epilog))
+        states_config = parse(StatesConfig, arguments, prog="kvferry blocks", examples=epilog)
+        states_config.set_up_tool("blocks")
+        return states.run(states_config)
     config = parse(
         action.config, arguments[1:], prog=f"kvferry blocks {arguments[0]}", examples=_format_examples(action.examples)
     )
+    config.set_up_tool("blocks")
     return action.run(config)
 
 
