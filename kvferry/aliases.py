@@ -17,6 +17,10 @@ __all__ = ["MOVED_MODULES", "MOVED_NAMES", "AliasFinder"]
 # "old.module": "new.module". An entry for a package also covers each submodule that has no entry of its own.
 MOVED_MODULES: dict[str, str] = {
     # kvferry.cli
+    "kvferry.cli.blocks.elsewhere": "kvferry.cli.blocks.miss_causes",
+    "kvferry.cli.blocks.keeping": "kvferry.cli.blocks.retention",
+    "kvferry.cli.blocks.prompts": "kvferry.cli.blocks.prefixes",
+    "kvferry.cli.checks.talk": "kvferry.cli.checks.peer_protocol",
     # kvferry.kvstore
     # kvferry.router
     # kvferry.transfer
