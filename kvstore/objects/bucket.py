@@ -10,7 +10,6 @@ import logging
 from collections.abc import Awaitable, Sequence
 from datetime import timedelta
 from enum import Enum
-from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import urlsplit
 
@@ -58,13 +57,13 @@ class Bucket:
     """
 
     def __init__(self, url: str, clock: Clock) -> None:
-        """Take a store URL or a directory path. Raises ConfigError if it is invalid."""
+        """Create the client without connecting. Raises ConfigError if the URL is invalid."""
         self._url = redact(url)
         self._clock = clock
         self._failing: dict[Ask, float] = {}  # End of the cooldown for each operation whose last attempt failed.
         self._last_response_at = float("-inf")
         try:
-            self._store = _open(_normalize_url(url))
+            self._store = _open(url)
         except (BaseError, OSError, ValueError) as error:
             why = _summarize(error)
             if "***" in self._url.partition("?")[0]:  # The parser's message may quote a fragment of the password.
@@ -145,20 +144,11 @@ class Bucket:
         return error
 
 
-def _normalize_url(url: str) -> str:
-    """Convert directory paths, upper-case schemes and ``gcs:`` to the spellings that obstore accepts."""
-    url = url.strip()
-    if url.startswith(("/", "./", "../", "~/", "file://~/")):
-        return Path(url.removeprefix("file://")).expanduser().resolve().as_uri()
-    scheme, colon, rest = url.partition(":")
-    if not colon:
-        raise ValueError("the URL has no scheme")
-    return f"{'gs' if scheme.lower() == 'gcs' else scheme.lower()}:{rest}"
-
-
 def _open(url: str) -> ObjectStore:
     if url.startswith("file:"):
         return from_url(url, mkdir=True)
+    if url.startswith("gcs:"):  # fsspec's spelling, which obstore does not accept.
+        url = url.replace("gcs:", "gs:", 1)
     store = from_url(url, retry_config={"max_retries": 2, "backoff": {"init_backoff": timedelta(milliseconds=50)}})
     parts = urlsplit(url)
     if (parts.password or parts.query) and not isinstance(store, HTTPStore):

@@ -165,5 +165,5 @@ def test_a_quota_is_a_size_or_a_part_of_the_pool() -> None:
         assert str(quota) == text
         assert quota.blocks(layout) == blocks
     for wrong in ("acme", "acme=", "acme=0%", "acme=101%", "acme=much"):
-        with pytest.raises(ValueError, match="not"):
+        with pytest.raises(ValueError, match=r"expected|must"):
             Quota.parse(wrong)

@@ -8,10 +8,12 @@ from urllib.parse import quote
 import pytest
 
 from kvferry.clock import ManualClock
+from kvferry.config import UpConfig
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError
 from kvferry.kvstore.objects.bucket import Bucket
 from kvferry.kvstore.redis_link import RedisLink, Script
 from kvferry.kvstore.redis_url import parse_redis_url
+from kvferry.options import parse
 from tests.conformance.redis_rig import ClusterRig, Process, SentinelRig, SingleRig
 
 PASSWORDS = [f"s3cr{mark}s3cr" for mark in ("", "/", "#", "@", "?", ":", "[", ",", " ", "?x=", "/#@?")] + ["123/s3cr"]
@@ -105,7 +107,8 @@ def test_invalid_redis_url(url, cause):
 async def test_directory_spellings(url, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    await Bucket(url.format(tmp_path), ManualClock()).write("name", [b"content"])
+    config = parse(UpConfig, ["--object-url", url.format(tmp_path)], {}, prog="kvferry up")
+    await Bucket(config.object_url, ManualClock()).write("name", [b"content"])
     assert (tmp_path / "kv/name").read_bytes() == b"content"
 
 
@@ -131,3 +134,10 @@ async def test_object_store_failure_is_redacted(url, monkeypatch, caplog):
     assert "backing off" in caplog.text
     assert "s3cr" not in caplog.text
     assert ("are ignored" in caplog.text) == url.startswith("s3")
+
+
+def test_gcs_scheme_is_accepted(monkeypatch):
+    opened = []
+    monkeypatch.setattr("kvferry.kvstore.objects.bucket.from_url", lambda url, **_: opened.append(url))
+    Bucket("gcs://bucket/kv", ManualClock())
+    assert opened == ["gs://bucket/kv"]
