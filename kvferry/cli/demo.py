@@ -1,4 +1,4 @@
-"""``kvferry demo``: a cluster, two requests through it, and the same two through the undivided model beside it."""
+"""``kvferry demo``: send two requests through a local cluster and compare the tokens with those of a single engine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from http.client import HTTPResponse
 from typing import Any
 
@@ -17,16 +17,16 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.cli.status import EXIT_FAILED
-from kvferry.cli.undivided import Prompt, generate
+from kvferry.cli.cluster import processes
+from kvferry.cli.demo_vllm import VllmDemo
+from kvferry.cli.baseline import Prompt, generate
 from kvferry.cli.up import RunningCluster, with_cluster
-from kvferry.config import DemoConfig
+from kvferry.config import DemoConfig, Engine
 from kvferry.errors import ConfigError, InternalError
 
 __all__ = ["run"]
 
 _CHAT = [{"role": "user", "content": "Explain in two sentences why the sky is blue."}]
-_CHAT_TOKENS = 60
-_LONG_TOKENS = 40
 # About 1,000 tokens of SmolLM2: some 40 MB of KV in fp32, and a few seconds of prefill on one core.
 _LONG_PROMPT = (
     "The harbour log, one line a day.\n"
@@ -38,9 +38,15 @@ _LONG_PROMPT = (
 )
 
 
+_REQUESTS: dict[str, tuple[str, dict[str, object]]] = {
+    "chat": ("/v1/chat/completions", {"messages": _CHAT, "max_tokens": 60}),
+    "long prompt": ("/v1/completions", {"prompt": _LONG_PROMPT, "max_tokens": 40}),
+}
+
+
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """One request as the client saw it; times in seconds. None is what the hand-off's report had not told by its end."""
+class _Completion:
+    """A streamed response as the client saw it. Times are in seconds; the last three fields describe its hand-off, if known."""
 
     name: str
     max_tokens: int
@@ -54,53 +60,48 @@ class Answer:
     gbps: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
-    """An answer, and whether the undivided model gives the same tokens."""
-
-    answer: Answer
-    equal: bool
-
-
 def run(config: DemoConfig) -> int:
-    """Exit status 0 when both answers equal the undivided model's, token by token."""
+    """Run the demo. Return 0 if both requests were disaggregated and gave the tokens of a single engine."""
     console = Console(stderr=config.json)
+    vllm = VllmDemo() if config.engine is Engine.VLLM else None
+    baseline = "a single vLLM" if vllm else "transformers"
 
     async def demonstrate(running: RunningCluster) -> int:
-        answers = [await _ask(running, console, "chat", _chat), await _ask(running, console, "long prompt", _long)]
-        with console.status("running the undivided model for comparison"):
-            prompts = [Prompt(answer.prompt_ids, answer.max_tokens) for answer in answers]
-            expected = await generate(running.model_dir, config.dtype, prompts)
-        rows = [Row(answer, answer.token_ids == tokens) for answer, tokens in zip(answers, expected, strict=True)]
+        if vllm:
+            with console.status("waiting for the single vLLM"):
+                await vllm.wait_for_baseline()
+        completions = [await _send(running, console, name, vllm) for name in _REQUESTS]
+        with console.status(f"running {baseline} for comparison"):
+            if vllm:
+                expected = [(await asyncio.to_thread(_stream, name, vllm.baseline_url, running.model)).token_ids for name in _REQUESTS]
+            else:
+                prompts = [Prompt(completion.prompt_ids, completion.max_tokens) for completion in completions]
+                expected = await generate(running.model_dir, config.dtype, prompts)
+        rows = [(completion, completion.token_ids == tokens) for completion, tokens in zip(completions, expected, strict=True)]
         if config.json:
-            print(json.dumps({"rows": [_plain(row) for row in rows]}))
+            print(json.dumps({"rows": [{**asdict(completion), "equal": equal} for completion, equal in rows]}))
         else:
-            _show(console, rows)
-        return 0 if all(row.equal for row in rows) else EXIT_FAILED
+            _print_table(console, rows, baseline)
+        return 0 if all(equal for _, equal in rows) else EXIT_FAILED
 
-    return with_cluster(config, console, demonstrate)
-
-
-def _chat(running: RunningCluster) -> Answer:
-    body = {"model": running.model, "messages": _CHAT, "max_tokens": _CHAT_TOKENS, "temperature": 0}
-    return _stream("chat", f"{running.url}/v1/chat/completions", body)
+    return with_cluster(config, console, demonstrate, vllm.processes if vllm else processes)
 
 
-def _long(running: RunningCluster) -> Answer:
-    body = {"model": running.model, "prompt": _LONG_PROMPT, "max_tokens": _LONG_TOKENS, "temperature": 0}
-    return _stream("long prompt", f"{running.url}/v1/completions", body)
+async def _send(running: RunningCluster, console: Console, name: str, vllm: VllmDemo | None) -> _Completion:
+    with console.status(f"sending the request: {name}"):
+        completion = await asyncio.to_thread(_stream, name, running.url, running.model)
+        if vllm:
+            report = await vllm.take_handoff(running.directory)
+            completion = replace(completion, kv_bytes=report.bytes, path=report.path.value, gbps=report.gigabytes_per_second)
+    console.print(f"\n[bold]{name}[/bold] ({len(completion.prompt_ids)} prompt tokens)", highlight=False)
+    console.print(f"{completion.text.strip()}\n", markup=False, highlight=False)
+    return completion
 
 
-async def _ask(running: RunningCluster, console: Console, name: str, ask: Any) -> Answer:
-    with console.status(f"asking: {name}"):
-        answer: Answer = await asyncio.to_thread(ask, running)
-    console.print(f"\n[bold]{name}[/bold] ({len(answer.prompt_ids)} prompt tokens)", highlight=False)
-    console.print(f"{answer.text.strip()}\n", markup=False, highlight=False)
-    return answer
-
-
-def _stream(name: str, url: str, body: Mapping[str, object]) -> Answer:
-    """Send ``body`` as a streaming request and collect the events."""
+def _stream(name: str, base_url: str, model: str) -> _Completion:
+    """Send the named demo request with streaming and greedy sampling, and collect its events."""
+    route, fields = _REQUESTS[name]
+    url, body = base_url + route, {**fields, "model": model, "temperature": 0}
     extended = {**body, "stream": True, "stream_options": {"include_usage": True}, "return_token_ids": True}
     request = urllib.request.Request(url, json.dumps(extended).encode(), {"content-type": "application/json"})  # noqa: S310  # our own http URL
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -110,7 +111,7 @@ def _stream(name: str, url: str, body: Mapping[str, object]) -> Answer:
     text = ""
     times: list[float] = []
     transfer: dict[str, Any] = {}
-    with _opened(opener, request, name) as response:
+    with _open(opener, request, name) as response:
         for line in response:
             if not line.startswith(b"data: ") or line.strip() == b"data: [DONE]":
                 continue
@@ -120,26 +121,27 @@ def _stream(name: str, url: str, body: Mapping[str, object]) -> Answer:
             transfer = event.get("kvferry") or transfer
             prompt_ids = event.get("prompt_token_ids") or prompt_ids
             for choice in event["choices"]:
+                prompt_ids = choice.get("prompt_token_ids") or prompt_ids
                 text += choice.get("text") or choice.get("delta", {}).get("content") or ""
                 if choice.get("token_ids"):
                     token_ids += choice["token_ids"]
                     times.append(time.monotonic())
-    later = max(len(token_ids) - 1, 1)
-    return Answer(
+    num_intervals = max(len(token_ids) - 1, 1)
+    return _Completion(
         name=name,
         max_tokens=int(str(body["max_tokens"])),
         prompt_ids=tuple(prompt_ids),
         token_ids=tuple(token_ids),
         text=text,
         ttft=times[0] - sent,
-        tpot=(times[-1] - times[0]) / later,
-        kv_bytes=transfer["kv_bytes"],
-        path=transfer["path"],
-        gbps=transfer["gbps"],
+        tpot=(times[-1] - times[0]) / num_intervals,
+        kv_bytes=transfer.get("kv_bytes"),
+        path=transfer.get("path"),
+        gbps=transfer.get("gbps"),
     )
 
 
-def _opened(opener: urllib.request.OpenerDirector, request: urllib.request.Request, name: str) -> HTTPResponse:
+def _open(opener: urllib.request.OpenerDirector, request: urllib.request.Request, name: str) -> HTTPResponse:
     try:
         response: HTTPResponse = opener.open(request)
     except urllib.error.HTTPError as refused:
@@ -150,30 +152,25 @@ def _opened(opener: urllib.request.OpenerDirector, request: urllib.request.Reque
     return response
 
 
-def _plain(row: Row) -> dict[str, object]:
-    return {**asdict(row.answer), "equal": row.equal}
-
-
-def _show(console: Console, rows: Sequence[Row]) -> None:
+def _print_table(console: Console, rows: Sequence[tuple[_Completion, bool]], baseline: str) -> None:
     table = Table(
         title="prefilled in one process, decoded in another",
-        caption="prompt and tokens: counts; equal: to the undivided model, token by token",
+        caption=f"prompt, tokens: token counts; equal: same tokens as {baseline}",
         box=box.SIMPLE_HEAD,
         padding=(0, 1, 0, 0),
     )
     for heading in ("request", "prompt", "tokens", "TTFT", "TPOT", "KV moved", "path", "GB/s", "equal"):
         table.add_column(heading, justify="left" if heading == "request" else "right", no_wrap=True)
-    for row in rows:
-        answer = row.answer
+    for completion, equal in rows:
         table.add_row(
-            answer.name,
-            str(len(answer.prompt_ids)),
-            str(len(answer.token_ids)),
-            f"{answer.ttft:.2f} s",
-            f"{answer.tpot * 1000:.0f} ms",
-            "unknown" if answer.kv_bytes is None else f"{answer.kv_bytes / 1e6:.1f} MB",
-            answer.path or "unknown",
-            "unknown" if answer.gbps is None else f"{answer.gbps:.2f}",
-            "yes" if row.equal else "NO",
+            completion.name,
+            str(len(completion.prompt_ids)),
+            str(len(completion.token_ids)),
+            f"{completion.ttft:.2f} s",
+            f"{completion.tpot * 1000:.0f} ms",
+            "unknown" if completion.kv_bytes is None else f"{completion.kv_bytes / 1e6:.1f} MB",
+            completion.path or "unknown",
+            "unknown" if completion.gbps is None else f"{completion.gbps:.2f}",
+            "yes" if equal else "NO",
         )
     console.print(table)

@@ -1,8 +1,9 @@
-"""vLLMs on this machine, and the router over them: which processes ``kvferry up --engine vllm`` has."""
+"""Builds the processes of ``kvferry up --engine vllm``: a router, sidecars and vLLM instances on this host."""
 
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -15,14 +16,14 @@ from kvferry.options import to_arguments
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 
-__all__ = ["HOST", "Stores", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
+__all__ = ["HOST", "Stores", "directory_router", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
 
 HOST = "127.0.0.1"
 
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Daemons that keep prompts, ``nbytes`` each, and the ``port`` of the router that knows what they have."""
+    """The size of each KV store in bytes, and the HTTP port of the router that hosts their directory."""
 
     nbytes: int
     port: int
@@ -31,22 +32,23 @@ class Stores:
 def vllm_processes(
     config: UpConfig, run_dir: Path, model_dir: Path, port: int, stores: Stores | None = None
 ) -> list[ProcessSpec]:
-    """A router over vLLMs, then a daemon and a vLLM for each place; with ``stores`` one beside each vLLM that computes prompts.
+    """Return a router, and a sidecar and vLLM for each instance. With ``stores``, each prefill instance also gets a KV store.
 
-    Raises ConfigError where vLLM is not installed, or a flag would do nothing.
+    Raises:
+        ConfigError: vLLM is not installed, or a store option is set without a store.
     """
     require_vllm("--engine vllm")
     of_stores = {"--disk-dir": config.disk_dir, "--object-url": config.object_url, "--quota": config.quota}
     if stores is None and any(of_stores.values()):
         raise ConfigError(
-            f"--engine vllm has no use for {', '.join(flag for flag, value in of_stores.items() if value)}",
-            why="its daemons hand prompts over, and keep none",
-            hint="`kvferry up` takes --store-bytes SIZE, for daemons that do.",
+            f"--engine vllm cannot use {', '.join(flag for flag, value in of_stores.items() if value)}",
+            why="these options configure the KV store, which is disabled",
+            hint="Enable it with `kvferry up --store-bytes SIZE`.",
         )
-    ports = {role: [free_port(HOST, 0) for _ in range(count)] for role, count in _places(config)}
+    ports = {role: [free_port(HOST, 0) for _ in range(count)] for role, count in _num_instances(config)}
     specs = [router_over(config, port, ports[Role.PREFILL], ports[Role.DECODE])]
     if stores is not None:
-        specs.append(_directory(config, stores.port, run_dir))
+        specs.append(directory_router(config, stores.port, run_dir))
     handing_over = replace(config, disk_dir=None, object_url="", quota=())
     for role, of_role in ports.items():
         for number, own in enumerate(of_role):
@@ -62,13 +64,13 @@ def vllm_processes(
 
 
 def require_vllm(who: str) -> None:
-    """Raise ConfigError where ``who`` asks for a vLLM that is not installed here."""
+    """Raise ConfigError if vLLM is not installed. ``who`` is the command or flag that needs it."""
     if find_spec("vllm") is None:
-        raise ConfigError(f"{who} needs vLLM", hint="Install kvferry into its environment: see docs/vllm.md.")
+        raise ConfigError(f"{who} needs vLLM", hint="Install kvferry into vLLM's environment: see docs/vllm.md.")
 
 
 def router_over(config: UpConfig, port: int, prefill: Sequence[int], decode: Sequence[int]) -> ProcessSpec:
-    """A router that listens on ``port``, over vLLMs that listen on the others."""
+    """Return a router on ``port`` in front of the vLLM instances on the ``prefill`` and ``decode`` ports."""
     router = RouterConfig(
         host=config.host,
         port=port,
@@ -82,8 +84,8 @@ def router_over(config: UpConfig, port: int, prefill: Sequence[int], decode: Seq
     return ProcessSpec("router", ("router", *to_arguments(router)))
 
 
-def _directory(config: UpConfig, port: int, run_dir: Path) -> ProcessSpec:
-    """A router without workers: the stores find each other's prompts by it, and people see them there."""
+def directory_router(config: UpConfig, port: int, run_dir: Path) -> ProcessSpec:
+    """Return a router without instances, which hosts the sidecars' directory and shows it at /admin."""
     router = RouterConfig(
         host=config.host,
         port=port,
@@ -104,9 +106,12 @@ def vllm_server(
     module: str = "kvferry.cli.vllm_server",
     **environment: str,
 ) -> ProcessSpec:
-    """A ``vllm serve``; ``connector`` is its ``--kv-transfer-config``, None where it serves alone."""
+    """Return a ``vllm serve`` process. ``connector`` is its ``--kv-transfer-config``, or None for aggregated serving."""
+    names = dict.fromkeys((name_of(model_dir), config.model))
+    # On CPUs, vLLM's default would pin every instance on this host to the same cores.
+    environment.setdefault("VLLM_CPU_OMP_THREADS_BIND", os.environ.get("VLLM_CPU_OMP_THREADS_BIND", "nobind"))
     arguments = (
-        *(str(model_dir), f"--served-model-name={name_of(model_dir)}", f"--dtype={config.dtype}"),
+        *(str(model_dir), "--served-model-name", *names, f"--dtype={config.dtype}"),
         *(f"--host={HOST}", f"--port={port}", f"--kv-cache-memory-bytes={config.pool_bytes}"),
         *((f"--max-model-len={config.context}",) if config.context else ()),
         *((f"--kv-transfer-config={json.dumps(connector)}",) if connector else ()),
@@ -124,7 +129,7 @@ def _connector(**extra: str) -> dict[str, object]:
     }
 
 
-def _places(config: UpConfig) -> Sequence[tuple[Role, int]]:
+def _num_instances(config: UpConfig) -> Sequence[tuple[Role, int]]:
     return (Role.PREFILL, config.prefill), (Role.DECODE, config.decode)
 
 

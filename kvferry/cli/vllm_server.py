@@ -1,4 +1,4 @@
-"""``python -m kvferry.cli.vllm_server ARGUMENTS``: ``vllm serve`` that ends with the ``kvferry up`` that started it."""
+"""``python -m kvferry.cli.vllm_server ARGUMENTS``: run ``vllm serve`` and exit when the parent process does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What transformers' own generate says, in one process of its own: it cannot be interrupted, and is killed instead."""
+"""Runs transformers' ``generate`` as the demo's baseline. It cannot be interrupted, so it runs in a subprocess."""
 
 from __future__ import annotations
 
@@ -18,35 +18,35 @@ __all__ = ["Prompt", "generate"]
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
-    """Its tokens, and how many are to follow at most."""
+    """A tokenized prompt and the maximum number of tokens to generate for it."""
 
     token_ids: tuple[int, ...]
     max_tokens: int
 
 
 async def generate(model_dir: Path, dtype: str, prompts: Sequence[Prompt]) -> list[tuple[int, ...]]:
-    """Greedy tokens after each prompt. Raises InternalError where the process fails."""
+    """Return the greedy output tokens for each prompt. Raises InternalError if the subprocess fails."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", __name__, str(model_dir), dtype),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        process_group=0,  # Ctrl-C is for who waits for it
+        process_group=0,  # only the parent handles Ctrl-C
     )
     try:
-        answer, said = await process.communicate(json.dumps([asdict(prompt) for prompt in prompts]).encode())
+        output, errors = await process.communicate(json.dumps([asdict(prompt) for prompt in prompts]).encode())
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode:
-        why = said.decode(errors="replace").strip().rpartition("\n")[2]
-        raise InternalError("the undivided model could not be run for comparison", why=why)
-    return [tuple(tokens) for tokens in json.loads(answer)]
+        why = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        raise InternalError("the baseline run with transformers failed", why=why)
+    return [tuple(tokens) for tokens in json.loads(output)]
 
 
 def _generate(model_dir: str, dtype: str) -> list[list[int]]:
-    """After each of the prompts on the standard input."""
+    """Return the greedy output tokens for the JSON prompts on standard input."""
     import torch
     from transformers import AutoModelForCausalLM
     from transformers.utils import logging
