@@ -17,6 +17,7 @@ __all__ = ["MOVED_MODULES", "MOVED_NAMES", "AliasFinder"]
 # "old.module": "new.module". An entry for a package also covers each submodule that has no entry of its own.
 MOVED_MODULES: dict[str, str] = {
     # kvferry.cli
+    "kvferry.cli.undivided": "kvferry.cli.baseline",
     "kvferry.cli.blocks.elsewhere": "kvferry.cli.blocks.miss_causes",
     "kvferry.cli.blocks.keeping": "kvferry.cli.blocks.retention",
     "kvferry.cli.blocks.prompts": "kvferry.cli.blocks.prefixes",
@@ -43,6 +44,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "MOST_SLICE_BYTES": "kvferry.transfer.native.fallback.frames:MAX_SLICE_BYTES",
     },
     # kvferry.workers
+    "kvferry.workers.vllm.worker_side": {"model_directory": "kvferry.workers.vllm.identity.checkpoints:model_directory"},
 }
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import torch
     from transformers import PretrainedConfig, PreTrainedModel
 
-__all__ = ["LoadedModel", "fingerprint", "load_model", "resolve_model"]
+__all__ = ["LoadedModel", "config_fingerprint", "fingerprint", "load_model", "resolve_model", "rope_of", "weight_files"]
 
 _DIRECTORY_HINT = "Pass a Hugging Face model directory, or a model's name on the hub"
 _WHOLE_HINT = "Copy the model directory again, whole"
@@ -90,7 +90,7 @@ def _checked(path: Path, name_or_dir: str) -> Path:
         raise ModelFilesError(
             f"cannot use the model in {path}", why=f"it is a {architecture}", hint="kvferry serves causal language models"
         )
-    for shard in _shards(path):
+    for shard in weight_files(path):
         _check_shard(shard)
     if not (path / "tokenizer.json").is_file():
         hint = "Routers read no other. transformers can write it: AutoTokenizer.from_pretrained(DIR).save_pretrained(DIR)."
@@ -142,10 +142,18 @@ def fingerprint(path: Path, dtype: torch.dtype) -> Fingerprint:
 
     Raises ModelFilesError as :func:`resolve_model` does.
     """
-    config = _read_config(path)
+    return _fingerprint(_read_config(path), dtype, weight_files(path))
+
+
+def config_fingerprint(path: Path, dtype: torch.dtype) -> Fingerprint:
+    """Return the fingerprint of the model's config.json alone, for weights that do not come from its files."""
+    return _fingerprint(_read_config(path), dtype, [])
+
+
+def _fingerprint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[Path]) -> Fingerprint:
     semantic = {key: value for key, value in config.items() if key not in _NOT_SEMANTIC}
     state = hashlib.blake2b(_canonical(semantic).encode(), digest_size=16)
-    for shard in _shards(path):
+    for shard in shards:
         _check_shard(shard)
         state.update(_sampled(shard))
     quantization = config.get("quantization_config")
@@ -182,7 +190,7 @@ def _architecture(config: Mapping[str, Any]) -> str:
     return str(architectures[0]) if isinstance(architectures, list) and architectures else "model of no named architecture"
 
 
-def _shards(path: Path) -> list[Path]:
+def weight_files(path: Path) -> list[Path]:
     """The safetensors files that hold the weights, as transformers chooses them: the whole file, else those of the index."""
     whole = path / "model.safetensors"
     if whole.is_file():

@@ -7,7 +7,7 @@ import json
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from http.client import HTTPResponse
 from typing import Any
@@ -16,10 +16,10 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from kvferry.cli.status import EXIT_FAILED
+from kvferry.cli.baseline import Prompt, generate
 from kvferry.cli.cluster import processes
 from kvferry.cli.demo_vllm import VllmDemo
-from kvferry.cli.baseline import Prompt, generate
+from kvferry.cli.status import EXIT_FAILED
 from kvferry.cli.up import RunningCluster, with_cluster
 from kvferry.config import DemoConfig, Engine
 from kvferry.errors import ConfigError, InternalError
@@ -73,7 +73,9 @@ def run(config: DemoConfig) -> int:
         completions = [await _send(running, console, name, vllm) for name in _REQUESTS]
         with console.status(f"running {baseline} for comparison"):
             if vllm:
-                expected = [(await asyncio.to_thread(_stream, name, vllm.baseline_url, running.model)).token_ids for name in _REQUESTS]
+                expected = [
+                    (await asyncio.to_thread(_stream, name, vllm.baseline_url, running.model)).token_ids for name in _REQUESTS
+                ]
             else:
                 prompts = [Prompt(completion.prompt_ids, completion.max_tokens) for completion in completions]
                 expected = await generate(running.model_dir, config.dtype, prompts)

@@ -1,4 +1,4 @@
-"""What ``kvferry demo --engine vllm`` adds to a vLLM cluster: a single vLLM to compare with, and proof that KV was transferred."""
+"""What ``kvferry demo --engine vllm`` adds to a vLLM cluster: a single vLLM as baseline, and proof that KV was transferred."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class VllmDemo:
 
 def _start_quickly(spec: ProcessSpec, num_threads: int) -> ProcessSpec:
     """Skip compilation and the separate worker process, which take minutes to start on a small CPU, and share the cores."""
-    defaults = {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "OMP_NUM_THREADS": str(num_threads)}
+    defaults = {"VLLM_NO_USAGE_STATS": "1", "VLLM_ENABLE_V1_MULTIPROCESSING": "0", "OMP_NUM_THREADS": str(num_threads)}
     environment = (*spec.environment, *((name, os.environ.get(name, value)) for name, value in defaults.items()))
     return replace(spec, arguments=(*spec.arguments, "--enforce-eager"), environment=environment)
 

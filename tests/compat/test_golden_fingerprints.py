@@ -3,8 +3,9 @@
 import pytest
 
 from kvferry.workers.models import fingerprint
-from kvferry.workers.vllm.worker_side import _fingerprint
+from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
 from tests.compat import engines, golden, snapshots
+from tests.fakes.vllm_config import attention_layer, engine_config
 
 
 def test_reference_engine():
@@ -14,5 +15,6 @@ def test_reference_engine():
 @pytest.mark.parametrize("name", engines.VLLM_CASES)
 def test_vllm(name):
     model, layout, packing, parts, groups = engines.configure_vllm(name)
-    current = _fingerprint(engines.MODEL, model, layout, packing, parts, groups)
+    base = fingerprint(engines.MODEL, model.dtype)
+    current = build_fingerprint(base, engine_config(**vars(model)), layout, [attention_layer(isa=packing)], parts, groups)
     assert golden.describe_identity(layout, current) == snapshots.load("keys")[name]

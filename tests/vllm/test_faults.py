@@ -23,7 +23,7 @@ async def test_a_role_by_which_vllm_reuses_blocks_too_early_is_refused(tmp_path:
     daemon = Daemon("d", tmp_path, f"unix:{tmp_path}/nobody.sock", pool_bytes=POOL_BYTES)
     engine = Engine(PYTHON, tiny_llama(tmp_path / "model"), daemon, "kv_producer", 32, as_on_gpu=True, socket_dir="/nowhere")
     try:
-        with pytest.raises(AssertionError, match='Say "kv_role": "kv_both"'):
+        with pytest.raises(AssertionError, match='Set "kv_role": "kv_both"'):
             await engine.start()
     finally:
         await engine.kill()
@@ -70,6 +70,6 @@ async def test_engines_that_do_not_fit_and_a_daemon_that_comes_late(tmp_path: Pa
                 params = (await prefill.ask(tokens, 1, {"do_remote_decode": True})).params
                 assert params is not None
                 assert (await decode.ask(tokens, 12, params)).tokens == expected
-            told = [line for line in decode.log.read_text().splitlines() if "a prompt is computed here" in line]
+            told = [line for line in decode.log.read_text().splitlines() if "recomputing the prompt" in line]
             assert len(told) == len(asked)
             assert any(reason in line for line in told), told

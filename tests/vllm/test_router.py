@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import random
 import signal
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
@@ -18,10 +16,11 @@ import pytest
 from tests.e2e.cluster_process import children, command_line
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon, is_alive, processes
+from tests.integration.daemons import is_alive, processes
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT, POOL_BYTES, START_SECONDS
+from tests.vllm.servers import fetched, kvferry_of, ready, serving
 
 pytestmark = [
     pytest.mark.slow,
@@ -29,49 +28,7 @@ pytestmark = [
     pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
 ]
 
-_FLAGS = (
-    *("--dtype=float32", "--enforce-eager", "--max-model-len=1024", "--max-num-seqs=8", "--max-num-batched-tokens=256"),
-    *("--block-size=32", "--num-gpu-blocks-override=256", "--host=127.0.0.1", "--served-model-name=tiny"),
-)
 CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "What is a fox?"}], "temperature": 0, "max_tokens": 20}
-
-
-def kvferry_of(daemon: Daemon) -> dict[str, Any]:
-    """How a vLLM beside it is told of this connector."""
-    where = {"kv_connector": "KvferryConnector", "kv_connector_module_path": "kvferry.workers.vllm.connector"}
-    return where | {"kv_role": "kv_both", "kv_connector_extra_config": {"socket_dir": str(daemon.socket_dir)}}
-
-
-@contextlib.asynccontextmanager
-async def serving(model: Path, log: Path, transfer: dict[str, Any]) -> AsyncIterator[str]:
-    """The URL of a ``vllm serve`` that starts."""
-    port = free_port()
-    flags = (*_FLAGS, f"--port={port}", f"--kv-transfer-config={json.dumps(transfer)}")
-    environment = os.environ | ENVIRONMENT | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
-    with log.open("wb") as output:
-        process = await asyncio.create_subprocess_exec(
-            *(PYTHON, "-m", "vllm.entrypoints.cli.main", "serve", str(model), *flags),
-            stdout=output,
-            stderr=output,
-            env=environment,
-        )
-    try:
-        yield f"http://127.0.0.1:{port}"
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.terminate()
-        await process.wait()
-
-
-async def ready(urls: Sequence[str]) -> None:
-    async with httpx.AsyncClient(trust_env=False, timeout=5) as http:
-
-        async def all_well() -> bool:
-            with contextlib.suppress(httpx.HTTPError):
-                return all([(await http.get(f"{url}/health")).is_success for url in urls])
-            return False
-
-        await eventually(all_well, "both serve", START_SECONDS)
 
 
 async def tokens_of(http: httpx.AsyncClient, prompts: Sequence[list[int]]) -> list[list[int]]:
@@ -97,14 +54,6 @@ async def stock_router(prefill: str, decode: str, log: Path) -> AsyncIterator[ht
     finally:
         process.terminate()
         await process.wait()
-
-
-async def fetched(decode: str, what: str = "external_prefix_cache_hits") -> float:
-    """How many tokens of prompts the server has got from elsewhere; or another of its counts."""
-    async with httpx.AsyncClient(trust_env=False) as http:
-        metrics = (await http.get(f"{decode}/metrics")).text.splitlines()
-    [line] = [line for line in metrics if line.startswith(f"vllm:{what}_total{{")]
-    return float(line.rpartition(" ")[2])
 
 
 @pytest.mark.parametrize("connector", ["kvferry", "nixl"])

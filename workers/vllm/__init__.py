@@ -21,7 +21,7 @@ def _require_known() -> None:
         return
     if ".".join(installed.split(".")[:2]) not in _KNOWN:
         known = " and ".join(_KNOWN)
-        raise ConfigError(f"kvferry's connector is made for vLLM {known}, not {installed}", hint=f"Install one of {known}.")
+        raise ConfigError(f"kvferry's connector supports vLLM {known}, not {installed}", hint=f"Install one of {known}.")
 
 
 _require_known()

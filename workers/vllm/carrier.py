@@ -25,6 +25,7 @@ from kvferry.clock import SystemClock
 from kvferry.control import Empty, HandOver, PushOpen, Receive
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport, Ticket
+from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.priority import go_first
 from kvferry.proto.codec import api, rpc
@@ -90,6 +91,7 @@ class Carrier:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="kvferry", daemon=True)
         self._server: grpc.aio.Server
+        self._attaching: asyncio.Task[None] | None = None
         self._clock = SystemClock()
         self._peers = Channels(self._clock, _IDLE_SECONDS)
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -126,6 +128,15 @@ class Carrier:
             self._loop.close()
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
+
+    def change_fingerprint(self, fingerprint: Fingerprint) -> None:
+        """Attach to the sidecar again under a new fingerprint, and withdraw all KV that was computed under the old one."""
+        with self._lock:
+            for request in self._outgoing.requests:
+                self._drop(request)
+        self._worker = replace(self._worker, fingerprint=fingerprint)
+        seconds = self._settings.attach_seconds if self.tie.attachment else 0
+        asyncio.run_coroutine_threadsafe(self._attach(seconds), self._loop).result()
 
     def begin(self, orders: Orders) -> None:
         """A step begins."""
@@ -174,7 +185,7 @@ class Carrier:
         """Return when so many layers are there of the prompt whose end this step computes, or no more will come."""
         while (late := self.beginning.wait(layers, _LAYER_SECONDS)) is not None:
             told = logs.shown(request=late, seconds=_LAYER_SECONDS)
-            log.warning("the beginning of a prompt is given up, as no layer of it has come: %s", told)
+            log.warning("split prefill timed out waiting for a layer; recomputing the prefix: %s", told)
             self._spawn(self._let_go(late, decode_owner))
 
     def take_lost(self) -> tuple[BlockId, ...]:
@@ -261,19 +272,23 @@ class Carrier:
         self._server = await rpc.new_server([calls])
         self.address = rpc.bind(self._server, self._settings.listen, "")
         await self._server.start()
+        await self._attach(self._settings.attach_seconds)
+
+    async def _attach(self, seconds: float) -> None:
+        """Replace any attachment to the sidecar, and wait up to ``seconds`` for the new one."""
         if self._settings.socket_dir is None:
             return
-        tie, there = (
-            asyncio.ensure_future(self.tie.keep(self._settings.socket_dir, self._worker)),
-            asyncio.ensure_future(self.tie.wait()),
-        )
-        self._track(tie)
-        self._track(there)
-        done, _ = await asyncio.wait((tie, there), timeout=self._settings.attach_seconds, return_when=asyncio.FIRST_COMPLETED)
+        if self._attaching is not None:
+            self._attaching.cancel()
+            await asyncio.wait([self._attaching])
+            await self.tie.detach()
+        self._attaching = asyncio.ensure_future(self.tie.keep(self._settings.socket_dir, self._worker))
+        self._track(self._attaching)
+        attached = asyncio.ensure_future(self.tie.wait())
+        done, _ = await asyncio.wait((self._attaching, attached), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        attached.cancel()
         if not done:
-            log.error(
-                "no prompts are handed over until a daemon serves %s; is its --socket-dir right?", self._settings.socket_dir
-            )
+            log.error("hand-offs are disabled until a daemon serves %s; check its --socket-dir", self._settings.socket_dir)
 
     async def _stop(self) -> None:
         tasks = list(self._tasks)
@@ -351,7 +366,7 @@ class Carrier:
                 await asyncio.gather(*parts, return_exceptions=True)
             if load.request not in self._left:
                 told = logs.shown(request=load.request, source=", ".join(sorted(sources)), why=error)
-                log.warning("a prompt is computed here: %s", told, exc_info=not isinstance(error, KvferryError))
+                log.warning("hand-off failed; recomputing the prompt: %s", told, exc_info=not isinstance(error, KvferryError))
         with self._lock:
             self._loading.discard(load.request)
             if error is None:
@@ -371,7 +386,7 @@ class Carrier:
                 self._peers.to(address), api.AWAIT_PROMPT, asked.source.name, _EARLY_SECONDS, f"engine at {address}"
             )
         except KvferryError as error:
-            log.debug("how much of a prompt is computed elsewhere is not known: %s", logs.shown(request=asked.request, why=error))
+            log.debug("the prefill instance did not report its split point: %s", logs.shown(request=asked.request, why=error))
         finally:  # the request waits for this
             with self._lock:
                 self._asked.discard(asked.request)
@@ -419,7 +434,7 @@ class Carrier:
     def _expire(self, request: RequestId) -> None:
         if request in self._outgoing and self._outgoing.close(request):
             told = logs.shown(request=request, seconds=self._settings.keep_seconds)
-            log.warning("nobody has asked for all of a prompt: %s", told)
+            log.warning("releasing KV that no decode instance requested in time: %s", told)
             self._give_back(request)
 
     async def _decline(self, name: RequestId, address: str) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from vllm.distributed.kv_events import MEDIUM_CPU, BlockRemoved, BlockStored, KVCacheEvent
@@ -35,11 +35,13 @@ from kvferry.errors import ConfigError
 from kvferry.types import RequestId
 from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.identity.inputs import MediaHasher
+from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
 from kvferry.workers.vllm.orders import NO_ORDERS, Orders
 from kvferry.workers.vllm.parts import parts_of
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import settings_of
-from kvferry.workers.vllm.stats import Metrics, Stats, lost, stats_of
+from kvferry.workers.vllm.stats import Metrics, Stats, lost, stats_of, unidentified
 from kvferry.workers.vllm.worker_side import WorkerSide
 
 if TYPE_CHECKING:
@@ -57,6 +59,14 @@ __all__ = ["KvferryConnector"]
 log = logging.getLogger(__name__)
 
 
+def _use_vllm_log_handlers() -> None:
+    """Write the connector's records to vLLM's log. vLLM configures only its own logger, which would hide INFO records."""
+    ours, vllms = logging.getLogger("kvferry"), logging.getLogger("vllm")
+    if not ours.hasHandlers():
+        ours.handlers = list(vllms.handlers)
+        ours.setLevel(vllms.level)
+
+
 def _window(spec: KVCacheSpec) -> int | None:
     """How many tokens one attends to; None: all before it. Raises ConfigError where vLLM keeps other KV."""
     if isinstance(spec, UniformTypeKVCacheSpecs):
@@ -66,9 +76,9 @@ def _window(spec: KVCacheSpec) -> int | None:
     if type(spec) in (FullAttentionSpec, MLAAttentionSpec):
         return None
     raise ConfigError(
-        "kvferry cannot hand over the KV of this model yet",
+        "the connector does not support this model's KV cache",
         why=f"some of its layers have a {type(spec).__name__}",
-        hint="Use a model whose layers attend to all tokens, or to the latest ones.",
+        hint="Use a model with full, sliding-window or latent (MLA) attention.",
     )
 
 
@@ -100,6 +110,7 @@ class StepMetadata(KVConnectorMetadata):
 
     orders: Orders | None
     is_idle: bool
+    weights: WeightView = field(default_factory=WeightView)
 
 
 @dataclass
@@ -107,6 +118,7 @@ class Endpoint(KVConnectorHandshakeMetadata):
     """From the worker side to the scheduler side, once: where other engines ask for prompts."""
 
     address: str
+    weights: tuple[WeightReport, ...] = ()
 
 
 @dataclass
@@ -117,14 +129,15 @@ class Found(KVConnectorWorkerMetadata):
     blocks: dict[RequestId, tuple[int | None, ...]]
     tokens: dict[RequestId, int]
     changes: tuple[Change, ...]
+    weights: tuple[WeightReport, ...] = ()
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> Found:
         """``other`` is what other ranks say."""
         if not isinstance(other, Found):
-            raise TypeError(f"ranks of one engine say {type(other).__name__} and Found")
+            raise TypeError(f"cannot aggregate worker metadata of type {type(other).__name__}")
         requests = {*self.blocks, *other.blocks}
         blocks = {request: self.blocks.get(request, ()) + other.blocks.get(request, ()) for request in requests}
-        return Found(blocks, {**self.tokens, **other.tokens}, self.changes + other.changes)
+        return Found(blocks, {**self.tokens, **other.tokens}, self.changes + other.changes, self.weights + other.weights)
 
 
 class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
@@ -132,32 +145,32 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
+        _use_vllm_log_handlers()
         transfer, parallel = vllm_config.kv_transfer_config, vllm_config.parallel_config
         self._on_gpu = self.is_on_gpu(vllm_config)
         if vllm_config.scheduler_config.async_scheduling and not transfer.is_kv_consumer:
             raise ConfigError(
                 f'"kv_role": "{transfer.kv_role}" cannot be used with asynchronous scheduling',
-                why="vLLM then uses blocks again that another engine is reading",
-                hint='Say "kv_role": "kv_both", for engines that only compute prompts too.',
+                why="vLLM would reuse blocks that are still being transferred",
+                hint='Set "kv_role": "kv_both", also on prefill instances.',
             )
         ranks = parallel.tensor_parallel_size
         if parallel.world_size > ranks or parallel.decode_context_parallel_size > 1:
             raise ConfigError(
-                "kvferry cannot hand over the KV of this engine yet",
-                why="its ranks share layers or tokens, not heads alone",
-                hint="Use tensor parallelism alone.",
+                "the connector does not support this parallel configuration",
+                why="pipeline or context parallelism is enabled",
+                hint="Use tensor parallelism only.",
             )
         groups = kv_cache_config.kv_cache_groups
         windows = tuple(_window(group.kv_cache_spec) for group in groups)
         self._layers = [group.layer_names for group in groups]
         self._settings = settings_of(transfer.kv_connector_extra_config, ranks)
         if self._settings.store_dir is not None and windows != (None,):
-            log.warning(
-                "no prompts are stored: some layers of this model see the latest tokens alone, and vLLM drops other blocks"
-            )
+            log.warning("the KV store is disabled because this model has sliding-window layers")
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
         self._worker: WorkerSide
+        self._orders = NO_ORDERS  # of the worker's current step
         self._stats: Stats | None = None
         self._block_tokens = vllm_config.cache_config.block_size
         self._kind = get_kv_cache_spec_kind(groups[0].kv_cache_spec).value
@@ -172,13 +185,12 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
                 has_store=self._settings.store_dir is not None,
                 has_events=self._has_events,
                 can_wait=not self._on_gpu,
+                media=MediaHasher(vllm_config),
             )
             if self._on_gpu:
-                log.warning("kvferry has been tested with vLLM on CPUs alone: compare answers here with those of a single vLLM")
+                log.warning("the connector is untested on GPUs; compare its output with that of a single vLLM")
             if transfer.kv_load_failure_policy != "recompute":
-                log.warning(
-                    'a request fails where its prompt does not come from elsewhere: set "kv_load_failure_policy": "recompute"'
-                )
+                log.warning('a failed or refused hand-off will fail its request; set "kv_load_failure_policy": "recompute"')
 
     @staticmethod
     def is_on_gpu(vllm_config: VllmConfig) -> bool:
@@ -194,6 +206,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def set_xfer_handshake_metadata(self, metadata: dict[int, Endpoint]) -> None:
         self._scheduler.addresses = tuple(metadata[rank].address for rank in sorted(metadata))
+        self._scheduler.update_weights(report for endpoint in metadata.values() for report in endpoint.weights)
 
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         """Of CPUs too."""
@@ -210,7 +223,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         orders = self._scheduler.orders(scheduler_output)
-        return StepMetadata(None if orders == NO_ORDERS else orders, not scheduler_output.total_num_scheduled_tokens)
+        is_idle = not scheduler_output.total_num_scheduled_tokens
+        return StepMetadata(None if orders == NO_ORDERS else orders, is_idle, self._scheduler.weights.view)
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         failed = connector_output.failed_recving or ()
@@ -225,15 +239,16 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             self._scheduler.prefixes.found(connector_output.kv_connector_worker_meta.blocks)
             self._scheduler.shares.told(connector_output.kv_connector_worker_meta.tokens)
             self._scheduler.told.follow(connector_output.kv_connector_worker_meta.changes)
+            if reports := connector_output.kv_connector_worker_meta.weights:
+                self._scheduler.update_weights(reports)
 
     def take_events(self) -> Iterable[KVCacheEvent]:
         """Of the store, which vLLM publishes with those of its own cache."""
         return [_event(change, self._block_tokens, self._kind) for change in self._scheduler.told.take()]
 
     def reset_cache(self) -> bool:
-        """As is done when weights have changed in place. The store knows them by their files, so it is left alone from now on."""
-        log.warning("no prompts are stored, or found, until this engine starts again: its cache was reset")
-        self._scheduler.forget_store()
+        """Have the weights checked again. Stored blocks stay: their keys name the weights that computed them."""
+        self._scheduler.weights.request_check()
         return True
 
     def request_finished_all_groups(
@@ -248,11 +263,12 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker = WorkerSide(self._settings, self._vllm_config, rank, kv_caches, self._layers, **traits)
 
     def get_handshake_metadata(self) -> Endpoint:
-        return Endpoint(self._worker.carrier.address)
+        return Endpoint(self._worker.carrier.address, (self._worker.weights.start(),))
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
-        self._worker.begin(connector_metadata.orders or NO_ORDERS, is_idle=connector_metadata.is_idle)
+        self._orders = self._worker.prepare(connector_metadata.orders or NO_ORDERS, connector_metadata.weights)
+        self._worker.begin(self._orders, is_idle=connector_metadata.is_idle)
 
     def start_load_kv(self, forward_context: object, **_: object) -> None:
         """Loads have begun with the step: vLLM mostly asks for them after its forward pass."""
@@ -264,7 +280,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.layer_written(layer_name)
 
     def wait_for_save(self) -> None:
-        self._worker.end(self._get_connector_metadata().orders or NO_ORDERS)
+        self._worker.end(self._orders)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         ended, fetched = self._worker.take_ended(finished_req_ids)
@@ -278,13 +294,16 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def get_kv_connector_stats(self) -> Stats | None:
         """Of the step that has just ended: each rank's own, and the scheduler side's, which vLLM adds up."""
         stats, self._stats = self._stats, None
+        if self.role is KVConnectorRole.SCHEDULER and (count := self._scheduler.take_num_unidentified()):
+            stats = unidentified(count).aggregate(stats or Stats({}))
         return None if stats is None or stats.is_empty() else stats
 
     def build_connector_worker_meta(self) -> Found | None:
         found, told, changes = self._worker.take_found(), self._worker.carrier.take_told(), self._worker.take_changes()
-        if not (found or told or changes):
+        weights = self._worker.weights.take_reports()
+        if not (found or told or changes or weights):
             return None
-        return Found({request: (blocks,) for request, blocks in found.items()}, told, changes)
+        return Found({request: (blocks,) for request, blocks in found.items()}, told, changes, weights)
 
     # --- vLLM's log and metrics ---------------------------------------------------------------------------------------
 

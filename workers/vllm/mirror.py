@@ -35,9 +35,9 @@ class Mirror:
             memory = torch.empty(size, dtype=torch.uint8)
         except RuntimeError as error:
             raise ConfigError(
-                f"this machine has no {size} bytes for a mirror of the GPU's KV cache",
+                f"cannot allocate {size} bytes of host memory to stage the GPU's KV cache",
                 why=str(error).splitlines()[0],
-                hint="Make the cache smaller with --kv-cache-memory-bytes; the daemon's --pool-bytes is as large.",
+                hint="Reduce --kv-cache-memory-bytes. The daemon's --pool-bytes must be at least as large.",
             ) from error
         self.host = {
             name: torch.empty(0, dtype=cache.dtype).set_(

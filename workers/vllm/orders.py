@@ -12,7 +12,7 @@ from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.prefixes import NOTHING, StoreOrders
 from kvferry.workers.vllm.sharing import Asked
 
-__all__ = ["NO_ORDERS", "Load", "Orders", "Prompt", "digest_of"]
+__all__ = ["NO_ORDERS", "Adapter", "Load", "Orders", "Prompt", "digest_of"]
 
 _DIGEST_BYTES = 16
 
@@ -23,6 +23,14 @@ def digest_of(tokens: Sequence[int] | None) -> bytes:
     Each engine makes them of the same request, and may come to others: chat templates write today's date.
     """
     return blake2b(array("I", tokens or ()).tobytes(), digest_size=_DIGEST_BYTES).digest()
+
+
+@dataclass(frozen=True, slots=True)
+class Adapter:
+    """The LoRA adapter of a request, by this engine's ID and path. The worker adds its content to the hand-off digest."""
+
+    id: int
+    path: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +46,7 @@ class Prompt:
     blocks: tuple[tuple[BlockId, ...], ...]
     digest: bytes = b""
     tokens: int = 0
+    adapter: Adapter | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +63,7 @@ class Load:
     cached_tokens: int
     digest: bytes = b""
     in_step: bool = False
+    adapter: Adapter | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.handoff import PagesReady
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.groups import Lacking, lacking
+from kvferry.workers.vllm.identity.digest import find_mismatch
 from kvferry.workers.vllm.orders import Prompt
 
 __all__ = ["Outgoing", "Ring"]
@@ -74,6 +75,11 @@ class Outgoing:
 
     def __contains__(self, request: RequestId) -> bool:
         return request in self._known
+
+    @property
+    def requests(self) -> list[RequestId]:
+        """The requests whose KV is on offer or being sent."""
+        return list(self._known)
 
     @property
     def ends_prompts(self) -> bool:
@@ -151,19 +157,18 @@ class Outgoing:
         """
         known = self._named.get(name)
         if not 0 <= part < self._parts:
-            hint = "Routers pass on all of kv_transfer_params as they are, and all engines have the same most_ranks."
-            raise _refused(name, "other ranks of this engine have the heads that were asked for", hint)
+            hint = "The router must forward kv_transfer_params unchanged, and all engines need the same max_tp_size."
+            raise _refused(name, "the requested KV heads belong to another rank", hint)
         if known is None or known.is_closed or part in known.pushes or part in known.over:
             gone = known is None or known.is_closed
-            why = "it was never computed here, or given up since" if gone else "another engine has asked for it"
+            why = "it was never computed here, or has been released" if gone else "another engine has requested it"
             raise _refused(name, why)
-        if digest and digest != known.digest:
-            hint = "Chat templates may write the date: give all engines one time zone, and one template."
-            raise _refused(name, "the engine that asks has made other tokens of the same request", hint)
+        if mismatch := find_mismatch(known.digest, digest):
+            raise _refused(name, mismatch.why, mismatch.hint)
         crossing = _lacking(known.blocks, lacks)
         if (crossing.there, len(crossing.blocks)) != (there, there + lacks):
             count = sum(map(len, known.blocks))
-            why = f"{lacks} of {there + lacks} blocks are wanted, and here it has {count} in {len(known.blocks)} groups of layers"
+            why = f"{lacks} of {there + lacks} blocks were requested, but the prompt has {count} in {len(known.blocks)} groups"
             raise _refused(name, why)
         known.pushes[part] = opened = _Push(push, crossing.spans)
         written = self._groups if known.written else self._written
@@ -212,7 +217,7 @@ class Outgoing:
 
 
 def _refused(name: RequestId, why: str, hint: str = "") -> ProtocolError:
-    return ProtocolError(f"the prompt of {name} cannot be handed over", where=Where(stage=Stage.HANDOFF), why=why, hint=hint)
+    return ProtocolError(f"cannot hand off the KV of request {name}", where=Where(stage=Stage.HANDOFF), why=why, hint=hint)
 
 
 def _lacking(blocks: Sequence[Sequence[BlockId]], lacks: int) -> Lacking:

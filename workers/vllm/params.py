@@ -58,8 +58,8 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
             raise InvalidRequestError(
                 f"kv_transfer_params has no {field}",
                 where=Where(stage=Stage.DECODE),
-                why="do_remote_prefill is set, so it must say which engine has computed the prompt",
-                hint="Pass what the prefill server's answer has under kv_transfer_params.",
+                why="do_remote_prefill is set, so the prefill instance must be identified",
+                hint="Copy kv_transfer_params from the prefill instance's response.",
                 field=field,
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)

@@ -42,10 +42,10 @@ class Parts:
         lie_together = whole.order[:3] == (Axis.LAYER, Axis.BLOCK, Axis.HEAD)
         if whole.kind is Kind.LATENT or whole.head_copies > 1 or whole.heads % self.own or not lie_together:
             raise LayoutMismatchError(
-                "most_ranks cannot be used with this model",
+                "max_tp_size (most_ranks) cannot be used with this model",
                 where=Where(stage=Stage.ATTACH),
-                why=f"its {whole.total_heads} KV heads cannot be cut into {self.ranks * self.own} parts that lie side by side",
-                hint="Leave it out, and give engines that hand over to each other the same --tensor-parallel-size.",
+                why=f"its {whole.total_heads} KV heads cannot be split into {self.ranks * self.own} contiguous shards",
+                hint="Remove the setting, and give prefill and decode instances the same --tensor-parallel-size.",
             )
         return replace(whole, heads=whole.heads // self.own, blocks=whole.blocks * self.own, tp_rank=0, tp_size=1)
 
@@ -76,8 +76,8 @@ def parts_of(rank: int, ranks: int, most_ranks: int) -> Parts:
         return Parts(rank, ranks)
     if most_ranks < ranks or most_ranks % ranks:
         raise ConfigError(
-            f"most_ranks cannot be {most_ranks} for an engine of {ranks} ranks",
-            why="each would have a part of a part",
-            hint="It is the largest --tensor-parallel-size of the engines that hand over to each other, and a multiple of each.",
+            f"max_tp_size (most_ranks) cannot be {most_ranks} for an engine of {ranks} ranks",
+            why="it must be a multiple of the tensor-parallel size",
+            hint="Set it to the largest --tensor-parallel-size among the prefill and decode instances.",
         )
     return Parts(rank, ranks, most_ranks // ranks, is_cut=True)

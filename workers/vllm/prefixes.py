@@ -24,6 +24,7 @@ class Find:
     namespace: Namespace
     token_ids: tuple[int, ...]
     names: tuple[bytes, ...] = ()
+    weights: str = ""  # the salt of the weight identity; empty for checkpoint weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +77,16 @@ class Prefixes:
         self._keeps: list[Part] = []
         self._over: list[RequestId] = []
 
-    def is_new(self, request: RequestId, namespace: Namespace, token_ids: Sequence[int], names: Sequence[bytes] = ()) -> None:
+    def is_new(
+        self, request: RequestId, namespace: Namespace, token_ids: Sequence[int], names: Sequence[bytes] = (), weights: str = ""
+    ) -> None:
         """A request has come, with this prompt. ``names``: of its full blocks."""
         full = len(token_ids) // self._block_tokens
         if full:
             self._prompts[request] = _Prompt(full)
-            self._finds.append(Find(request, namespace, tuple(token_ids[: full * self._block_tokens]), tuple(names[:full])))
+            self._finds.append(
+                Find(request, namespace, tuple(token_ids[: full * self._block_tokens]), tuple(names[:full]), weights)
+            )
 
     def found(self, stored: Mapping[RequestId, Collection[int | None]]) -> None:
         """The stores of some ranks have so many blocks of these prompts; None: one is of no use for it, or not any more."""

@@ -11,8 +11,8 @@ import asyncio
 import logging
 import threading
 from collections.abc import Coroutine, Iterable, Sequence
-from contextlib import aclosing
-from dataclasses import dataclass
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -22,14 +22,14 @@ import numpy.typing as npt
 from kvferry import logs
 from kvferry.control import Acquire, Empty, Seal
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
-from kvferry.keys import BlockKey, block_keys
+from kvferry.keys import BlockKey, Fingerprint, block_keys
 from kvferry.layout import Axis, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, prefill_owner
 from kvferry.workers.attachment import Attachment, keep_attached
 from kvferry.workers.vllm.events import Change, Known, StoredBlock, blocks_of
-from kvferry.workers.vllm.prefixes import Find, Part
+from kvferry.workers.vllm.prefixes import Find, Part, StoreOrders
 
 __all__ = ["NOTHING_FETCHED", "Fetched", "PromptStore", "pages_of"]
 
@@ -110,7 +110,9 @@ class PromptStore:
         self._is_followed = False  # the store says what it evicts
         self._following: asyncio.Task[None] | None = None
         self._calls: dict[RequestId, asyncio.Task[None]] = {}  # the last of each request: they come one after the other
-        self._attaching = asyncio.run_coroutine_threadsafe(self._keep_attached(), loop)
+        self._attached = asyncio.Event()
+        self._attaching: asyncio.Task[None]
+        loop.call_soon_threadsafe(self._attach)
 
     @property
     def is_there(self) -> bool:
@@ -119,9 +121,21 @@ class PromptStore:
 
     def close(self) -> None:
         """Leave the store, which lets go of what it held for this engine."""
-        self._attaching.cancel()
-        if self._following is not None:
-            self._loop.call_soon_threadsafe(self._following.cancel)
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._cancel)
+
+    def change_weights(self, fingerprint: Fingerprint) -> None:
+        """Retract the KV events of the old weights, and attach to the store again if the fingerprint has changed with them."""
+        asyncio.run_coroutine_threadsafe(self._change_weights(fingerprint), self._loop).result()
+
+    def refuse(self, orders: StoreOrders) -> None:
+        """Fail the lookups and copies of a step that was planned for other weights. Their requests go on without the store."""
+        fetches = {part.request for part in orders.fetches}
+        with self._lock:
+            self._fetched |= fetches
+            self._lost |= fetches
+        for request in (*fetches, *(find.request for find in orders.finds), *(part.request for part in orders.keeps)):
+            self._is_lost(request)
 
     def use(self, memory: npt.NDArray[np.uint8]) -> None:
         """The engine's KV cache lies there from now on. Called with ``copying`` held."""
@@ -186,15 +200,41 @@ class PromptStore:
         if self._calls:
             await asyncio.wait(self._calls.values(), timeout=_SETTLE_SECONDS)
 
+    def _attach(self) -> None:
+        self._attached.clear()
+        self._attaching = asyncio.create_task(self._keep_attached())
+
+    def _cancel(self) -> None:
+        self._attaching.cancel()
+        if self._following is not None:
+            self._following.cancel()
+
+    async def _change_weights(self, fingerprint: Fingerprint) -> None:
+        if self._calls:
+            await asyncio.wait(self._calls.values(), timeout=_CALL_SECONDS)
+        with self._lock:
+            self._known.lost()
+        if fingerprint == self._worker.fingerprint:
+            return
+        seconds = _CALL_SECONDS if self.is_there else 0
+        self._cancel()
+        await self._leave()  # does not yield, so copying stops before the store sees the attachment end
+        await asyncio.wait([self._attaching])
+        self._worker = replace(self._worker, fingerprint=fingerprint)
+        self._attach()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._attached.wait(), seconds)
+
     async def _keep_attached(self) -> None:
         try:
             await keep_attached(self._socket_dir, self._worker, self._on_attached, self._on_lost)
         except KvferryError as error:
-            log.error("no prompts are stored: the store refuses this engine: %s", error)
+            log.error("the KV store is disabled because its daemon refused this engine: %s", error)
 
     async def _on_attached(self, attachment: Attachment) -> None:
         with self._copying:
             self._tie, self._pages = attachment, pages_of(attachment.arena.array, attachment.attached.layout)
+        self._attached.set()
         self._is_followed = self._follows
         if self._follows:
             self._following = asyncio.create_task(self._follow(attachment))
@@ -210,7 +250,7 @@ class PromptStore:
         except PeerUnavailableError:
             pass  # the attachment ends too, and tells of it
         except KvferryError as error:
-            log.warning("KV events do not tell of the store, since it does not say what it evicts: %s", error)
+            log.warning("KV events omit the store, because its daemon does not report evictions: %s", error)
             self._is_followed = False
             with self._lock:
                 self._known.lost()
@@ -229,7 +269,8 @@ class PromptStore:
         try:
             if tie is None:
                 return
-            keys = block_keys(find.namespace, worker.fingerprint, worker.layout.block_tokens, find.token_ids)
+            extra_keys = [find.weights.encode()] if find.weights else []
+            keys = block_keys(find.namespace, worker.fingerprint, worker.layout.block_tokens, find.token_ids, extra_keys)
             got = await self._ask(tie, api.ACQUIRE, Acquire(prefill_owner(find.request), tuple(keys), len(keys), find.namespace))
             with self._copying:
                 if got is not None and self._tie is tie:
@@ -288,7 +329,7 @@ class PromptStore:
             await self._leave()  # before it hears of it and gives the blocks to others
             await tie.channel.close()
         except KvferryError as error:
-            log.debug("a prompt is not stored: %s", logs.shown(method=method.method, why=error))
+            log.debug("the KV store refused a request: %s", logs.shown(method=method.method, why=error))
         return None
 
     async def _leave(self) -> None:
@@ -334,7 +375,7 @@ class PromptStore:
             try:
                 await call
             except Exception:  # the task's edge: the request's next calls are to come all the same
-                log.exception("a call of the store failed %s", logs.shown(request=request))
+                log.exception("KV store call failed: %s", logs.shown(request=request))
 
         def begin() -> None:
             task = self._calls[request] = asyncio.ensure_future(in_turn(self._calls.get(request)))

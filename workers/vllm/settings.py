@@ -1,26 +1,45 @@
-"""What ``kv_connector_extra_config`` says. Pure."""
+"""Parses the connector's settings in ``kv_connector_extra_config``. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from kvferry.errors import ConfigError
+from kvferry.values import file_path, parse_address, parse_count, parse_duration, parse_name
 
-__all__ = ["Settings", "settings_of"]
+__all__ = ["Settings", "parse_weight_version", "settings_of"]
 
-_NUMBERS = ("attach_seconds", "load_seconds", "keep_seconds", "most_ranks")
 _RANK = "{rank}"
+_ALIASES = {"max_tp_size": "most_ranks"}
+_PARSERS: dict[str, Callable[[str], object]] = {
+    "socket_dir": file_path,
+    "store_dir": file_path,
+    "listen": parse_address,
+    "attach_seconds": parse_duration,
+    "load_seconds": parse_duration,
+    "keep_seconds": parse_duration,
+    "most_ranks": parse_count,
+    "weight_version": parse_name,
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """socket_dir: of the daemon, None for an engine that hands nothing over; listen: HOST:PORT where other engines ask for
-    prompts, port 0 takes a free one; attach_seconds: to wait for the daemon; load_seconds: until a prompt that has not come is
-    computed here; keep_seconds: how long a computed prompt waits for somebody to ask for it; store_dir: socket_dir of another
-    daemon, which stores prompts; most_ranks: of the engines that hand over to each other, 0 where all have equally many."""
+    """The connector's settings.
+
+    Attributes:
+        socket_dir: The socket directory of the sidecar for hand-offs; None disables them.
+        listen: The HOST:PORT at which decode instances request KV. Port 0 takes a free port.
+        attach_seconds: How long the engine waits for its sidecar before it starts without one.
+        load_seconds: How long a decode instance waits for KV before it recomputes the prompt.
+        keep_seconds: How long a prefill instance holds KV that has not been requested.
+        store_dir: The socket directory of the sidecar that holds the KV store; None disables the store.
+        most_ranks: The largest tensor-parallel size among engines that exchange KV; 0 if all are equal.
+        weight_version: The operator's name for the weights loaded at start; empty to identify them by their files.
+    """
 
     socket_dir: Path | None
     listen: str = "127.0.0.1:0"
@@ -29,9 +48,10 @@ class Settings:
     keep_seconds: float = 60.0
     store_dir: Path | None = None
     most_ranks: int = 0
+    weight_version: str = ""
 
     def of_rank(self, rank: int) -> Settings:
-        """What is said to one rank: ``{rank}`` in its folders is its number, which a port that was chosen is raised by."""
+        """Return one rank's settings: ``{rank}`` in directories is replaced, and a fixed port is offset by the rank."""
         own = [folder and Path(str(folder).replace(_RANK, str(rank))) for folder in (self.socket_dir, self.store_dir)]
         host, _, port = self.listen.rpartition(":")
         listen = f"{host}:{int(port) + rank}" if port.isdecimal() and int(port) else self.listen
@@ -39,26 +59,51 @@ class Settings:
 
 
 def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
-    """From ``kv_connector_extra_config``, for all ranks of an engine. Raises ConfigError where it names no daemon, or one for
-    several ranks, or has what nobody knows."""
-    known = Settings.__dataclass_fields__
-    unknown = sorted(set(extra) - set(known))
-    folders = {name: Path(extra[name]) if extra.get(name) else None for name in ("socket_dir", "store_dir")}
-    if unknown or not any(folders.values()):
-        raise ConfigError(
-            "kv_connector_extra_config cannot be used",
-            why=f"nobody knows {', '.join(unknown)}" if unknown else "it has no socket_dir",
-            hint=f"It may have: {', '.join(known)}. socket_dir is that of the `kvferry daemon` beside this engine.",
-        )
-    wrong = [name for name in _NUMBERS if not isinstance(extra.get(name, 0), float | int)]
-    if wrong:
-        why = f"{wrong[0]} is {extra[wrong[0]]!r}, which is no number"
-        raise ConfigError("kv_connector_extra_config cannot be used", why=why, hint="Write numbers without quotes.")
-    common = [name for name, folder in folders.items() if ranks > 1 and folder and _RANK not in str(folder)]
-    if common:
-        raise ConfigError(
-            f"kv_connector_extra_config names one {common[0]} for {ranks} ranks",
-            why="each has a part of the KV cache, which lies in the memory of its own daemon",
-            hint=f"Start a daemon for each, and write {_RANK} where their folders have its number: /run/kvferry/prefill-{_RANK}.",
-        )
-    return Settings(**{**extra, **folders})
+    """Parse ``kv_connector_extra_config`` for an engine with ``ranks`` ranks.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid, no sidecar is named, or several ranks would share one.
+    """
+    parsed: dict[str, Any] = {}
+    for name, value in extra.items():
+        field = _ALIASES.get(name, name)
+        if field not in _PARSERS:
+            raise _invalid(f"{name} is not a known setting", f"The settings are: {', '.join([*_PARSERS, *_ALIASES])}.")
+        if value is None or value == "":
+            continue
+        setting = _parse(name, value, _PARSERS[field])
+        if parsed.setdefault(field, setting) != setting:
+            raise _invalid(f"{field} and its alias have different values")
+    settings = Settings(**{"socket_dir": None, **parsed})
+    if settings.socket_dir is None and settings.store_dir is None:
+        raise _invalid("it has no socket_dir", "Set socket_dir to the --socket-dir of the `kvferry daemon` next to this engine.")
+    for name in ("socket_dir", "store_dir"):
+        if ranks > 1 and name in parsed and _RANK not in str(parsed[name]):
+            raise ConfigError(
+                f"kv_connector_extra_config names one {name} for {ranks} ranks",
+                why="each rank keeps its shard of the KV cache in its own daemon",
+                hint=f"Start one daemon per rank and put {_RANK} in the path, as in /run/kvferry/prefill-{_RANK}.",
+            )
+    return settings
+
+
+def parse_weight_version(value: object) -> str:
+    """Return an operator's weight version as text. Raises ValueError unless it is a non-empty string or a number."""
+    return parse_name(_as_text(value))
+
+
+def _parse(name: str, value: object, parser: Callable[[str], object]) -> object:
+    try:
+        return parser(_as_text(value))
+    except ValueError as error:
+        raise _invalid(f"{name} is {value!r}: {error}") from None
+
+
+def _as_text(value: object) -> str:
+    if isinstance(value, bool) or not isinstance(value, str | int | float | Path):
+        raise ValueError("expected a string or a number")
+    return str(value)
+
+
+def _invalid(why: str, hint: str = "") -> ConfigError:
+    return ConfigError("kv_connector_extra_config is invalid", why=why, hint=hint)

@@ -11,7 +11,7 @@ from vllm.v1.metrics.utils import create_metric_per_engine
 
 from kvferry.handoff import HandoffReport
 
-__all__ = ["Metrics", "Stats", "lost", "stats_of"]
+__all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
 
 
 class Stats(KVConnectorStats):
@@ -31,7 +31,8 @@ class Stats(KVConnectorStats):
             "MB": round(moved / 1e6, 1),
             "GB/s": round(moved / seconds / 1e9, 2) if seconds else 0,
             "prompts from the store": self.data.get("fetched_prompts", 0),
-            "prompts that did not come": self.data.get("lost_prompts", 0),
+            "failed loads": self.data.get("lost_prompts", 0),
+            "prompts with unidentified weights": self.data.get("unidentified_prompts", 0),
         }
 
     def is_empty(self) -> bool:
@@ -41,6 +42,11 @@ class Stats(KVConnectorStats):
 def lost(prompts: int) -> Stats:
     """Of prompts that were to come, and of which some part did not."""
     return Stats({"lost_prompts": prompts})
+
+
+def unidentified(num_prompts: int) -> Stats:
+    """Count requests that shared no KV because the engine's weights could not be identified."""
+    return Stats({"unidentified_prompts": num_prompts})
 
 
 def stats_of(came: int, reports: Collection[HandoffReport], fetched: int, rank: int) -> Stats:
@@ -58,11 +64,12 @@ def stats_of(came: int, reports: Collection[HandoffReport], fetched: int, rank: 
 
 
 _COUNTERS = {
-    "received_prompts": "Prompts whose KV came from another engine.",
-    "received_bytes": "Bytes of KV that came from other engines.",
-    "transfer_seconds": "Seconds in which these were moving.",
-    "fetched_prompts": "Prompts of which the store had a beginning.",
-    "lost_prompts": "Prompts whose KV was to come and did not, so that they were computed.",
+    "received_prompts": "Requests whose KV was received from a prefill instance.",
+    "received_bytes": "Bytes of KV received from prefill instances.",
+    "transfer_seconds": "Seconds spent transferring KV from prefill instances.",
+    "fetched_prompts": "Requests that loaded a cached prefix from the KV store.",
+    "lost_prompts": "Requests whose hand-off or store read failed or was refused.",
+    "unidentified_prompts": "Requests that shared no KV because the engine's weights could not be identified.",
 }
 
 

@@ -70,7 +70,12 @@ class Tie:
         try:
             await keep_attached(socket_dir, worker, self._on_attached, self._on_lost)
         except KvferryError as error:
-            log.error("no prompts are handed over: the daemon refuses this engine: %s", error)
+            log.error("hand-offs are disabled because the daemon refused this engine: %s", error)
+
+    async def detach(self) -> None:
+        """Forget the current attachment after :meth:`keep` was cancelled; :meth:`wait` then waits for the next one."""
+        self._there.clear()
+        await self._on_lost(None)
 
     async def wait(self) -> None:
         """Return when there has been a daemon."""
@@ -79,7 +84,7 @@ class Tie:
     def current(self) -> Attachment:
         """Raises PeerUnavailableError while the engine's KV is in no daemon's memory."""
         if self.attachment is None:
-            raise PeerUnavailableError("the engine has no daemon", where=Where(stage=Stage.HANDOFF))
+            raise PeerUnavailableError("the engine has no daemon attached", where=Where(stage=Stage.HANDOFF))
         return self.attachment
 
     async def release(self, owner: OwnerId) -> None:
@@ -106,7 +111,7 @@ class Tie:
             self._daemon = attachment
         self._there.set()
 
-    async def _on_lost(self, _: PeerUnavailableError) -> None:
+    async def _on_lost(self, _: PeerUnavailableError | None) -> None:
         """The engine goes on in memory of its own, and computes every prompt itself."""
         with self._lock:
             lost, self._daemon = self._daemon, None

@@ -36,7 +36,7 @@ def layout_of(groups: Sequence[Sequence[View]], dtype: DType, *, latent: bool = 
     """
     views = max(groups, key=len)
     if len({view.shape for group in groups for view in group}) != 1 or len(views[0].shape) != 4:
-        raise _unknown("its layers are of several shapes")
+        raise _unknown("its layers have different shapes")
     blocks, heads, tokens, content = views[0].shape
     for order in _ORDERS:
         layout = Layout(
@@ -66,8 +66,8 @@ def _lies_so(view: View, layer: int, layout: Layout) -> bool:
 
 def _unknown(why: str) -> LayoutMismatchError:
     return LayoutMismatchError(
-        "this KV cache cannot be handed over",
+        "unsupported KV cache layout",
         where=Where(stage=Stage.ATTACH),
         why=why,
-        hint="Models whose layers have equally large heads are supported, with VLLM_KV_CACHE_LAYOUT unset.",
+        hint="Unset VLLM_KV_CACHE_LAYOUT, and use a model whose layers all have the same KV shape.",
     )

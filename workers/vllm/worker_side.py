@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import threading
 from collections.abc import Collection, Iterable, Sequence
@@ -15,20 +14,24 @@ import numpy.typing as npt
 import torch
 
 from kvferry import logs
-from kvferry.errors import LayoutMismatchError, ModelFilesError, Stage, Where
+from kvferry.errors import LayoutMismatchError, Stage, Where
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers import hub
 from kvferry.workers.attachment import Attachment
-from kvferry.workers.models import fingerprint, rope_of
 from kvferry.workers.vllm.carrier import Carrier, Ended
 from kvferry.workers.vllm.cores import Cores
 from kvferry.workers.vllm.events import Change
+from kvferry.workers.vllm.identity.digest import Field, with_field
+from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
+from kvferry.workers.vllm.identity.hooks import find_caller
+from kvferry.workers.vllm.identity.ranks import WeightView
+from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.mirror import Mirror
-from kvferry.workers.vllm.orders import Orders
-from kvferry.workers.vllm.parts import Parts, parts_of
+from kvferry.workers.vllm.orders import Load, Orders, Prompt
+from kvferry.workers.vllm.parts import parts_of
+from kvferry.workers.vllm.prefixes import StoreOrders
 from kvferry.workers.vllm.prompt_store import NOTHING_FETCHED, PromptStore
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.views import View, layout_of
@@ -36,22 +39,11 @@ from kvferry.workers.vllm.views import View, layout_of
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
 
-__all__ = ["WorkerSide", "model_directory"]
+__all__ = ["WorkerSide"]
 
 log = logging.getLogger(__name__)
 
 _ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE, "kv_both": Role.BOTH}
-
-
-def model_directory(name: str, revision: str | None) -> Path:
-    """Where the files are of a model that vLLM has loaded: ``name`` is a directory, or a model's on the Hugging Face hub.
-
-    Raises ModelFilesError.
-    """
-    found = Path(name) if Path(name).is_dir() else hub.cached(name, revision, hub.WEIGHTS)
-    if found is None:
-        raise ModelFilesError(f"the files of {name} are not found", why="no such directory, and not in the hub's cache (HF_HOME)")
-    return found
 
 
 class WorkerSide:
@@ -88,13 +80,22 @@ class WorkerSide:
         views = [[kv_caches[name] for name in kv_caches if name in group] for group in groups]
         self._layout = _layout(views, engine, rank)
         settings = settings.of_rank(rank)
-        layer, parts = layers[next(iter(kv_caches))], parts_of(rank, self._layout.tp_size, settings.most_ranks)
-        self.carrier = Carrier(settings, _describe(engine, self._layout, layer, parts, groups), parts, [*map(len, views)])
+        parts = parts_of(rank, self._layout.tp_size, settings.most_ranks)
+        self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version)
+        self._identity = self.weights.report.identity
+        checkpoints, attention = self.weights.checkpoints, [layers[name] for name in kv_caches]
+        base = replace(checkpoints.config, revision=self.weights.revision)
+        self._fingerprint = build_fingerprint(base, engine, self._layout, attention, parts, groups)
+        self._store_fingerprint = build_fingerprint(base, engine, self._layout, attention)
+        info = _describe(engine, checkpoints.directory, parts.layout(self._layout), self._fingerprint)
+        self.carrier = Carrier(settings, info, parts, [*map(len, views)])
         self.carrier.start()
         self._copying = threading.Lock()  # held while it moves, or pages go to the store or come from there
         self._store: PromptStore | None = None
         if settings.store_dir is not None:
-            of_store = replace(_describe(engine, self._layout, layer), role=Role.STORE, target=self.carrier.address)
+            of_store = replace(
+                info, role=Role.STORE, target=self.carrier.address, layout=self._layout, fingerprint=self._store_fingerprint
+            )
             self._store = PromptStore(settings.store_dir, of_store, self.carrier.loop, self._copying, follows=has_events)
             with self._copying:
                 self._store.use(_memory(self._views[0]))
@@ -108,6 +109,23 @@ class WorkerSide:
         if self._store is not None:
             self._store.close()
         self.carrier.close()
+
+    def prepare(self, orders: Orders, view: WeightView) -> Orders:
+        """Check a step's orders against the weights that will compute it, and return the orders to carry out.
+
+        If the scheduler planned the step before it knew of a weight update, its hand-offs and store accesses fail.
+        """
+        is_current = self.weights.refresh(view)
+        if not is_current:
+            self._follow_weights()
+            if self._store is not None:
+                self._store.refuse(orders.stored)
+                orders = replace(orders, stored=StoreOrders(over=orders.stored.over))
+        if not (orders.prompts or orders.loads):
+            return orders
+        prompts = tuple(replace(prompt, digest=self._complete_digest(prompt, is_current)) for prompt in orders.prompts)
+        loads = tuple(replace(load, digest=self._complete_digest(load, is_current)) for load in orders.loads)
+        return replace(orders, prompts=prompts, loads=loads)
 
     def begin(self, orders: Orders, *, is_idle: bool) -> None:
         """A step begins. Prompts that others have are brought to blocks that it does not use, or reads layer by layer.
@@ -172,6 +190,26 @@ class WorkerSide:
         """As the store's."""
         return self._store.take_changes() if self._store is not None else ()
 
+    def _complete_digest(self, order: Prompt | Load, is_current: bool) -> bytes:
+        if not is_current:
+            return with_field(order.digest, Field.WEIGHTS, None)
+        if order.adapter is None:
+            return order.digest
+        adapters = self.weights.adapters
+        return with_field(order.digest, Field.ADAPTER, None if adapters is None else adapters.identify(order.adapter))
+
+    def _follow_weights(self) -> None:
+        """Make the sidecars see this rank as they would after a restart on its current weights."""
+        identity, revision = self.weights.report.identity, self.weights.revision
+        if identity == self._identity:
+            return
+        self._identity = identity
+        if revision != self._fingerprint.revision:
+            self._fingerprint = replace(self._fingerprint, revision=revision)
+            self.carrier.change_fingerprint(self._fingerprint)
+        if self._store is not None:
+            self._store.change_weights(replace(self._store_fingerprint, revision=revision))
+
     def _follow(self) -> None:
         """Move to the memory of the daemon that is there now, or to our own: one that is lost may still write to its memory."""
         attachment, size = self.carrier.tie.daemon(), self._layout.pool_bytes
@@ -184,9 +222,9 @@ class WorkerSide:
                 self._store.use(memory.numpy())
         self._attachment = attachment
         self.carrier.tie.use(attachment)
-        where = "the daemon's arena" if attachment else "memory of its own"
-        what = "KV cache" if self._mirror is None else "mirror of the GPU's KV cache"
-        log.info("the %s lies in %s: %s", what, where, logs.shown(blocks=self._layout.blocks, bytes=size))
+        where = "the daemon's arena" if attachment else "the engine's private memory"
+        what = "KV cache" if self._mirror is None else "host staging buffer"
+        log.info("moved the %s to %s: %s", what, where, logs.shown(blocks=self._layout.blocks, bytes=size))
 
 
 def _layout(groups: list[list[torch.Tensor]], engine: VllmConfig, rank: int) -> Layout:
@@ -194,15 +232,15 @@ def _layout(groups: list[list[torch.Tensor]], engine: VllmConfig, rank: int) -> 
     storages = {tensor.untyped_storage().data_ptr() for tensor in tensors}
     dtype = str(tensors[0].dtype).removeprefix("torch.")
     if len(storages) != 1 or dtype not in {known.value for known in DType}:
-        why = f"it lies in {len(storages)} storages, and its elements are {dtype}"
-        raise LayoutMismatchError("this KV cache cannot be handed over", where=Where(stage=Stage.ATTACH), why=why)
+        why = f"it is {dtype} in {len(storages)} allocations; one allocation of a 16- or 32-bit float type is required"
+        raise LayoutMismatchError("unsupported KV cache layout", where=Where(stage=Stage.ATTACH), why=why)
     latent, ranks = engine.model_config.use_mla, engine.parallel_config.tensor_parallel_size
     copies = ranks if latent else max(1, ranks // engine.model_config.get_total_num_kv_heads())
     layout = layout_of([[_view(tensor) for tensor in group] for group in groups], DType(dtype), latent=latent)
     if layout.block_tokens != engine.cache_config.block_size:
-        why = f"its blocks have {layout.block_tokens} tokens, and those of vLLM's scheduler {engine.cache_config.block_size}"
-        hint = "Set --block-size to what the attention kernels of this machine take."
-        raise LayoutMismatchError("this KV cache cannot be handed over", where=Where(stage=Stage.ATTACH), why=why, hint=hint)
+        why = f"the kernel's block size is {layout.block_tokens}, but the scheduler's is {engine.cache_config.block_size}"
+        hint = "Set --block-size to the attention kernel's block size."
+        raise LayoutMismatchError("unsupported KV cache layout", where=Where(stage=Stage.ATTACH), why=why, hint=hint)
     return replace(layout, tp_rank=rank, tp_size=ranks, head_copies=copies)
 
 
@@ -230,50 +268,21 @@ def _move(tensors: Iterable[torch.Tensor], arena: torch.Tensor, blocks: list[Blo
             copied.add(offset)
 
 
-def _describe(
-    engine: VllmConfig,
-    layout: Layout,
-    layer: Any,
-    parts: Parts = Parts(),  # noqa: B008 (frozen)
-    groups: Sequence[Collection[str]] = (),
-) -> WorkerInfo:
-    """A rank whose pool has ``layout``, to peers that take ``parts`` of it."""
+def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: Fingerprint) -> WorkerInfo:
+    """Return what a rank announces to its sidecar."""
     model = engine.model_config
-    path = model_directory(model.model, model.revision)
     return WorkerInfo(
         role=_ROLES[engine.kv_transfer_config.kv_role],
         target="",
         model=model.served_model_name or model.model,
-        model_dir=str(path),
+        model_dir=str(model_dir),
         context=model.max_model_len,
-        layout=parts.layout(layout),
-        fingerprint=_fingerprint(path, model, layout, getattr(layer, "isa", ""), parts, groups),
+        layout=layout,
+        fingerprint=fingerprint,
     )
 
 
-def _fingerprint(
-    path: Path, model: Any, layout: Layout, packing: str, parts: Parts, groups: Sequence[Collection[str]]
-) -> Fingerprint:
-    """Of the files in ``path`` as vLLM's configuration ``model`` has them computed, its layers in ``groups``.
+def _find_worker() -> Any:
+    from vllm.v1.worker.worker_base import WorkerBase
 
-    ``packing``: how its kernels for this machine's processor pack keys.
-    """
-    plain = fingerprint(path, model.dtype)
-    packed = f"{plain.dtype}, vLLM's, {packing or 'plain'}, {layout.block_tokens} tokens a block"
-    rope = rope_of(model.hf_text_config.to_dict())
-    if "longrope" in rope:  # its factors depend on how long a sequence may be
-        rope += f", {model.max_model_len} tokens at most"
-    heads = layout.held_heads
-    if parts.is_cut:  # whoever asks says which it wants
-        packed += f", {layout.total_heads} heads in {parts.ranks * parts.own} parts"
-    elif len(heads) < layout.total_heads:  # the same tokens have other bytes at other ranks
-        packed += f", heads {heads.start} to {heads.stop - 1} of {layout.total_heads}"
-    if len(groups) > 1:  # a block has other layers in each
-        packed += f", layers in {len(groups)} groups ({_digest([*map(sorted, groups)])})"
-    if model.hf_overrides:
-        packed += f", {_digest(model.hf_overrides)} overrides the model's own"
-    return Fingerprint(plain.model, plain.revision, packed, model.quantization or plain.quantization, rope, plain.adapter)
-
-
-def _digest(value: object) -> str:
-    return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
+    return find_caller(WorkerBase)

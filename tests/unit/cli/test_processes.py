@@ -67,7 +67,7 @@ def test_a_router_over_the_vllms_it_starts(monkeypatch: pytest.MonkeyPatch) -> N
 def test_vllms_of_up_have_stores_only_if_they_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.cli.vllm_cluster.find_spec", lambda name: name)
     config = UpConfig(prefill=2, disk_dir=Path("/d"), object_url="s3://b")
-    with pytest.raises(ConfigError, match=r"no use for --disk-dir, --object-url:.*--store-bytes"):
+    with pytest.raises(ConfigError, match=r"cannot use --disk-dir, --object-url:.*--store-bytes"):
         vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)
     specs = {
         spec.name: spec.arguments

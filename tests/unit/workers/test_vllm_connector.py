@@ -16,12 +16,12 @@ from kvferry.errors import ConfigError, InvalidRequestError, LayoutMismatchError
 from kvferry.handoff import PagesReady
 from kvferry.layout import Axis, DType
 from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.identity.checkpoints import model_directory
 from kvferry.workers.vllm.orders import Prompt, digest_of
 from kvferry.workers.vllm.outgoing import Outgoing, Ring
 from kvferry.workers.vllm.params import Source, name_for_others, source_of, told_by
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.views import View, layout_of
-from kvferry.workers.vllm.worker_side import model_directory
 
 R, OTHER, NAME = RequestId("r"), RequestId("other"), RequestId("what peers say")
 LAYERS, SIZE = 3, 4
@@ -116,7 +116,7 @@ def test_a_prompt_is_handed_over_once() -> None:
 def test_a_prompt_of_other_tokens_is_not_handed_over() -> None:
     outgoing = Outgoing([LAYERS], SIZE)
     outgoing.begin([Prompt(R, NAME, ((BlockId(5),),), digest_of([1, 2, 3]))])
-    with pytest.raises(ProtocolError, match="other tokens"):
+    with pytest.raises(ProtocolError, match="different token IDs"):
         outgoing.open(NAME, 1, 0, 1, digest=digest_of([1, 2, 4]))
     assert outgoing.open(NAME, 1, 0, 1, digest=digest_of([1, 2, 3]))[0] == R
 
@@ -138,7 +138,7 @@ def test_parts_of_others_are_refused_and_a_preempted_prompt_that_was_declined_is
     prompts = [Prompt(R, NAME, ((BlockId(5),),))]
     outgoing.begin(prompts)
     for part in (-1, 2):
-        with pytest.raises(ProtocolError, match="other ranks of this engine have the heads"):
+        with pytest.raises(ProtocolError, match="heads belong to another rank"):
             outgoing.open(NAME, 1, 0, 1, part)
     outgoing.open(NAME, 1, 0, 1, 0)
     assert not outgoing.close(R), "a part is being read"

@@ -105,6 +105,6 @@ def test_a_peer_with_other_blocks_is_refused() -> None:
     outgoing = Outgoing([LAYERS] * 2, SIZE)
     outgoing.begin([Prompt(R, NAME, ((BlockId(1), BlockId(2)), (BlockId(3), BlockId(4))))])
     for there, lacks in ((1, 3), (0, 2), (0, 5)):
-        with pytest.raises(ProtocolError, match=f"{lacks} of {there + lacks} blocks are wanted, and here it has 4 in 2 groups"):
+        with pytest.raises(ProtocolError, match=f"{lacks} of {there + lacks} blocks were requested, but the prompt has 4 in 2"):
             outgoing.open(NAME, 1, there, lacks)
     assert outgoing.open(NAME, 1, 2, 2)[1] == (1, 3, 2, 4)

@@ -62,10 +62,10 @@ def test_equal_engines_hand_their_heads_over_as_one() -> None:
 
 
 def test_what_cannot_be_cut_is_refused() -> None:
-    with pytest.raises(ConfigError, match="most_ranks cannot be 3 for an engine of 2 ranks"):
+    with pytest.raises(ConfigError, match="cannot be 3 for an engine of 2 ranks"):
         parts_of(0, 2, 3)
     shape, _ = pool(2, 0)
     latent = replace(shape, kind=Kind.LATENT, tensors=1, heads=1, head_copies=2)
     for wrong in (replace(shape, order=(Axis.BLOCK, Axis.LAYER, *ORDER[2:])), replace(shape, heads=3), latent):
-        with pytest.raises(LayoutMismatchError, match="most_ranks cannot be used"):
+        with pytest.raises(LayoutMismatchError, match="cannot be used"):
             parts_of(0, 2, 4).layout(wrong)

@@ -1,0 +1,74 @@
+"""Starts ``vllm serve`` processes and reads their metrics."""
+
+import asyncio
+import contextlib
+import json
+import os
+
+import httpx
+
+from tests.fakes.cluster import eventually
+from tests.fakes.vllm import free_port
+from tests.vllm.conftest import PYTHON
+from tests.vllm.engines import ENVIRONMENT, START_SECONDS
+
+_FLAGS = (
+    *("--dtype=float32", "--enforce-eager", "--max-model-len=1024", "--max-num-seqs=8", "--max-num-batched-tokens=256"),
+    *("--block-size=32", "--num-gpu-blocks-override=256", "--host=127.0.0.1", "--served-model-name=tiny"),
+)
+_ADMIN_ROUTES = {"VLLM_SERVER_DEV_MODE": "1", "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"}
+_running = {}  # the process and log of each server, by URL
+
+
+def kvferry_of(daemon, **settings):
+    """Return the ``--kv-transfer-config`` of a vLLM whose sidecar is ``daemon``."""
+    return {
+        "kv_connector": "KvferryConnector",
+        "kv_connector_module_path": "kvferry.workers.vllm.connector",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"socket_dir": str(daemon.socket_dir), **settings},
+    }
+
+
+@contextlib.asynccontextmanager
+async def serving(model, log, transfer, *extra_flags):
+    """Start a ``vllm serve`` and yield its URL without waiting for it."""
+    port = free_port()
+    flags = (*_FLAGS, f"--port={port}", f"--kv-transfer-config={json.dumps(transfer)}", *extra_flags)
+    environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
+    command = (PYTHON, "-m", "vllm.entrypoints.cli.main", "serve", str(model), *flags)
+    with log.open("wb") as output:
+        process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output, env=environment)
+    url = f"http://127.0.0.1:{port}"
+    _running[url] = process, log
+    try:
+        yield url
+    finally:
+        del _running[url]
+        with contextlib.suppress(ProcessLookupError):
+            process.terminate()
+        await process.wait()
+
+
+async def ready(urls):
+    """Wait until all servers are healthy. Fail at once, with its log, if a vLLM exits."""
+    async with httpx.AsyncClient(trust_env=False, timeout=5) as http:
+
+        async def are_healthy():
+            for process, log in (_running[url] for url in urls if url in _running):
+                assert process.returncode is None, log.read_text()[-6000:]
+            with contextlib.suppress(httpx.HTTPError):
+                return all([(await http.get(f"{url}/health")).is_success for url in urls])
+            await asyncio.sleep(0.5)
+            return False
+
+        await eventually(are_healthy, "all servers are healthy", START_SECONDS)
+
+
+async def fetched(url, counter="external_prefix_cache_hits"):
+    """Return a counter of a server, by default the number of prompt tokens that its connector supplied."""
+    async with httpx.AsyncClient(trust_env=False, verify=False) as http:  # noqa: S501 (plain HTTP; skips loading certificates)
+        metrics = (await http.get(f"{url}/metrics")).text.splitlines()
+    [line] = [line for line in metrics if line.startswith(f"vllm:{counter}_total{{")]
+    return float(line.rpartition(" ")[2])

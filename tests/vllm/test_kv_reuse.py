@@ -1,0 +1,274 @@
+"""Real vLLM instances reuse each other's KV exactly when they would have computed the same bytes, and never across tenants.
+
+Tokens are compared with transformers. Every test also checks the connector's counters, because recomputation gives the right
+tokens even if nothing is transferred.
+"""
+
+import asyncio
+import base64
+import io
+
+import pytest
+import pytest_asyncio
+import torch
+from safetensors.torch import load_file
+
+from kvferry.workers.models import fingerprint
+from tests.integration.daemons import all_free, eventually
+from tests.vllm.conftest import PYTHON
+from tests.vllm.fleet import edited_copy, expected_tokens, make_adapter, make_prompts, start_fleet
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.vllm_ci,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+]
+
+ANNOUNCE_SECONDS = 3.0  # until the directory lists what a store has
+EMBEDDINGS = "model.embed_tokens.weight"
+
+
+@pytest_asyncio.fixture(loop_scope="module", scope="module")
+async def shared_fleet(tmp_path_factory):
+    async with start_fleet(tmp_path_factory.mktemp("fleet")) as fleet:
+        yield fleet
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def fleet(shared_fleet):
+    yield shared_fleet
+    for server in shared_fleet.pair:
+        await server.reload(shared_fleet.old)
+        await server.generate([[1]])
+        await eventually(lambda server=server: all_free(server.sidecar), "no block has leaked")
+
+
+async def assert_shares_kv(fleet, checkpoint, prompts):
+    """The pair returns the checkpoint's tokens through hand-offs: first computed, then from the store."""
+    expected = expected_tokens(checkpoint, prompts)
+    for num_fetched in (0, len(prompts)):
+        async with fleet.decode.counts(received=len(prompts), lost=0), fleet.prefill.counts(fetched=num_fetched):
+            assert await fleet.router.generate(prompts) == expected
+        for server in fleet.pair:
+            await server.reset_prefix_cache()
+
+
+async def split(prefill, decode, prompts, **fields):
+    """Send each prompt to two instances, as a router does."""
+    outputs = []
+    for prompt in prompts:
+        outputs += await decode.generate([prompt], kv_transfer_params=await prefill.prefill(prompt, **fields), **fields)
+    return outputs
+
+
+@pytest.mark.parametrize("length", [1, 31, 32, 33, 700])
+async def test_handoff_transfers_whole_prompt(fleet, length):
+    prompts = make_prompts(length, length=length)
+    async with fleet.decode.counts(received=3, lost=0):
+        assert await fleet.router.generate(prompts) == expected_tokens(fleet.old, prompts)
+    block_bytes = 32 * 3 * 2 * 2 * 32 * 4  # tokens, layers, K and V, heads, head size, float32
+    handoffs = (await fleet.prefill.sidecar.status()).handoffs[:3]
+    assert [handoff.report.bytes for handoff in handoffs] == [-(-length // 32) * block_bytes] * 3
+
+
+async def test_ordinary_engine_keeps_released_fingerprint(fleet):
+    announced = (await fleet.newcomer.store.status()).info.worker.fingerprint
+    assert announced.revision == fingerprint(fleet.new, torch.float32).revision
+    assert announced.dtype in {f"float32, vLLM's, {isa}, 32 tokens a block" for isa in ("vec", "neon")}
+    assert (announced.model, announced.quantization, announced.adapter) == ("LlamaForCausalLM", "none", "none")
+
+
+async def test_dummy_weights_are_never_shared(fleet):
+    prompts = make_prompts("dummy")
+    assert await fleet.dummy.generate(prompts) != expected_tokens(fleet.old, prompts)
+    await asyncio.sleep(ANNOUNCE_SECONDS)
+    await assert_shares_kv(fleet, fleet.old, prompts)
+    async with fleet.decode.counts(received=0, lost=3), fleet.dummy.counts(unidentified=3):
+        assert await split(fleet.dummy, fleet.decode, prompts) == expected_tokens(fleet.old, prompts)
+    async with fleet.dummy.counts(received=0, unidentified=3):
+        await split(fleet.prefill, fleet.dummy, make_prompts("to dummy"))
+    assert "--load-format dummy does not load" in fleet.dummy.log.read_text()
+
+    # RL frameworks start engines this way and then send the real weights.
+    for server in (fleet.dummy, fleet.decode):
+        await server.stream_weights(fleet.new)
+    async with fleet.decode.counts(received=3):
+        assert await split(fleet.dummy, fleet.decode, prompts) == expected_tokens(fleet.new, prompts)
+
+
+async def test_reload_weights_drops_stored_kv_and_resumes_sharing(fleet):
+    prompts = make_prompts("reload")
+    await assert_shares_kv(fleet, fleet.old, prompts)
+    for server in fleet.pair:
+        await server.reload(fleet.new)
+    await assert_shares_kv(fleet, fleet.new, prompts)
+
+
+async def test_streamed_update_drops_stored_kv_and_resumes_sharing(fleet):
+    prompts = make_prompts("stream")
+    await assert_shares_kv(fleet, fleet.old, prompts)
+    await fleet.prefill.stream_weights(fleet.old)  # an update that the decode instance misses
+    for checkpoint in (fleet.new, fleet.old):
+        await fleet.prefill.stream_weights(checkpoint)
+        await fleet.decode.stream_weights(checkpoint, reverse=True)
+        await assert_shares_kv(fleet, checkpoint, prompts)
+
+
+async def test_reloaded_engine_matches_engine_started_on_that_checkpoint(fleet):
+    prompts, others = make_prompts("newcomer"), make_prompts("newcomer's store")
+    await fleet.prefill.reload(fleet.new)
+    async with fleet.newcomer.counts(received=3):
+        assert await split(fleet.prefill, fleet.newcomer, prompts) == expected_tokens(fleet.new, prompts)
+    await fleet.prefill.generate(others)
+    await asyncio.sleep(ANNOUNCE_SECONDS)
+    async with fleet.newcomer.counts(fetched=3):
+        assert await fleet.newcomer.generate(others) == expected_tokens(fleet.new, others)
+
+
+@pytest.mark.parametrize("first", ["prefill", "decode"])
+@pytest.mark.parametrize("reset", [True, False])
+async def test_half_updated_pair_recomputes(fleet, first, reset):
+    prompts = make_prompts(f"rolling {first} {reset}")
+    await getattr(fleet, first).reload(fleet.new, reset=reset)
+    async with fleet.decode.counts(received=0, lost=3):
+        assert await split(*fleet.pair, prompts) == expected_tokens(fleet.new if first == "decode" else fleet.old, prompts)
+
+
+async def test_equal_update_counts_do_not_imply_equal_weights(fleet):
+    prompts = make_prompts("counts")
+    await fleet.prefill.stream_weights(fleet.old)
+    await fleet.decode.stream_weights(fleet.new)
+    async with fleet.decode.counts(received=0, lost=3):
+        assert await split(*fleet.pair, prompts) == expected_tokens(fleet.new, prompts)
+    assert "have different weights" in fleet.decode.log.read_text()
+
+
+async def test_kv_prefilled_before_update_is_not_handed_off_after_it(fleet):
+    prompts = make_prompts("held", count=1)
+    params = await fleet.prefill.prefill(prompts[0])
+    await fleet.prefill.reload(fleet.new, reset=False)
+    await fleet.decode.reload(fleet.new)
+    await fleet.prefill.generate([[1]])
+    async with fleet.decode.counts(received=0):
+        assert await fleet.decode.generate(prompts, kv_transfer_params=params) == expected_tokens(fleet.new, prompts)
+
+
+async def test_stale_prefix_cache_does_not_spread(fleet):
+    prompts = make_prompts("no reset")
+    await fleet.prefill.generate(prompts)
+    await fleet.prefill.reload(fleet.new, reset=False)
+    await fleet.decode.reload(fleet.new)
+    async with fleet.decode.counts(received=3):
+        assert await split(*fleet.pair, prompts) == expected_tokens(fleet.new, prompts)
+
+
+async def test_request_running_across_update_does_not_spread(fleet):
+    [prompt] = make_prompts("in flight", count=1, length=64)
+    running = asyncio.create_task(fleet.prefill.generate([prompt], max_tokens=900))
+
+    async def is_running():
+        metrics = (await fleet.prefill.http.get("/metrics")).text.splitlines()
+        return any(line.startswith("vllm:num_requests_running{") and line.endswith(" 1.0") for line in metrics)
+
+    await eventually(is_running, "running", 30)
+    await fleet.prefill.reload(fleet.new, reset=False)
+    await fleet.decode.reload(fleet.new)
+    [output] = await running
+    # Each turn extends the conversation by one block, so a hit beyond the previous turn would be a block of that request.
+    conversation = prompt + output
+    for end in range(32, 900, 32):
+        response = await fleet.prefill.complete(conversation[: end + 1], max_tokens=1)
+        assert response["usage"]["prompt_tokens_details"]["cached_tokens"] == end - 32
+    async with fleet.decode.counts(received=1):
+        assert await split(*fleet.pair, [conversation]) == expected_tokens(fleet.new, [conversation])
+
+
+async def test_edit_between_checkpoint_samples_is_seen(fleet, tmp_path):
+    prompts = [[10 + token % 20 for token in prompt] for prompt in make_prompts("edit")]
+    with edited_copy(fleet.old, tmp_path / "edited") as tensors:
+        tensors[EMBEDDINGS][10:30] *= -1
+    assert fingerprint(tmp_path / "edited", torch.float32) == fingerprint(fleet.old, torch.float32)
+    await assert_shares_kv(fleet, fleet.old, prompts)
+    for server in fleet.pair:
+        await server.reload(tmp_path / "edited")
+    await assert_shares_kv(fleet, tmp_path / "edited", prompts)
+
+
+async def test_direct_parameter_write_suspends_sharing_until_version_is_set(fleet, tmp_path):
+    prompts, name, edited = make_prompts("direct"), "model.layers.0.input_layernorm.weight", tmp_path / "edited"
+    with edited_copy(fleet.old, edited) as tensors:
+        tensors[name] *= -1
+    await assert_shares_kv(fleet, fleet.old, prompts)
+    for server in fleet.pair:
+        await server.rpc("overwrite_parameter", file=str(edited / "model.safetensors"), name=name)
+        await server.reset_prefix_cache()
+    async with fleet.decode.counts(received=0), fleet.prefill.counts(fetched=0):
+        assert await split(*fleet.pair, prompts) == expected_tokens(edited, prompts)
+    for server in fleet.pair:
+        await server.rpc("kvferry_set_weight_version", version="run-7/step-1")
+        await server.reset_prefix_cache()
+    await assert_shares_kv(fleet, edited, prompts)
+
+
+async def test_external_reset_keeps_store_in_use(fleet):
+    await fleet.prefill.reset_prefix_cache("?reset_external=true")
+    await assert_shares_kv(fleet, fleet.old, make_prompts("external"))
+
+
+async def test_lora_handoff_requires_equal_adapter_content(fleet, tmp_path):
+    prompts = make_prompts("lora")
+
+    async def load(server, directory, seed):
+        merged = make_adapter(fleet.old, tmp_path / directory, seed)
+        await server.post("/v1/load_lora_adapter", lora_name="tuned", lora_path=str(tmp_path / directory))
+        await server.generate([[1]], model="tuned")
+        return merged
+
+    await load(fleet.prefill, "p", seed=1)
+    expected = expected_tokens(await load(fleet.decode, "d", seed=2), prompts)
+    async with fleet.decode.counts(received=0, lost=4):
+        assert await split(*fleet.pair, prompts, model="tuned") == expected
+        params = await fleet.prefill.prefill(prompts[0], model="tuned")
+        assert await fleet.decode.generate(prompts[:1], kv_transfer_params=params) == expected_tokens(fleet.old, prompts[:1])
+
+    # The same name and path get the decode instance's weights, while vLLM still caches KV of the old ones.
+    await fleet.prefill.post("/v1/unload_lora_adapter", lora_name="tuned")
+    await load(fleet.prefill, "p", seed=2)
+    await fleet.decode.reset_prefix_cache()
+    async with fleet.decode.counts(received=3, lost=0):
+        assert await split(*fleet.pair, prompts, model="tuned") == expected
+
+
+async def test_embeddings_handoff_requires_equal_embeddings(fleet):
+    def embed(prompt):
+        buffer = io.BytesIO()
+        torch.save(load_file(fleet.old / "model.safetensors")[EMBEDDINGS][prompt], buffer)
+        return base64.b64encode(buffer.getvalue()).decode()
+
+    first, second = make_prompts("embeddings", count=2)
+    for prompt, num_received in ((second, 0), (first, 1)):
+        params = await fleet.prefill.prefill(None, prompt_embeds=embed(first))
+        async with fleet.decode.counts(received=num_received):
+            output = await fleet.decode.generate([None], prompt_embeds=embed(prompt), kv_transfer_params=params)
+            assert output == expected_tokens(fleet.old, [prompt])
+
+
+@pytest.mark.parametrize("way", ["header", "cache_salt"])
+async def test_tenants_share_no_cache(fleet, way):
+    [prompt] = make_prompts(f"tenants {way}", count=1)
+
+    async def cached_tokens(tenant):
+        fields = {"headers": {"x-kvferry-namespace": tenant}} if way == "header" else {"cache_salt": tenant}
+        async with fleet.decode.counts(received=1), fleet.prefill.counts(fetched=0):
+            response = await fleet.router.complete(prompt, **fields)
+        handoff = (await fleet.prefill.sidecar.status()).handoffs[0]
+        return response["usage"]["prompt_tokens_details"]["cached_tokens"], handoff.report.bytes
+
+    cold = await cached_tokens("acme")
+    assert cold[0] == 0
+    assert (await cached_tokens("acme"))[1] == cold[1] / 7, "six of seven blocks are cached for the same tenant"
+    before = await fleet.prefill.read_counter("prefix_cache_hits")
+    assert await cached_tokens("globex") == cold
+    assert await fleet.prefill.read_counter("prefix_cache_hits") == before

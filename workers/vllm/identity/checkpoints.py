@@ -1,0 +1,117 @@
+"""Finds the checkpoint files behind a vLLM model and derives weight identities from them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from safetensors import safe_open
+
+from kvferry.errors import ModelFilesError
+from kvferry.keys import Fingerprint
+from kvferry.workers import hub
+from kvferry.workers.models import config_fingerprint, fingerprint, weight_files
+from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, unknown
+
+__all__ = ["Checkpoints", "model_directory"]
+
+# The values of --load-format that read the safetensors files in the model directory.
+_FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
+
+
+def model_directory(name: str, revision: str | None) -> Path:
+    """Return the directory of a model that vLLM has loaded. ``name`` is a path or a name on the Hugging Face Hub.
+
+    Raises:
+        ModelFilesError: There is no such directory, and the hub's cache does not have the model.
+    """
+    found = Path(name) if Path(name).is_dir() else hub.cached(name, revision, ("config.json",))
+    if found is None:
+        raise ModelFilesError(f"the files of {name} are not found", why="no such directory, and not in the hub's cache (HF_HOME)")
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class _Checkpoint:
+    """A checkpoint on disk. ``files`` has the real path, size and modification time in nanoseconds of each shard."""
+
+    config: Fingerprint
+    revision: str
+    tensor_names: frozenset[str]
+    files: tuple[tuple[Path, int, int], ...]
+
+
+class Checkpoints:
+    """The checkpoints that one engine loads, at start and through ``reload_weights``. ``engine`` is its ``VllmConfig``.
+
+    Attributes:
+        config: The fingerprint of the model's config.json alone.
+        initial: The identity of the weights that the engine loaded at start.
+        initial_revision: The revision of the files in the model directory, whether or not the engine loaded them.
+        tensor_names: The tensors in those files.
+
+    Raises:
+        ModelFilesError: The model has no config.json.
+    """
+
+    def __init__(self, engine: Any) -> None:
+        self._engine = engine
+        self._loaded: dict[str, _Checkpoint] = {}  # by revision
+        model = engine.model_config
+        self.directory = model_directory(model.model, model.revision)
+        self.config = config_fingerprint(self.directory, model.dtype)
+        self.initial_revision = self.config.revision
+        self.tensor_names: frozenset[str] = frozenset()
+        try:
+            checkpoint = self._read()
+        except (ModelFilesError, OSError) as error:
+            self.initial = self._check_loader() or unknown(str(error))
+        else:
+            self.initial_revision, self.tensor_names = checkpoint.revision, checkpoint.tensor_names
+            self._loaded[checkpoint.revision] = checkpoint
+            self.initial = self._check_loader() or WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
+
+    def identify_reload(self, started_ns: int) -> WeightIdentity | None:
+        """Return the identity that a restart on the just reloaded checkpoint would have.
+
+        Returns None if the files do not identify the weights: they have another config.json, lack tensors, were written after the
+        reload began at ``started_ns``, or differ from files loaded earlier whose sampled revision is the same.
+        """
+        try:
+            checkpoint = self._read()
+        except (ModelFilesError, OSError):
+            return None
+        if self._check_loader() or checkpoint.config != self.config:
+            return None
+        if not self.tensor_names or not self.tensor_names <= checkpoint.tensor_names:
+            return None
+        if any(modified_ns > started_ns for _, _, modified_ns in checkpoint.files):
+            return None
+        if self._loaded.setdefault(checkpoint.revision, checkpoint) != checkpoint:
+            return None
+        return WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
+
+    def _check_loader(self) -> WeightIdentity | None:
+        """Return an unknown identity if vLLM takes its weights from somewhere other than the model directory."""
+        load_format = self._engine.load_config.load_format
+        if load_format not in _FILE_FORMATS:
+            return unknown(f"--load-format {load_format} does not load the model's safetensors files")
+        if self._engine.model_config.model_weights:
+            return unknown("the weights are not loaded from the model directory")
+        return None
+
+    def _read(self) -> _Checkpoint:
+        model = self._engine.model_config
+        path = model_directory(model.model, model.revision)
+        revision = fingerprint(path, model.dtype).revision
+        names: set[str] = set()
+        files = []
+        for shard in weight_files(path):
+            with safe_open(shard, framework="numpy") as file:
+                names.update(file.keys())
+            status = shard.stat()
+            files.append((shard.resolve(), status.st_size, status.st_mtime_ns))
+        # Each training step may bring a checkpoint, so equal name sets are shared.
+        tensor_names = self.tensor_names if names == self.tensor_names else frozenset(names)
+        return _Checkpoint(config_fingerprint(path, model.dtype), revision, tensor_names, tuple(files))

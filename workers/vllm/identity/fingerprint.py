@@ -1,0 +1,99 @@
+"""Builds the fingerprint of a vLLM rank from its configuration.
+
+The English strings here are stored data: they enter block keys, disk headers and object names. Never reword them, and add a
+setting only when it differs from its default, so that ordinary configurations keep their keys.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from kvferry.keys import Fingerprint
+from kvferry.layout import Layout
+from kvferry.workers.models import rope_of
+from kvferry.workers.vllm.parts import Parts
+
+__all__ = ["build_fingerprint"]
+
+# Attention backends whose bytes the layout describes, with the CPU kernels' packing. Any other may arrange a page in its own way
+# behind the same shape and strides, as ROCM_ATTN does.
+_PLAIN_BACKENDS = frozenset(
+    {"CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
+    | {"AMX_MLA", "CPU_MLA", "CUTLASS_MLA", "FLASH_ATTN_MLA", "FLASHINFER_MLA", "FLASHMLA", "TRITON_MLA"}
+)
+
+
+def build_fingerprint(
+    base: Fingerprint,
+    engine: Any,
+    layout: Layout,
+    layers: Sequence[Any],
+    parts: Parts = Parts(),  # noqa: B008 (frozen)
+    groups: Sequence[Collection[str]] = (),
+) -> Fingerprint:
+    """Extend ``base``, the fingerprint of the model's files, by the vLLM settings that change KV bytes.
+
+    Args:
+        engine: The ``VllmConfig``.
+        layout: The layout of this rank's KV cache.
+        layers: vLLM's attention layers.
+        parts: The KV head shards in which this rank transfers its cache.
+        groups: The layer names of each KV cache group.
+    """
+    model = engine.model_config
+    rope = rope_of(model.hf_text_config.to_dict())
+    if "longrope" in rope:  # its factors depend on the maximum sequence length
+        rope += f", {model.max_model_len} tokens at most"
+    traits = (base.dtype, "vLLM's", *_page_traits(layout, layers, parts, groups), *_setting_traits(base, engine, layers))
+    return replace(base, dtype=", ".join(traits), quantization=_quantization(base, model), rope=rope)
+
+
+def _page_traits(layout: Layout, layers: Sequence[Any], parts: Parts, groups: Sequence[Collection[str]]) -> Iterator[str]:
+    yield getattr(layers[0], "isa", "") or "plain"  # how the CPU kernels pack keys
+    yield f"{layout.block_tokens} tokens a block"
+    heads = layout.held_heads
+    if parts.is_cut:  # each hand-off names the shard that it wants
+        yield f"{layout.total_heads} heads in {parts.ranks * parts.own} parts"
+    elif len(heads) < layout.total_heads:  # the same tokens have different bytes on other ranks
+        yield f"heads {heads.start} to {heads.stop - 1} of {layout.total_heads}"
+    if len(groups) > 1:  # a block holds different layers in each group
+        yield f"layers in {len(groups)} groups ({_digest([*map(sorted, groups)])})"
+
+
+def _setting_traits(base: Fingerprint, engine: Any, layers: Sequence[Any]) -> Iterator[str]:
+    model, cache = engine.model_config, engine.cache_config
+    if model.hf_overrides:
+        yield f"{_digest(model.hf_overrides)} overrides the model's own"
+    if cache.cache_dtype not in ("auto", base.dtype):
+        yield f"--kv-cache-dtype {cache.cache_dtype}"
+        if cache.kv_cache_dtype_skip_layers:
+            yield f"--kv-cache-dtype-skip-layers {' '.join(sorted(cache.kv_cache_dtype_skip_layers))}"
+    backends = list(dict.fromkeys(layer.get_attn_backend().get_name() for layer in layers))
+    if not _PLAIN_BACKENDS.issuperset(backends):
+        yield f"--attention-backend {' '.join(backends)}"
+    if model.hf_config_path:
+        config = {key: value for key, value in model.hf_config.to_dict().items() if not key.startswith("_")}
+        yield f"--hf-config-path {_digest(json.dumps(config, sort_keys=True, default=str))}"
+    if model.model_class_overrides:
+        yield f"--model-class-overrides {_digest(sorted(model.model_class_overrides.items()))}"
+    if engine.attention_config.use_non_causal:
+        yield "non-causal attention"
+
+
+def _quantization(base: Fingerprint, model: Any) -> str:
+    scheme: str = model.quantization or base.quantization
+    if model.quantization_config is None:
+        return scheme
+    from vllm.config.quantization import resolve_quantization_config
+
+    if model.quantization_config == resolve_quantization_config(model.quantization, None):  # implied by the scheme's name
+        return scheme
+    return f"{scheme}, --quantization-config {_digest(model.quantization_config)}"
+
+
+def _digest(value: object) -> str:
+    return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()

@@ -1,0 +1,234 @@
+"""Follows the weights that one vLLM worker has loaded.
+
+vLLM does not tell connectors about weight updates, so the watcher intercepts the worker's update methods and the model's
+``load_weights``. It checksums tensors on their way in, where they are not yet sharded or packed for a kernel: the result is the
+same for any tensor-parallel size, and covers weights that cannot be read back afterwards.
+
+Code that writes to parameters directly is detected by checksumming the parameters again after a prefix cache reset and after any
+worker call that can run such code. The weights are then unknown until the operator names them or a complete update follows.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from kvferry.workers.vllm.identity.adapters import Adapters
+from kvferry.workers.vllm.identity.checkpoints import Checkpoints
+from kvferry.workers.vllm.identity.checksums import is_readable, tensor_checksum
+from kvferry.workers.vllm.identity.digest import hash_values
+from kvferry.workers.vllm.identity.hooks import intercept
+from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
+from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, unknown
+from kvferry.workers.vllm.settings import parse_weight_version
+
+__all__ = ["WeightWatcher"]
+
+
+# The weight transfer backends that pass every tensor through the model's load_weights.
+_OBSERVABLE_BACKENDS = frozenset({"ipc", "nccl", "sparse_nccl"})
+_MAY_WRITE_PARAMETERS = ("apply_model", "reset_weights")
+
+
+class WeightWatcher:
+    """Tracks the weight identity of ``worker``, vLLM's worker for one rank. It runs on the worker's main thread.
+
+    Args:
+        version: The operator's name for the weights loaded at start, if any.
+
+    Attributes:
+        report: The rank's state as of the latest :meth:`refresh`.
+        revision: The fingerprint revision that goes with it.
+        adapters: The rank's LoRA adapters, or None if LoRA is disabled.
+    """
+
+    def __init__(self, worker: Any, rank: int, version: str = "") -> None:
+        self._engine = worker.vllm_config
+        self._model = worker.get_model()
+        self.checkpoints = Checkpoints(self._engine)
+        identity = WeightIdentity(Origin.VERSION, version) if version else self.checkpoints.initial
+        parameters = [name.replace(".base_layer.", ".") for name, _ in self._model.named_parameters()]
+        self._history = WeightHistory(identity, self.checkpoints.tensor_names, parameters)
+        self._update = Update()
+        self._in_session = False  # between start_weight_update and finish_weight_update
+        self._is_asleep = False
+        self._may_have_changed = False
+        self._baseline: str | None = None  # checksum of the parameters; None after an observed change
+        self._num_adapter_swaps = 0
+        self._is_reported = True
+        self.revision = self.checkpoints.initial_revision
+        self._publish(WeightReport(rank, identity))
+        self.adapters = Adapters(worker.model_runner.lora_manager, self._count_swap) if self._engine.lora_config else None
+        self._install(worker)
+
+    def start(self) -> WeightReport:
+        """Take the first checksum of the parameters, after vLLM's warm-up, and return the initial report."""
+        self._baseline = self._checksum_parameters()
+        return self.report
+
+    def refresh(self, view: WeightView) -> bool:
+        """Bring :attr:`report` up to date before a step, and return whether the scheduler planned the step with it."""
+        rank = self.report.rank
+        if self._may_have_changed or view.num_checks > self.report.num_checks:
+            self._may_have_changed = self._is_reported = False
+            sequence = self.report.sequence + 1
+            self._publish(WeightReport(rank, self._identify(), sequence, view.num_checks, self._num_adapter_swaps))
+        return rank < len(view.sequences) and view.sequences[rank] == self.report.sequence
+
+    def take_reports(self) -> tuple[WeightReport, ...]:
+        """Return the report that the scheduler has not received yet, if there is one."""
+        reports = () if self._is_reported else (self.report,)
+        self._is_reported = True
+        return reports
+
+    def set_version(self, version: object) -> None:
+        """Name the weights that are loaded now. Operators call this as the worker RPC ``kvferry_set_weight_version``."""
+        self._replace_identity(WeightIdentity(Origin.VERSION, parse_weight_version(version)))
+        self._baseline = self._checksum_parameters()
+
+    def _publish(self, report: WeightReport) -> None:
+        self.report = report
+        if report.identity.origin is Origin.CHECKPOINT:
+            self.revision = report.identity.value
+        elif report.identity.origin is not Origin.UNKNOWN:  # the checkpoint that the engine started from no longer matters
+            self.revision = self.checkpoints.config.revision
+
+    def _identify(self) -> WeightIdentity:
+        if self._in_session:
+            return unknown("a weight update has started and not finished")
+        self._commit()
+        before, self._baseline = self._baseline, self._checksum_parameters()
+        if before not in (None, self._baseline):
+            self._history.reset(unknown("the model's parameters were modified directly"))
+        return self._history.identity
+
+    def _checksum_parameters(self) -> str | None:
+        if self._is_asleep:  # their device memory is unmapped, and reading it would crash the worker
+            return self._baseline
+        moves_experts = self._engine.parallel_config.enable_eplb  # load balancing rearranges equal weights
+        tensors = [tensor.data for name, tensor in self._model.named_parameters() if not (moves_experts and ".experts." in name)]
+        return hash_values(*(tensor_checksum(tensor) for tensor in tensors if is_readable(tensor)))
+
+    def _commit(self) -> None:
+        update, self._update = self._update, Update()
+        self._history.apply(update)
+
+    def _replace_identity(self, identity: WeightIdentity) -> None:
+        self._update = Update()
+        self._history.reset(identity)
+        self._may_have_changed, self._baseline = True, None
+
+    def _count_swap(self) -> None:
+        self._num_adapter_swaps += 1
+        self._may_have_changed = True
+
+    # --- intercepted calls --------------------------------------------------------------------------------------------
+
+    def _install(self, worker: Any) -> None:
+        handlers: dict[str, Callable[..., Any]] = {
+            **dict.fromkeys((*_MAY_WRITE_PARAMETERS, *_extension_methods(self._engine)), self._run_unobserved),
+            "sleep": self._sleep,
+            "wake_up": self._wake_up,
+            "reload_weights": self._reload,
+            "start_weight_update": self._start_session,
+            "finish_weight_update": self._finish_session,
+        }
+        for method, handler in handlers.items():
+            if hasattr(worker, method):
+                intercept(worker, method, handler)
+        intercept(self._model, "load_weights", self._load)
+        worker.kvferry_set_weight_version = self.set_version
+
+    @contextmanager
+    def _changing_weights(self) -> Iterator[None]:
+        self._may_have_changed, self._baseline = True, None
+        try:
+            yield
+        except BaseException:
+            self._replace_identity(unknown("a weight update failed"))
+            raise
+
+    def _end_update(self) -> None:
+        """Settle the identity and baseline now, so that a direct write before the next step is still detected."""
+        self._commit()
+        self._baseline = self._checksum_parameters()
+
+    def _run_unobserved(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._may_have_changed = True
+        return method(*args, **kwargs)
+
+    def _sleep(self, sleep: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        self._is_asleep = True
+        sleep(*args, **kwargs)
+
+    def _wake_up(self, wake_up: Callable[..., None], tags: list[str] | None = None) -> None:
+        wake_up(tags)
+        if tags is None or "weights" in tags:
+            self._is_asleep, self._may_have_changed = False, True
+
+    def _reload(
+        self,
+        reload: Callable[..., None],
+        weights_iterator: Any = None,
+        weights_path: Any = None,
+        is_checkpoint_format: Any = True,
+    ) -> None:
+        self._identify()  # a partial update builds on the current identity
+        started_ns = time.time_ns()
+        with self._changing_weights():
+            reload(weights_iterator=weights_iterator, weights_path=weights_path, is_checkpoint_format=is_checkpoint_format)
+        if not is_checkpoint_format:
+            self._replace_identity(unknown("the weights were reloaded in kernel format"))
+        elif weights_iterator is None and (identity := self.checkpoints.identify_reload(started_ns)):
+            self._replace_identity(identity)
+        self._in_session = False  # a reload is how operators recover from an abandoned session
+        self._end_update()
+
+    def _start_session(self, start: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        self._identify()
+        self._may_have_changed = True
+        start(*args, **kwargs)
+        backend = self._engine.weight_transfer_config.backend
+        if self._in_session:
+            self._replace_identity(unknown("a weight update failed"))
+        elif backend not in _OBSERVABLE_BACKENDS:
+            self._replace_identity(unknown(f"the weight transfer backend {backend} may write to parameters directly"))
+        self._in_session = True
+
+    def _finish_session(self, finish: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        if not self._in_session:  # an update of the draft model, whose weights do not affect the output
+            finish(*args, **kwargs)
+            return
+        with self._changing_weights():
+            finish(*args, **kwargs)
+        self._in_session = False
+        self._end_update()
+
+    def _load(self, load: Callable[..., Any], /, weights: Iterable[tuple[str, torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
+        with self._changing_weights():
+            recorded = map(self._record, weights)
+            loaded = load(list(recorded) if isinstance(weights, list | tuple) else recorded, *args, **kwargs)
+        self._update.parameters.update(loaded or ())
+        return loaded
+
+    def _record(self, weight: tuple[str, torch.Tensor]) -> tuple[str, torch.Tensor]:
+        name, tensor = weight[:2]
+        if is_readable(tensor):
+            # vLLM's sparse updates mark unchanged elements with NaN.
+            self._update.add(name, tensor_checksum(tensor), is_patch=tensor.is_floating_point() and bool(tensor.isnan().any()))
+        else:
+            self._replace_identity(unknown(f"the weights were loaded from a {type(tensor).__name__}, which cannot be read"))
+        return weight
+
+
+def _extension_methods(engine: Any) -> list[str]:
+    """Return the RPCs that ``--worker-extension-cls`` adds to the worker."""
+    name = engine.parallel_config.worker_extension_cls
+    members = inspect.getmembers(pkgutil.resolve_name(name), inspect.isfunction) if name else []
+    return [method for method, _ in members if not method.startswith("_")]

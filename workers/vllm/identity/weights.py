@@ -1,0 +1,130 @@
+"""The identity of an engine's weights, and how an update changes it. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from kvferry.workers.vllm.identity.digest import hash_values
+
+__all__ = ["Origin", "Update", "WeightHistory", "WeightIdentity", "unknown"]
+
+
+class Origin(StrEnum):
+    """What a weight identity is derived from."""
+
+    CHECKPOINT = "checkpoint"
+    TENSORS = "tensors"
+    VERSION = "version"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class WeightIdentity:
+    """Names a set of weights in the same way on every engine that holds it.
+
+    Attributes:
+        value: The checkpoint's revision, the digest of the loaded tensors, the operator's version, or why none of them is known.
+    """
+
+    origin: Origin
+    value: str
+
+    def __str__(self) -> str:
+        return f"{self.origin}: {self.value}"
+
+    @property
+    def salt(self) -> str | None:
+        """The text that enters block keys and hand-off digests, or None if the weights are unknown.
+
+        It is empty for a checkpoint, whose revision is in the fingerprint already.
+        """
+        if self.origin is Origin.UNKNOWN:
+            return None
+        return "" if self.origin is Origin.CHECKPOINT else f"{self.origin}:{self.value}"
+
+
+def unknown(reason: str) -> WeightIdentity:
+    """Return the identity of weights whose KV must not be shared."""
+    return WeightIdentity(Origin.UNKNOWN, reason)
+
+
+@dataclass(slots=True)
+class Update:
+    """The tensors that passed through the model's ``load_weights`` in one weight update.
+
+    Attributes:
+        checksums: The checksum of each tensor, by its name in the checkpoint.
+        patched: Tensors that were only partly written, so that their content also depends on the previous weights.
+        parameters: The model parameters that ``load_weights`` reported as loaded.
+    """
+
+    checksums: dict[str, str] = field(default_factory=dict)
+    patched: set[str] = field(default_factory=set)
+    parameters: set[str] = field(default_factory=set)
+
+    def add(self, name: str, checksum: str, *, is_patch: bool = False) -> None:
+        """Record a loaded tensor."""
+        if is_patch:
+            self.checksums[name] = hash_values(self.checksums.get(name), checksum)
+            self.patched.add(name)
+        else:
+            self.checksums[name] = checksum
+            self.patched.discard(name)
+
+
+class WeightHistory:
+    """Derives the current weight identity of one rank from the updates that it has loaded.
+
+    Args:
+        identity: The identity of the weights loaded at start.
+        tensor_names: All tensor names of the model's checkpoint; empty if it has no readable checkpoint.
+        parameter_names: All parameter names of the model.
+    """
+
+    def __init__(self, identity: WeightIdentity, tensor_names: Collection[str], parameter_names: Collection[str]) -> None:
+        self._tensor_names = frozenset(tensor_names)
+        self._parameter_names = frozenset(parameter_names)
+        self.reset(identity)
+
+    def reset(self, identity: WeightIdentity) -> None:
+        """Set the identity and forget earlier updates."""
+        self.identity = identity
+        self._base = identity  # before the latest partial update
+        self._overlaid: set[str] = set()  # the tensors of that update
+
+    def apply(self, update: Update) -> None:
+        """Change the identity by a finished update. The order and chunking of its tensors do not matter.
+
+        A complete update determines the identity alone. A partial one is combined with the previous identity, skipping a
+        preceding partial update that it overwrites, so that an engine that missed some training steps catches up.
+        """
+        if not update.checksums:
+            return
+        content = sorted(update.checksums.items())
+        written = update.checksums.keys() - update.patched
+        if self._is_complete(update):
+            self.reset(WeightIdentity(Origin.TENSORS, hash_values(content)))
+        elif self.identity.origin is not Origin.UNKNOWN:
+            if not self._overlaid <= written:
+                self._base = self.identity
+            self._overlaid = set(update.checksums)
+            self.identity = WeightIdentity(Origin.TENSORS, hash_values(str(self._base), content))
+
+    def _is_complete(self, update: Update) -> bool:
+        if update.patched:
+            return False
+        missing = self._tensor_names - update.checksums.keys()
+        if self._tensor_names and not missing:
+            return True
+        # Checkpoints also hold tensors that the model ignores, such as draft layers. But a fused parameter counts as
+        # loaded after any one of its shards, so no weight may be missing from a layer that the update touches.
+        has_gaps = _layers(name for name in missing if not name.endswith("inv_freq")) & _layers(update.checksums)
+        return self._parameter_names <= update.parameters and not has_gaps
+
+
+def _layers(tensor_names: Iterable[str]) -> set[str]:
+    """Return the numbered layers that the tensors belong to, such as ``model.layers.3.``."""
+    return {match[0] for name in tensor_names if (match := re.match(r".*?\.\d+\.", name))}
