@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvferry import __version__
-from kvferry.cli.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
 from kvferry.errors import KvferryError
+from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
 from kvferry.options import parse
 from kvferry.redact import redact
 

@@ -1,99 +1,78 @@
-"""``kvferry bench WHAT``: what can be measured, each with its flags."""
+"""``kvferry bench``: selects a benchmark from ``kvferry.bench``, parses its options and runs it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import importlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvferry.cli.bench.options import (
-    BenchConfig,
-    BenchDirectoryConfig,
-    BenchDiskConfig,
-    BenchEvictionConfig,
-    BenchReuseConfig,
-    BenchVllmConfig,
-)
+from kvferry.bench.directory.config import BenchDirectoryConfig
+from kvferry.bench.disk.config import BenchDiskConfig
+from kvferry.bench.eviction.config import BenchEvictionConfig
+from kvferry.bench.reuse.config import BenchReuseConfig
+from kvferry.bench.transfer.config import BenchConfig
+from kvferry.bench.vllm.config import BenchVllmConfig
+from kvferry.config import Common
+from kvferry.errors import ConfigError
 from kvferry.options import parse
+from kvferry.redact import redact
+from kvferry.values import parse_choice
 
 __all__ = ["run"]
 
 
-def run(arguments: Sequence[str]) -> int:
-    """What ``kvferry bench`` is given. Without a name it measures transfers."""
-    if arguments and arguments[0] in ("-h", "--help"):
-        print(_usage())
-        return 0
-    if arguments and arguments[0] in _BENCHES:
-        return _BENCHES[arguments[0]].run(arguments[1:])
-    return _transfer(arguments)
-
-
-def _usage() -> str:
-    width = max(map(len, _BENCHES))
-    lines = [f"  {name:<{width}}  {bench.summary}" for name, bench in _BENCHES.items()]
-    return "\n".join(["usage: kvferry bench WHAT [--flags]", "", *lines, "", "`kvferry bench WHAT --help` tells the flags."])
-
-
-def _transfer(arguments: Sequence[str]) -> int:
-    from kvferry.cli.bench.command import run as measure
-
-    return measure(
-        parse(BenchConfig, arguments, prog="kvferry bench transfer", examples="example: kvferry bench transfer --json")
-    )
-
-
-def _reuse(arguments: Sequence[str]) -> int:
-    from kvferry.cli.bench.reuse import run as measure
-
-    return measure(parse(BenchReuseConfig, arguments, prog="kvferry bench reuse", examples=_REUSE_EXAMPLES))
-
-
-def _directory(arguments: Sequence[str]) -> int:
-    from kvferry.cli.bench.directories import run as measure
-
-    examples = "example: kvferry bench directory --against redis --json"
-    return measure(parse(BenchDirectoryConfig, arguments, prog="kvferry bench directory", examples=examples))
-
-
-def _disk(arguments: Sequence[str]) -> int:
-    from kvferry.cli.bench.disks import run as measure
-
-    examples = "example: kvferry bench disk --disk-dir /var/tmp --json"
-    return measure(parse(BenchDiskConfig, arguments, prog="kvferry bench disk", examples=examples))
-
-
-def _eviction(arguments: Sequence[str]) -> int:
-    from kvferry.cli.bench.eviction import run as measure
-
-    examples = "example: kvferry bench eviction --trace conversation_trace.jsonl --blocks 1000,10000"
-    return measure(parse(BenchEvictionConfig, arguments, prog="kvferry bench eviction", examples=examples))
-
-
-def _vllm(arguments: Sequence[str]) -> int:
-    from kvferry.cli.bench.vllms import run as measure
-
-    return measure(parse(BenchVllmConfig, arguments, prog="kvferry bench vllm", examples=_VLLM_EXAMPLES))
-
-
 @dataclass(frozen=True, slots=True)
-class _Bench:
+class _Benchmark:
+    """A benchmark's one-line summary, its config class, and example arguments for its help."""
+
     summary: str
-    run: Callable[[Sequence[str]], int]
+    config: type[Common]
+    examples: tuple[str, ...]
 
-
-_REUSE_EXAMPLES = """examples:
-  kvferry bench reuse
-  kvferry bench reuse --tokens 256,2048 --path tcp --json"""
-
-_VLLM_EXAMPLES = """examples:
-  kvferry bench vllm --model ~/models/my-llama --pool-bytes 2GiB
-  kvferry bench vllm --model ~/models/my-llama --against nixl,kvferry --input-tokens 3000 --json"""
 
 _BENCHES = {
-    "transfer": _Bench("pages between two processes of this machine, beside other libraries", _transfer),
-    "reuse": _Bench("the second turn of a chat, with and without blocks that a neighbour has", _reuse),
-    "directory": _Bench("finding who stores a prompt among a million blocks", _directory),
-    "disk": _Bench("blocks on a disk, beside the disk's own speed", _disk),
-    "eviction": _Bench("what eviction policies find again of a recorded load", _eviction),
-    "vllm": _Bench("vLLMs that share their work, beside one alone and beside vLLM's own connector", _vllm),
+    "transfer": _Benchmark(
+        "Page transfer throughput and latency (the default).",
+        BenchConfig,
+        ("--peer nixl,mooncake --baseline --plot throughput.svg", "--paths rdma --perftest --json"),
+    ),
+    "reuse": _Benchmark("TTFT with and without a prefix read from a peer.", BenchReuseConfig, ("--tokens 256,2048 --path tcp",)),
+    "directory": _Benchmark("Lookup latency and memory of the placement directory.", BenchDirectoryConfig, ("--against redis",)),
+    "disk": _Benchmark("Disk tier throughput, compared with raw I/O.", BenchDiskConfig, ("--disk-dir /var/tmp",)),
+    "eviction": _Benchmark(
+        "Hit ratios of the eviction policies on a trace.", BenchEvictionConfig, ("--trace trace.jsonl.gz --blocks 1000,10000",)
+    ),
+    "vllm": _Benchmark(
+        "Serving latency of vLLM with different KV connectors.",
+        BenchVllmConfig,
+        ("--model ~/models/my-llama --pool-bytes 2GiB", "--against nixl,kvferry,kvferry-split --input-tokens 3000"),
+    ),
 }
+"""The benchmarks, keyed by the name of their subpackage in ``kvferry.bench``."""
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the benchmark that the first argument names (by default, transfer) and return its exit status."""
+    if arguments and arguments[0] in ("-h", "--help", "help"):
+        print(_format_usage())
+        return 0
+    name = "transfer"
+    if arguments and not arguments[0].startswith("-"):
+        try:
+            name, arguments = parse_choice(arguments[0], _BENCHES), arguments[1:]
+        except ValueError as error:
+            raise ConfigError(f"unknown benchmark {redact(arguments[0])!r}", why=str(error)) from None
+    benchmark, prog = _BENCHES[name], f"kvferry bench {name}"
+    examples = "\n".join(["examples:", *(f"  {prog} {example}" for example in benchmark.examples)])
+    config = parse(benchmark.config, arguments, prog=prog, examples=examples)
+    config.set_up_tool("bench")
+    # Some benchmarks need optional packages, so only the selected one is imported.
+    status: int = importlib.import_module(f"kvferry.bench.{name}.command").run(config)
+    return status
+
+
+def _format_usage() -> str:
+    width = max(map(len, _BENCHES))
+    lines = [f"  {name:<{width}}  {benchmark.summary}" for name, benchmark in _BENCHES.items()]
+    footer = "Run `kvferry bench BENCHMARK --help` for a benchmark's options."
+    return "\n".join(["usage: kvferry bench [BENCHMARK] [options]", "", *lines, "", footer])

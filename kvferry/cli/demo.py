@@ -17,12 +17,12 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.cli.baseline import Prompt, generate
-from kvferry.cli.cluster import processes
 from kvferry.cli.demo_vllm import VllmDemo
-from kvferry.cli.status import EXIT_FAILED
-from kvferry.cli.up import RunningCluster, with_cluster
 from kvferry.config import DemoConfig, Engine
 from kvferry.errors import ConfigError, InternalError
+from kvferry.launch.cluster import processes
+from kvferry.launch.runner import RunningCluster, with_cluster
+from kvferry.launch.status import EXIT_FAILED
 
 __all__ = ["run"]
 

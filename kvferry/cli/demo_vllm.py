@@ -7,13 +7,13 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from kvferry.cli.cluster import ProcessSpec, free_port
-from kvferry.cli.http import get
-from kvferry.cli.vllm_cluster import HOST, directory_router, vllm_processes, vllm_server
 from kvferry.config import UpConfig
 from kvferry.control import Empty
 from kvferry.errors import InternalError
 from kvferry.handoff import HandoffRecord, HandoffReport
+from kvferry.launch.cluster import ProcessSpec, free_port
+from kvferry.launch.http import get
+from kvferry.launch.vllm_cluster import HOST, directory_router, vllm_processes, vllm_server
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId
 

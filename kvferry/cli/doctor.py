@@ -13,8 +13,8 @@ from rich.table import Table
 from kvferry import __version__
 from kvferry.cli.checks import memory, network, pair, rdma, software
 from kvferry.cli.checks.row import Row, State
-from kvferry.cli.status import EXIT_FAILED
 from kvferry.config import DoctorConfig
+from kvferry.launch.status import EXIT_FAILED
 from kvferry.types import Path
 
 __all__ = ["examine", "run"]

@@ -7,11 +7,11 @@ import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 
-from kvferry.cli.http import ask_nodes
-from kvferry.cli.status import EXIT_FAILED
 from kvferry.config import DrainConfig
 from kvferry.control import Drain, DrainProgress
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
+from kvferry.launch.http import ask_nodes
+from kvferry.launch.status import EXIT_FAILED
 from kvferry.proto.codec import api, rpc
 from kvferry.redact import redact
 

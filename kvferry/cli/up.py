@@ -3,49 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import signal
-import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 from functools import partial
-from pathlib import Path
-from typing import Any
 
 from rich.console import Console
-from rich.markup import escape
 
-from kvferry import logs
-from kvferry.cli.cluster import Cluster, ProcessSpec, directory_of, free_port, processes, run_directory
-from kvferry.cli.http import get
-from kvferry.cli.status import EXIT_INTERRUPTED
-from kvferry.cli.vllm_cluster import Stores, vllm_processes
-from kvferry.config import Engine, UpCommandConfig, UpConfig
+from kvferry.config import Engine, UpCommandConfig
 from kvferry.errors import ConfigError
-from kvferry.lifeline import die_with_parent
-from kvferry.workers.models import resolve_model
+from kvferry.launch.cluster import free_port, processes
+from kvferry.launch.runner import RunningCluster, format_url, with_cluster
+from kvferry.launch.vllm_cluster import Stores, vllm_processes
 
-__all__ = ["RunningCluster", "run", "until_ready", "with_cluster"]
-
-_POLL_SECONDS = 0.25
-
-
-@dataclass(frozen=True, slots=True)
-class RunningCluster:
-    """A local cluster that is ready to serve.
-
-    Attributes:
-        url: The router's base URL, without ``/v1``.
-        model: Model name to use in requests.
-        directory: Address of the cluster directory.
-    """
-
-    url: str
-    model: str
-    model_dir: Path
-    directory: str
-    cluster: Cluster
+__all__ = ["run"]
 
 
 def run(config: UpCommandConfig) -> int:
@@ -59,140 +29,13 @@ def run(config: UpCommandConfig) -> int:
     async def until_interrupted(running: RunningCluster) -> int:
         state = {"cluster state": f"{running.url}/{'ready' if is_vllm else 'admin'}"}
         if stores is not None:
-            state["KV store"] = f"{_url_of(config.host, stores.port)}/admin"
+            state["KV store"] = f"{format_url(config.host, stores.port)}/admin"
         _print_banner(console, running, state)
         await asyncio.Event().wait()
         return 0
 
     build_specs = partial(vllm_processes, stores=stores) if is_vllm else processes
     return with_cluster(config, console, until_interrupted, build_specs, interrupted=0)
-
-
-def _url_of(host: str, port: int) -> str:
-    return f"http://{f'[{host}]' if ':' in host else host}:{port}"
-
-
-def with_cluster(
-    config: UpConfig,
-    console: Console,
-    use: Callable[[RunningCluster], Awaitable[int]],
-    processes: Callable[[UpConfig, Path, Path, int], list[ProcessSpec]] = processes,
-    interrupted: int = EXIT_INTERRUPTED,
-) -> int:
-    """Start a cluster, run ``use`` once it is ready, and stop the cluster.
-
-    SIGINT, SIGTERM and SIGHUP stop it gracefully; a further SIGINT or SIGTERM kills it. No process is left behind.
-
-    Returns:
-        The result of ``use``, or ``interrupted`` if a signal arrived first.
-
-    Raises:
-        UserError: The cluster cannot run as configured.
-    """
-    logs.set_up("up", config.log_level)
-    if config.die_with_parent:
-        die_with_parent()
-    port = free_port(config.host, config.port)
-    model_dir = resolve_model(config.model)
-    with run_directory(config.run_dir) as run_dir:
-        specs = processes(config, run_dir, model_dir, port)
-        status = asyncio.run(_supervise(specs, run_dir, _url_of(config.host, port), model_dir, console, use))
-        return interrupted if status is None else status
-
-
-async def _supervise(
-    specs: Sequence[ProcessSpec],
-    run_dir: Path,
-    url: str,
-    model_dir: Path,
-    console: Console,
-    use: Callable[[RunningCluster], Awaitable[int]],
-) -> int | None:
-    """Run the cluster and return the result of ``use``, or None if a signal arrived first."""
-    cluster = Cluster(specs, run_dir, lambda event: console.print(f"{time.strftime('%H:%M:%S')} {event}", markup=False))
-    force_stop = asyncio.Event()
-
-    async def serve() -> int:
-        with console.status("starting the processes") as status:
-            model = await until_ready(url, status.update)
-        return await use(RunningCluster(url, model, model_dir, directory_of(run_dir), cluster))
-
-    await cluster.start()
-    serving = asyncio.create_task(serve())
-    failing = asyncio.create_task(cluster.failed())
-    try:
-        with _interrupts(console) as interrupted:
-            waiting: set[asyncio.Task[Any]] = {serving, failing, interrupted}
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        if failing.done():
-            failing.result()
-        return await serving if serving.done() else None
-    finally:
-        serving.cancel()
-        failing.cancel()
-        await asyncio.gather(serving, failing, return_exceptions=True)
-        # A closing terminal delivers SIGHUP twice, from the shell and the kernel, so a second SIGHUP does not force the stop.
-        with console.status("stopping"), _on_signal(force_stop.set, lambda: _silence(console)):
-            await cluster.stop(force_stop)
-
-
-@contextlib.contextmanager
-def _interrupts(console: Console) -> Iterator[asyncio.Task[Any]]:
-    """Yield a task that completes on SIGINT, SIGTERM or SIGHUP."""
-    received = asyncio.Event()
-    waiting = asyncio.create_task(received.wait())
-    try:
-
-        def hang_up() -> None:
-            _silence(console)
-            received.set()
-
-        with _on_signal(received.set, hang_up):
-            yield waiting
-    finally:
-        waiting.cancel()
-
-
-@contextlib.contextmanager
-def _on_signal(action: Callable[[], object], hang_up: Callable[[], object]) -> Iterator[None]:
-    """Call ``action`` on SIGINT and SIGTERM, and ``hang_up`` on SIGHUP unless that signal is ignored."""
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, action)
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it.
-        loop.add_signal_handler(signal.SIGHUP, hang_up)
-    yield
-
-
-def _silence(console: Console) -> None:
-    """Suppress further output, because writing to a closed terminal fails."""
-    console.quiet = True
-
-
-async def until_ready(url: str, show: Callable[[str], None]) -> str:
-    """Wait until the router reports every prefill/decode pair as ready, and return the served model name."""
-    while True:
-        status, body = await asyncio.to_thread(get, f"{url}/ready")
-        if status == 200 and _all_healthy(json.loads(body)):
-            _, models = await asyncio.to_thread(get, f"{url}/v1/models")
-            return str(json.loads(models)["data"][0]["id"])
-        loading = f"loading the model and testing KV transfer between each pair{_format_probe_error(body)}"
-        show("starting the router" if status is None else loading)
-        await asyncio.sleep(_POLL_SECONDS)
-
-
-def _format_probe_error(body: bytes) -> str:
-    """Format the first probe error in a ``/ready`` response for the status line, or return "" if there is none."""
-    try:
-        errors = [pair["error"] for pair in json.loads(body).get("pairs", ()) if pair.get("error")]
-    except ValueError:  # The router has not started yet.
-        return ""
-    return f" ({escape(errors[0])})" if errors else ""
-
-
-def _all_healthy(ready: dict[str, Any]) -> bool:
-    """Return whether a ``/ready`` response shows every instance as healthy. The router reports ready before they all are."""
-    return bool(ready.get("whole", True)) and all(ok for kind in ("prefill", "decode") for ok in ready.get(kind, {}).values())
 
 
 def _print_banner(console: Console, running: RunningCluster, state: Mapping[str, str]) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kvferry.cli import main
 from kvferry.transfer.verbs.device import discover
 
 COMMAND = [sys.executable, "-m", "kvferry.cli", "bench", "transfer"]
@@ -29,7 +30,7 @@ def rows_of(*flags: str) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
 
 @pytest.mark.slow
 def test_rows_and_ratios_as_json() -> None:
-    pytest.importorskip("kvferry.transfer.native._core", reason="the native core, which has the limits, is not built")
+    pytest.importorskip("kvferry.transfer.native._core", reason="the native core, which has the baselines, is not built")
     rows, ratios = rows_of("--sizes=4KiB,64KiB", "--total=2MiB", "--rounds=2", "--limit")
     contenders = {("kvferry", "shm"), ("kvferry", "tcp"), ("limit", "shm"), ("limit", "tcp")}
     contenders |= {("limit-2-threads", "shm"), ("limit-memcpy", "shm")}
@@ -86,8 +87,8 @@ def test_a_sweep_measures_each_number_of_streams_and_recommends_one_for_each_siz
     assert set(found["enough_streams"]["tcp"].values()) <= {1, 2, 4, 8}
 
 
+@pytest.mark.slow
 def test_a_chart_is_drawn(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib", reason="matplotlib, of the extra bench, is not installed")
     chart = tmp_path / "rates.png"
     done = run("--sizes=4KiB", "--total=256KiB", "--rounds=1", "--paths=shm", f"--plot={chart}")
     assert chart.read_bytes().startswith(b"\x89PNG")
@@ -103,12 +104,16 @@ def test_a_chart_is_drawn(tmp_path: Path) -> None:
         ("--perftest", "--paths rdma"),
         ("--peer=libfabric", "nixl, nixl-tuned, mooncake"),
         ("--streams=0", "--streams"),
+        ("--paths=", "--paths needs at least one value"),
+        ("--plot=chart.docx", "format .docx"),
+        ("--plot=missing/chart.svg", "missing does not exist"),
     ],
 )
-def test_what_cannot_be_measured_is_refused(flag: str, says: str) -> None:
-    done = run(flag, ends=2)
-    assert says in done.stderr
-    assert done.stdout == ""
+def test_what_cannot_be_measured_is_refused(flag: str, says: str, capsys) -> None:
+    assert main(["bench", "transfer", flag]) == 2
+    output = capsys.readouterr()
+    assert says in output.err
+    assert output.out == ""
 
 
 @pytest.mark.skipif(bool(discover()), reason="there is an RDMA device")
@@ -124,3 +129,15 @@ def test_a_peer_that_is_not_installed_is_named_with_the_extra(peer: str, package
     assert done.returncode == 2
     assert package in done.stderr
     assert "kvferry[bench-peers]" in done.stderr
+
+
+@pytest.mark.slow
+def test_table_and_chart_name_baselines_and_thread_counts(tmp_path):
+    pytest.importorskip("kvferry.transfer.native._core", reason="the native core, which has the baselines, is not built")
+    chart = tmp_path / "chart.svg"
+    output = run("--sizes=4KiB", "--total=64KiB", "--rounds=1", "--paths=shm", "--threads=3", "--limit", f"--plot={chart}").stdout
+    threads = {words[0]: words[2] for words in map(str.split, output.splitlines()) if words[1:2] == ["shm"]}
+    own = "3" if "kvferry: native core" in output else "1"
+    assert threads == {"kvferry": own, "baseline": "1", "baseline-2-threads": "2", "baseline-memcpy": "1"}
+    assert "limit" not in output
+    assert "baseline (1 thread)" in chart.read_text()

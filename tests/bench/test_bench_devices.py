@@ -6,7 +6,7 @@ from ipaddress import ip_interface
 
 import pytest
 
-from kvferry.cli.bench.devices import choose_ends
+from kvferry.bench.transfer.devices import choose_ports
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, Port
 
@@ -36,10 +36,10 @@ AFAR = port("afar", "192.168.0.1/24")
     ],
 )
 def test_the_ports_chosen(ports: list[Port], names: tuple[str, ...], chosen: list[tuple[str, str]]) -> None:
-    assert [(end.port.device, end.host) for end in choose_ends(ports, names)] == chosen
+    assert [(end.port.device, end.host) for end in choose_ports(ports, names)] == chosen
 
 
 @pytest.mark.parametrize("names", [("one",), ("one", "three"), ("one", "lo")])
 def test_ports_that_cannot_be_chosen(names: tuple[str, ...]) -> None:
     with pytest.raises(ConfigError):
-        choose_ends([LOOPBACK, ONE], names)
+        choose_ports([LOOPBACK, ONE], names)

@@ -45,8 +45,8 @@ def test_a_block_takes_less_than_64_bytes_in_redis() -> None:
     ("flags", "why"),
     [
         (["--blocks=100"], "too few"),
-        (["--against=http://x", "--blocks=60000"], "cannot be used"),
-        (["--against=x"], "cannot be 'x'"),
+        (["--against=http://x", "--blocks=60000"], "http://x"),
+        (["--against=x"], "or a redis:// URL"),
     ],
 )
 def test_what_cannot_be_measured_is_refused(flags: list[str], why: str) -> None:
@@ -54,3 +54,17 @@ def test_what_cannot_be_measured_is_refused(flags: list[str], why: str) -> None:
     assert done.returncode == 2
     assert why in done.stderr
     assert done.stderr.count("\n") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+def test_redis_password_is_not_printed(tmp_path_factory):
+    socket = tmp_path_factory.mktemp("redis") / "sock"
+    command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", "", "--requirepass", "hunter2"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            done = run("--blocks=512", "--nodes=1", f"--against=unix://:hunter2@{socket}?socket_timeout=60")
+        finally:
+            server.kill()
+    assert done.returncode == 0, done.stderr
+    assert "hunter2" not in done.stdout + done.stderr

@@ -21,7 +21,7 @@ def test_both_directions_are_measured_beside_bare_requests(tmp_path: Path, capsy
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (["--disk-dir=/proc"], "Name a folder on a disk with room"),
+        (["--disk-dir=/proc"], "Set --disk-dir to a writable directory"),
         (["--disk-dir=/tmp", "--total=1KiB"], "--total must be at least 720KiB"),
     ],
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvferry.cli.bench.doorbell import measure_doorbell
+from kvferry.bench.doorbell.latency import measure_doorbell
 
 
 def test_what_is_rung_by_one_process_is_timed_in_the_other() -> None:

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.cli.bench import pair as pairs
-from kvferry.cli.bench.child import Plan
-from kvferry.cli.bench.conductor import Conductor, Contender
-from kvferry.cli.bench.memory import Regions, WrongBytesError
-from kvferry.cli.bench.options import BenchConfig, BenchPattern
-from kvferry.cli.bench.pair import Pair, PairError
-from kvferry.cli.bench.registry import Impl
-from kvferry.cli.bench.rows import Row, Sample, SampleSet, enough_streams, ratios, row_of
-from kvferry.cli.bench.work import Everything, Op, Task, Work, region_bytes
+from kvferry.bench.transfer import processes
+from kvferry.bench.transfer.child import ChildSpec
+from kvferry.bench.transfer.config import BenchConfig, BenchPattern
+from kvferry.bench.transfer.contenders.registry import Impl
+from kvferry.bench.transfer.memory import Regions, WrongBytesError
+from kvferry.bench.transfer.processes import Pair, PairError
+from kvferry.bench.transfer.results import Row, Sample, SampleSet, ratios, recommend_streams, summarize_samples
+from kvferry.bench.transfer.runner import Contender, Runner
+from kvferry.bench.transfer.workload import Op, Task, Warmup, Workload, region_bytes
 from kvferry.types import Path
 from tests.e2e.cluster_process import wait_until
 
@@ -35,11 +35,11 @@ def regions() -> Regions:
     return Regions(REGION)
 
 
-def work(op: Op = Op.WRITE, *, pages: int = 32, batches: int = 1, pattern: BenchPattern = BenchPattern.SCATTERED) -> Work:
-    return Work(op, pattern, SIZE, pages * SIZE, REGION, 3, batches)
+def work(op: Op = Op.WRITE, *, pages: int = 32, batches: int = 1, pattern: BenchPattern = BenchPattern.SCATTERED) -> Workload:
+    return Workload(op, pattern, SIZE, pages * SIZE, REGION, 3, batches)
 
 
-def carry_out(regions: Regions, task: Work) -> None:
+def carry_out(regions: Regions, task: Workload) -> None:
     """Byte by byte as the offsets say, with nothing of any implementation."""
     for batch in task.pages():
         for local, remote, length in zip(batch.local.tolist(), batch.remote.tolist(), batch.lengths.tolist(), strict=True):
@@ -61,7 +61,7 @@ def test_work_is_deterministic_disjoint_and_stays_in_its_halves(
     op: Op, pattern: BenchPattern, pages: int, batches: int, seed: int
 ) -> None:
     batches = min(batches, pages)
-    task = Work(op, pattern, SIZE, pages * SIZE, REGION, seed, batches)
+    task = Workload(op, pattern, SIZE, pages * SIZE, REGION, seed, batches)
     found, again = task.pages(), task.pages()
     assert len(found) == batches
     assert all(np.array_equal(a.local, b.local) and np.array_equal(a.remote, b.remote) for a, b in zip(found, again, strict=True))
@@ -85,7 +85,7 @@ def test_regions_hold_a_transfer_in_each_half_in_whole_pages(total: int, sizes: 
 
 def test_everything_covers_both_halves_once() -> None:
     for op in Op:
-        batches = Everything(op, REGION, SIZE).pages()
+        batches = Warmup(op, REGION, SIZE).pages()
         remote = np.concatenate([batch.remote for batch in batches])
         assert sorted(remote.tolist()) == list(
             range(0 if op is Op.READ else REGION // 2, REGION if op is Op.WRITE else REGION // 2, SIZE)
@@ -133,21 +133,21 @@ def test_a_write_beside_a_page_is_caught(regions: Regions) -> None:
     check = regions.before(task)
     carry_out(regions, task)
     regions.target.array[beside] ^= 0xFF
-    with pytest.raises(WrongBytesError, match="beside"):
+    with pytest.raises(WrongBytesError, match="adjacent"):
         check.verify()
 
 
 def test_a_changed_source_is_caught(regions: Regions) -> None:
     regions.initiator.array[12345] ^= 1
     try:
-        with pytest.raises(WrongBytesError, match="only to be read"):
+        with pytest.raises(WrongBytesError, match="source pages were modified"):
             regions.check_sources()
     finally:
         regions.initiator.array[12345] ^= 1
 
 
-def plan(regions: Regions, directory: FilePath, path: Path) -> Plan:
-    return Plan(
+def plan(regions: Regions, directory: FilePath, path: Path) -> ChildSpec:
+    return ChildSpec(
         impl=Impl.KVFERRY,
         path=path,
         conductor=os.getpid(),
@@ -204,11 +204,11 @@ def test_a_child_that_dies_is_told_of(regions: Regions, tmp_path: FilePath) -> N
 def test_a_child_that_hangs_is_given_up_and_killed(regions: Regions, tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     pair = Pair(plan(regions, tmp_path, Path.SHM))
     pid = pair._target.pid
-    monkeypatch.setattr(pairs, "_ANSWER_SECONDS", 0.3)
-    monkeypatch.setattr(pairs, "_END_SECONDS", 0.3)
+    monkeypatch.setattr(processes, "_REPLY_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr(processes, "_EXIT_TIMEOUT_SECONDS", 0.3)
     begun = time.monotonic()
     try:
-        with pytest.raises(PairError, match="no answer"):
+        with pytest.raises(PairError, match="did not reply"):
             pair.measure(Task(1, work()))  # it is stopped: not its turn
     finally:
         monkeypatch.setattr(pair, "signal", lambda number: None)  # nor does it wake up to end
@@ -250,14 +250,14 @@ def test_enough_streams_are_the_fewest_near_the_best_for_each_size() -> None:
         for streams, pair in by_streams.items()
         for op, gbps in zip(("read", "write"), pair, strict=True)
     ]
-    assert enough_streams([*rows, row("kvferry", "read", 9.0, 0.1, 5.0)]) == {"rdma": {4096: 2, 65536: 1}}
+    assert recommend_streams([*rows, row("kvferry", "read", 9.0, 0.1, 5.0)]) == {"rdma": {4096: 2, 65536: 1}}
 
 
 def test_a_row_has_medians() -> None:
     samples = [
         Sample(10**9, seconds, cpu, peak, 1.0) for seconds, cpu, peak in ((1.0, 3.0, 7.0), (0.5, 1.0, 9.0), (0.1, 2.0, 8.0))
     ]
-    found = row_of(row("nixl", "read", None, 0, 0), SampleSet(samples, latencies=[n * 1e-6 for n in range(1, 101)]))
+    found = summarize_samples(row("nixl", "read", None, 0, 0), SampleSet(samples, latencies=[n * 1e-6 for n in range(1, 101)]))
     assert (found.gbps, found.cpu_s_per_gb, found.peak_mib, found.rounds) == (2.0, 2.0, 9.0, 3)
     assert found.p50_us == pytest.approx(51)
     assert found.p99_us == pytest.approx(100)
@@ -265,7 +265,7 @@ def test_a_row_has_medians() -> None:
 
 def test_a_contender_that_dies_is_out_and_the_others_go_on(tmp_path: FilePath) -> None:
     config = BenchConfig(sizes=(SIZE,), total=64 * SIZE, rounds=2)
-    conductor = Conductor(config, Regions(region_bytes(config.total, config.sizes)), tmp_path)
+    conductor = Runner(config, Regions(region_bytes(config.total, config.sizes)), tmp_path)
     steps = 0
 
     def advance() -> None:

@@ -1,20 +1,24 @@
-"""``kvferry bench vllm`` without a vLLM: what it makes of what the client has saved."""
+"""``kvferry bench vllm`` without vLLM: setups, warm-up and result summaries."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 
+from kvferry.bench.vllm import command
+from kvferry.bench.vllm.config import BenchVllmConfig, VllmSetup
+from kvferry.bench.vllm.results import Round, Spread, summary
+from kvferry.bench.vllm.setups import build_processes, list_prefill_urls
 from kvferry.cli import main
-from kvferry.cli.bench import vllms
-from kvferry.cli.bench.options import VllmSetup
-from kvferry.cli.bench.serving import Round, Spread, summary
-from kvferry.cli.cluster import Cluster
+from kvferry.config import RouterConfig
 from kvferry.errors import PeerUnavailableError
+from kvferry.launch.cluster import Cluster
+from kvferry.options import parse
 
 
-def test_a_round_counts_from_the_first_request_to_the_last_answer() -> None:
+def test_round_spans_first_request_to_last_response() -> None:
     saved = {"start_times": [10.0, 11.0], "latencies": [1.0, 3.0], "ttfts": [0.5, 1.5], "itls": [[0.1, 0.3], [0.2, 0.8, 0.5]]}
     used = [(8.0, 100.0), (12.0, 104.0), (16.0, 104.0)]  # a second each until 12, then nothing
     found = Round.of(saved, used)
@@ -23,25 +27,54 @@ def test_a_round_counts_from_the_first_request_to_the_last_answer() -> None:
     assert 0.5 < found.itl_p99 <= 0.8
 
 
-def test_medians_stand_with_their_range() -> None:
+def test_summary_has_median_and_range() -> None:
     rounds = [Round(ttft, 0, 0, 0, 0, 0, 0) for ttft in (3.0, 1.0, 2.0)]
     assert summary(rounds)["ttft_p50"] == Spread(2.0, 1.0, 3.0)
 
 
-def test_without_vllm_it_says_what_to_install(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_vllm_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "vllm"]) == 2
     assert "docs/vllm.md" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("last", "says"), [(503, "HTTP status 503"), (None, "nothing came in time")])
-async def test_who_does_not_answer_after_a_pause_is_named(
+@pytest.mark.parametrize(("last", "says"), [(503, "HTTP status 503"), (None, "no response")])
+async def test_warm_up_retries_and_names_the_failed_setup(
     last: int | None, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One request may fail by a connection that the pause has cost."""
-    answers = [None, 200, 500, None, last]
-    monkeypatch.setattr(vllms, "get", lambda url, body, seconds: (answers.pop(0), b""))
-    contender = vllms._Contender(VllmSetup.NIXL, Cluster([], tmp_path, print), "http://there", ())
-    await vllms._wake(contender, tmp_path, 0)
-    with pytest.raises(PeerUnavailableError, match=rf"^nixl does not answer.*{says}.*--run-dir"):
-        await vllms._wake(contender, tmp_path, 1)
+    """A connection that went stale during the pause may fail a request."""
+    answers = [None, 200, 200, 200, 500, None, last]
+    monkeypatch.setattr(command, "get", lambda url, body, seconds: (answers.pop(0), b""))
+    contender = command._Contender(VllmSetup.NIXL, Cluster([], tmp_path, print), "http://there", ())
+    await command._warm_up(contender, tmp_path, 0)
+    with pytest.raises(PeerUnavailableError, match=rf"^the nixl setup failed a warm-up.*{says}.*--run-dir"):
+        await command._warm_up(contender, tmp_path, 1)
     assert not answers
+
+
+@pytest.mark.parametrize(
+    ("setup", "mode"),
+    [("nixl", "never"), ("nixl-quiet", "never"), ("mooncake", "never"), ("kvferry", "never"), ("kvferry-split", "idle")],
+)
+def test_setups_have_equal_engines_and_only_one_splits_prefill(setup, mode, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
+    specs = build_processes(VllmSetup(setup), BenchVllmConfig(prefill=2), tmp_path, tmp_path, 8000)
+    (arguments,) = [spec.arguments[1:] for spec in specs if spec.name == "router"]
+    # The variable stands in for a different default, which the explicit flag must override.
+    other_default = {"KVFERRY_SHARE_PROMPTS": "never" if mode == "idle" else "idle"}
+    router = parse(RouterConfig, arguments, other_default, prog="router")
+    assert router.share_prompts.value == mode
+    assert (len(router.prefill), len(router.decode)) == (2, 1)
+    assert list_prefill_urls(specs) == router.prefill
+
+
+def test_output_labels_split_prefill_and_threads(capsys, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")
+    rounds = {setup: [Round(2, 2, 1, 1, 1, 1, 1)] for setup in VllmSetup}
+    command._print_results(BenchVllmConfig(), rounds)
+    lines = capsys.readouterr().out.splitlines()
+    assert [line.partition(":")[0] for line in lines if "split prefill" in line] == ["kvferry-split"]
+    assert "OMP_NUM_THREADS=3" in lines[-1]
+    command._print_results(BenchVllmConfig(json=True), rounds)
+    result = json.loads(capsys.readouterr().out)
+    assert result["rows"][0]["ttft_p50"] == {"median": 2, "least": 2, "most": 2}
+    assert result["threads"]["OMP_NUM_THREADS"] == "3"

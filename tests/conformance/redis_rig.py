@@ -13,7 +13,7 @@ from typing import Any
 import redis
 from redis.exceptions import RedisError
 
-from kvferry.cli.cluster import free_port
+from kvferry.launch.cluster import free_port
 
 __all__ = ["ClusterRig", "Process", "Rig", "SentinelRig", "SingleRig"]
 

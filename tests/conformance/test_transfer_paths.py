@@ -25,7 +25,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvferry.cli.cluster import free_port
 from kvferry.clock import ManualClock
 from kvferry.config import PathPolicy
 from kvferry.errors import (
@@ -41,6 +40,7 @@ from kvferry.errors import (
     StaleGrantError,
 )
 from kvferry.handoff import Grant, HandoffReport, PagesReady
+from kvferry.launch.cluster import free_port
 from kvferry.layout import DType, Layout
 from kvferry.transfer import native
 from kvferry.transfer.link import Handoff

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from kvferry.cli.bench.child import cpu_clock
+from kvferry.bench.transfer.child import cpu_clock
 from tests.e2e.cluster_process import ClusterProcess
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

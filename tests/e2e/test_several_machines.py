@@ -16,7 +16,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvferry.cli.cluster import free_port
+from kvferry.launch.cluster import free_port
 from tests.e2e.cluster_process import wait_until
 from tests.fakes import mock_engine
 from tests.tiny_models import tiny_llama

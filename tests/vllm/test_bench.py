@@ -17,7 +17,7 @@ from tests.vllm.engines import ENVIRONMENT
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-async def test_all_have_their_turns(tmp_path: Path) -> None:
+async def test_every_setup_is_measured(tmp_path: Path) -> None:
     flags = {
         "model": tiny_llama(tmp_path / "tiny", head_dim=32),
         "pool-bytes": "64MiB",
@@ -35,9 +35,9 @@ async def test_all_have_their_turns(tmp_path: Path) -> None:
         stdout=asyncio.subprocess.PIPE,
         env=environment,
     )
-    said, _ = await process.communicate()
+    output, _ = await process.communicate()
     assert process.returncode == 0
-    rows = {row["setup"]: row for row in json.loads(said)["rows"]}
+    rows = {row["setup"]: row for row in json.loads(output)["rows"]}
     assert list(rows) == ["single", "nixl-quiet", "mooncake", "kvferry"]
     for row in rows.values():
         assert 0 < row["ttft_p50"]["least"] <= row["ttft_p50"]["median"] <= row["ttft_p50"]["most"]

@@ -15,10 +15,10 @@ from kvferry.cli.blocks.miss_causes import Guess, Sighting, guesses, refined
 from kvferry.cli.blocks.nodes import Asked, Place, ask, ask_all, places, show_silent
 from kvferry.cli.blocks.options import ExplainConfig
 from kvferry.cli.blocks.tables import ago, new_console, new_table
-from kvferry.cli.status import EXIT_FAILED
 from kvferry.clock import SystemClock
 from kvferry.control import Empty, FindBlocks, PromptKeys
 from kvferry.errors import InvalidRequestError, KvferryError
+from kvferry.launch.status import EXIT_FAILED
 from kvferry.node import NodeStatus, WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.stored import Lookup, LookupPart, MissReason

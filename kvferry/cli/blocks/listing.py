@@ -14,9 +14,9 @@ from kvferry.cli.blocks.nodes import Asked, Place, ask_all, places, show_silent
 from kvferry.cli.blocks.options import FindConfig, ListConfig, NodesConfig
 from kvferry.cli.blocks.prefixes import StoredText, is_key, stored_text
 from kvferry.cli.blocks.tables import ago, new_console, new_table, size
-from kvferry.cli.status import EXIT_FAILED
 from kvferry.control import Empty, ListPrompts
 from kvferry.errors import KvferryError
+from kvferry.launch.status import EXIT_FAILED
 from kvferry.node import NodeStatus
 from kvferry.proto.codec import api
 from kvferry.stored import StoredPrompt, StoredPrompts

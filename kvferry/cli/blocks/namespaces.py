@@ -13,10 +13,10 @@ from rich.markup import escape
 from kvferry.cli.blocks.nodes import Asked, ask_all, places, show_silent
 from kvferry.cli.blocks.options import NamespacesConfig
 from kvferry.cli.blocks.tables import new_console, new_table, size
-from kvferry.cli.status import EXIT_FAILED
 from kvferry.control import Empty
 from kvferry.errors import KvferryError
 from kvferry.keys import Namespace, namespace_label
+from kvferry.launch.status import EXIT_FAILED
 from kvferry.node import NodeStatus
 from kvferry.proto.codec import api
 from kvferry.stored import MissReason, NamespaceUse

@@ -11,9 +11,9 @@ from rich.console import Console
 from rich.markup import escape
 
 from kvferry.cli.blocks.options import NodesConfig
-from kvferry.cli.http import ask_nodes
 from kvferry.control import Empty
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
+from kvferry.launch.http import ask_nodes
 from kvferry.node import NodeStatus
 from kvferry.proto.codec import api, rpc
 

@@ -11,10 +11,10 @@ from typing import Any
 
 from kvferry.cli.blocks.nodes import Asked, Place, ask, ask_all, places
 from kvferry.cli.blocks.options import PromptConfig
-from kvferry.cli.http import get
 from kvferry.control import Empty, FindBlocks
 from kvferry.errors import ConfigError, InvalidRequestError, KvferryError, PeerUnavailableError, ProtocolError
 from kvferry.keys import BlockKey, Namespace, block_keys
+from kvferry.launch.http import get
 from kvferry.node import NodeStatus, WorkerInfo
 from kvferry.proto.codec import api
 

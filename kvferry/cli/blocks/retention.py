@@ -13,9 +13,9 @@ from kvferry.cli.blocks.nodes import Asked, ask, places, show_silent
 from kvferry.cli.blocks.options import EvictConfig, PinConfig, PromptConfig, UnpinConfig
 from kvferry.cli.blocks.prefixes import StoredText, is_key, stored_text
 from kvferry.cli.blocks.tables import new_console, new_table
-from kvferry.cli.status import EXIT_FAILED
 from kvferry.control import PinPrompt
 from kvferry.errors import InvalidRequestError, KvferryError
+from kvferry.launch.status import EXIT_FAILED
 from kvferry.proto.codec import api, rpc
 from kvferry.types import Pin
 

@@ -14,9 +14,9 @@ from rich.markup import escape
 from kvferry.cli.blocks.nodes import statuses
 from kvferry.cli.blocks.options import StatesConfig
 from kvferry.cli.blocks.tables import new_console, new_table
-from kvferry.cli.http import ask_nodes
-from kvferry.cli.status import EXIT_FAILED
 from kvferry.errors import ConfigError, KvferryError
+from kvferry.launch.http import ask_nodes
+from kvferry.launch.status import EXIT_FAILED
 from kvferry.node import BlockRange, NodeStatus
 from kvferry.types import BlockId, BlockState, PoolCounts, request_of
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.cli import cluster as cluster_module
-from kvferry.cli.cluster import Cluster, ProcessSpec, run_directory
+from kvferry.launch import cluster as cluster_module
+from kvferry.launch.cluster import Cluster, ProcessSpec, run_directory
 
 
 async def test_processes_inherit_no_variable_that_would_be_a_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,7 +47,7 @@ def test_what_a_killed_process_has_left_is_removed_and_nothing_else(tmp_path: Pa
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     program = f"""
 import signal, tempfile
-from kvferry.cli.cluster import run_directory
+from kvferry.launch.cluster import run_directory
 tempfile.tempdir = {str(tmp_path)!r}
 with run_directory(None) as path:
     print(path, flush=True)

@@ -11,8 +11,8 @@ import pytest
 
 from kvferry import __version__
 from kvferry.cli import main
-from kvferry.cli.status import exit_status
 from kvferry.errors import ConfigError, InternalError, MemoryUnavailableError
+from kvferry.launch.status import exit_status
 
 
 @pytest.mark.parametrize(("arguments", "status"), [(["--help"], 0), (["help"], 0), ([], 2)])

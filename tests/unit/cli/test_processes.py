@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.cli.cluster import processes
-from kvferry.cli.vllm_cluster import Stores, vllm_processes
 from kvferry.config import DaemonConfig, PathPolicy, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError
+from kvferry.launch.cluster import processes
+from kvferry.launch.vllm_cluster import Stores, vllm_processes
 from kvferry.options import parse
 from kvferry.types import Role
 
@@ -48,10 +48,10 @@ def test_chunks_are_a_matter_of_who_computes_prompts() -> None:
 
 def test_a_router_over_the_vllms_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     config = UpConfig(prefill=2, decode=1, pool_bytes=1 << 20, context=512)
-    monkeypatch.setattr("kvferry.cli.vllm_cluster.find_spec", lambda name: None)
+    monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"docs/vllm\.md"):
         vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)
-    monkeypatch.setattr("kvferry.cli.vllm_cluster.find_spec", lambda name: name)
+    monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
     specs = vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)
     places = ("prefill-0", "prefill-1", "decode-0")
     assert [spec.name for spec in specs] == ["router", *(f"{place}-{kind}" for place in places for kind in ("daemon", "vllm"))]
@@ -65,7 +65,7 @@ def test_a_router_over_the_vllms_it_starts(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_vllms_of_up_have_stores_only_if_they_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvferry.cli.vllm_cluster.find_spec", lambda name: name)
+    monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
     config = UpConfig(prefill=2, disk_dir=Path("/d"), object_url="s3://b")
     with pytest.raises(ConfigError, match=r"cannot use --disk-dir, --object-url:.*--store-bytes"):
         vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)

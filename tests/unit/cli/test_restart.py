@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.cli.restart import GiveUp, RestartAfter, RestartPolicy
+from kvferry.launch.restart import GiveUp, RestartAfter, RestartPolicy
 
 
 def test_delays_double_to_a_bound() -> None:

@@ -1,0 +1,1 @@
+"""The placement directory benchmark."""

@@ -1,0 +1,1 @@
+"""The eviction policy benchmark, which replays request traces."""

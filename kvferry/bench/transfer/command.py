@@ -1,0 +1,115 @@
+"""``kvferry bench transfer``: validates the options, runs the rounds and prints the results."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import tempfile
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path as FilePath
+
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+from kvferry.bench.transfer.config import BenchConfig
+from kvferry.bench.transfer.contenders.registry import Impl
+from kvferry.bench.transfer.cost import Cost, measure_page_costs
+from kvferry.bench.transfer.dependencies import check_dependencies
+from kvferry.bench.transfer.devices import find_ports
+from kvferry.bench.transfer.layers import count_layer_steps, measure_layers
+from kvferry.bench.transfer.memory import Regions, WrongBytesError
+from kvferry.bench.transfer.plot import check_plot_file, plot
+from kvferry.bench.transfer.posting import measure_posting_costs
+from kvferry.bench.transfer.processes import PairError
+from kvferry.bench.transfer.report import show, show_costs, show_recommended_streams
+from kvferry.bench.transfer.results import Row, ratios, recommend_streams
+from kvferry.bench.transfer.runner import Runner, list_contenders
+from kvferry.bench.transfer.workload import region_bytes
+from kvferry.bench.validation import require_values
+from kvferry.errors import ConfigError, InternalError
+from kvferry.launch.status import EXIT_FAILED
+from kvferry.types import Path
+
+__all__ = ["run"]
+
+_FILE_WIDTH = 150
+
+
+def run(config: BenchConfig) -> int:
+    """Run the transfer benchmark.
+
+    Returns:
+        Exit status 1 if kvferry or a baseline failed, otherwise 0. A third-party contender's failure is only reported.
+
+    Raises:
+        ConfigError: An option is invalid or a dependency is missing. Both are checked before measuring.
+        InternalError: Source pages were modified, or the per-page cost could not be measured.
+    """
+    _check_config(config)
+    try:
+        return _run(config)
+    except (PairError, WrongBytesError) as error:
+        raise InternalError("the transfer benchmark was aborted", why=str(error)) from error
+
+
+def _run(config: BenchConfig) -> int:
+    console = Console(stderr=True)
+    with contextlib.ExitStack() as stack:
+        directory = FilePath(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvferry-bench-")))
+        runner = Runner(config, Regions(region_bytes(config.total, config.sizes)), directory)
+        stack.callback(runner.close)
+        columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+        with Progress(*columns, console=console, transient=True) as progress:
+            bar = progress.add_task("measuring", total=runner.steps + count_layer_steps(config) + len(config.paths) * config.cost)
+            runner.run(lambda: progress.advance(bar))
+            rows = [*runner.rows(), *measure_layers(config, directory, lambda: progress.advance(bar))]
+            costs = (
+                [*measure_page_costs(config, directory, lambda: progress.advance(bar)), *measure_posting_costs(config)]
+                if config.cost
+                else []
+            )
+    _print_results(config, rows, costs)
+    failed = {(Impl(row.impl), row.path, row.error): None for row in rows if row.error is not None}
+    for impl, path, why in failed:
+        console.print(f"{impl.label} over {path} failed: {why}", style="red", markup=False, soft_wrap=True)
+    return EXIT_FAILED if any(not impl.is_peer for impl, _, _ in failed) else 0
+
+
+def _print_results(config: BenchConfig, rows: Sequence[Row], costs: Sequence[Cost]) -> None:
+    comparisons = [] if config.sweep else ratios(rows)
+    recommended = recommend_streams(rows) if config.sweep else {}
+    if config.json:
+        output: dict[str, object] = {"rows": [asdict(row) for row in rows], "ratios": [asdict(ratio) for ratio in comparisons]}
+        output |= {"costs": [asdict(cost) for cost in costs]} if config.cost else {}
+        print(json.dumps(output | ({"enough_streams": recommended} if config.sweep else {})))
+    else:
+        console = Console()
+        console = console if console.is_terminal else Console(width=_FILE_WIDTH)
+        show(console, rows, comparisons)
+        if costs:
+            show_costs(console, costs)
+        show_recommended_streams(console, recommended)
+    if config.plot is not None:
+        plot(config.plot, rows)
+
+
+def _check_config(config: BenchConfig) -> None:
+    require_values(paths=config.paths)
+    for size in config.sizes:
+        if config.total % size:
+            raise ConfigError(
+                f"--total ({config.total} bytes) is not a multiple of the page size ({size} bytes)",
+                hint="Change --sizes or --total. Note that 4KB is 4000 bytes and 4KiB is 4096.",
+            )
+    if config.sweep and set(config.paths) <= {Path.SHM}:
+        raise ConfigError("--sweep varies --streams, which does not apply to shared memory", hint="Add --paths rdma or tcp.")
+    if config.perftest and Path.RDMA not in config.paths:
+        raise ConfigError("--perftest requires the rdma path", hint="Add --paths rdma.")
+    for path in config.paths:
+        find_ports(path, config.devices)
+    for impl in dict.fromkeys(contender.impl for contender in list_contenders(config)):
+        if (error := check_dependencies(impl)) is not None:
+            raise error
+    if config.plot is not None:
+        check_plot_file(config.plot)

@@ -1,0 +1,1 @@
+"""Adapters that give each transfer library the interface defined in ``base``."""

@@ -1,0 +1,78 @@
+"""Draws throughput as a bar chart with one panel per path and pattern. Requires matplotlib (the ``bench`` extra)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+from itertools import cycle
+from pathlib import Path as FilePath
+from typing import TYPE_CHECKING
+
+from kvferry.bench.transfer.report import format_impl, size_text
+from kvferry.bench.transfer.results import Row
+from kvferry.errors import ConfigError
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+__all__ = ["check_plot_file", "plot"]
+
+_COLORS = {"kvferry": "#0b6bcb", "nixl": "#9ccb86", "nixl-tuned": "#3d7a2a", "mooncake": "#d98c2b"}
+_GRAYS = ("#444444", "#888888", "#bbbbbb")
+# Text stays text in an SVG, which keeps the file small, and element IDs are reproducible.
+_STYLE = {"svg.fonttype": "none", "svg.hashsalt": "kvferry", "font.size": 9}
+
+
+def check_plot_file(file: FilePath) -> None:
+    """Raise ConfigError if matplotlib is missing, or if ``file`` has an unsupported format or no parent directory."""
+    if find_spec("matplotlib") is None:
+        raise ConfigError("--plot needs matplotlib, which is not installed", hint="Install it: pip install 'kvferry[bench]'")
+    from matplotlib.backend_bases import FigureCanvasBase
+
+    if file.suffix and file.suffix[1:].lower() not in FigureCanvasBase.get_supported_filetypes():
+        raise ConfigError(f"--plot does not support the format {file.suffix}", hint="Use .png, .svg or .pdf.")
+    if not file.parent.is_dir():
+        raise ConfigError(f"cannot write the chart to {file}", why=f"the directory {file.parent} does not exist")
+
+
+def plot(file: FilePath, rows: Sequence[Row]) -> None:
+    """Plot the lower of each contender's read and write throughput. The suffix of ``file`` selects the format.
+
+    Raises:
+        ConfigError: The file cannot be written.
+    """
+    from matplotlib import style
+    from matplotlib.figure import Figure
+
+    panels = sorted({(row.path, row.pattern) for row in rows if row.gbps is not None})
+    num_panels = max(1, len(panels))
+    with style.context(_STYLE):
+        figure = Figure(figsize=(4.5 * num_panels, 3.2), layout="constrained")
+        for axes, (path, pattern) in zip(figure.subplots(1, num_panels, squeeze=False)[0], panels, strict=False):
+            _draw_panel(axes, [row for row in rows if (row.path, row.pattern) == (path, pattern)])
+            axes.set_title(f"{path}, {pattern}")
+        try:
+            figure.savefig(file)
+        except OSError as error:
+            raise ConfigError(f"cannot write the chart to {file}", why=error.strerror or str(error)) from error
+
+
+def _draw_panel(axes: Axes, rows: Sequence[Row]) -> None:
+    series: dict[tuple[str, int | None], list[Row]] = {}
+    for row in rows:
+        series.setdefault((row.impl, row.streams), []).append(row)
+    is_sweep = len(series) > len({impl for impl, _ in series})
+    sizes = sorted({row.size for row in rows})
+    width, grays = 0.84 / len(series), cycle(_GRAYS)
+    for index, ((impl, streams), members) in enumerate(series.items()):
+        positions = [group - 0.42 + width * (index + 0.5) for group in range(len(sizes))]
+        rates = [min((row.gbps for row in members if row.size == size and row.gbps), default=0.0) for size in sizes]
+        count, unit = (streams, "stream") if is_sweep else (members[0].data_threads, "thread")
+        label = format_impl(impl) + (f" ({count} {unit}{'s' if count > 1 else ''})" if count else "")
+        bars = axes.bar(positions, rates, width, label=label, color=None if is_sweep else _COLORS.get(impl) or next(grays))
+        axes.bar_label(bars, [f"{rate:.{2 if rate < 1 else 1}f}" if rate else "n/a" for rate in rates], fontsize=7)
+    axes.set_xticks(range(len(sizes)), [f"{size_text(size)} pages" for size in sizes])
+    axes.set_ylabel("GB/s (lower of read and write)")
+    axes.margins(y=0.1)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.1), ncols=2, frameon=False, fontsize=8)

@@ -1,0 +1,144 @@
+"""Prints the results of the transfer benchmark as tables."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from rich import box
+from rich.console import Console
+from rich.table import Table
+
+from kvferry.bench.transfer.contenders.registry import Impl
+from kvferry.bench.transfer.cost import Cost
+from kvferry.bench.transfer.results import Ratio, Row
+
+__all__ = ["format_impl", "show", "show_costs", "show_recommended_streams", "size_text"]
+
+_PAGE = ["page"]
+
+
+def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
+    """Print one table per pattern, with read and write side by side, followed by the ratios in ``found``."""
+    for pattern in dict.fromkeys(row.pattern for row in rows):
+        _show_rows(console, pattern, [row for row in rows if row.pattern == pattern])
+    console.print("threads: per process, counting those that move data or busy-poll")
+    for detail in dict.fromkeys(row.detail for row in rows if row.detail is not None):
+        console.print(f"kvferry: {detail}", markup=False)
+    _show_many(console, rows)
+    _show_layers(console, rows)
+    if not found:
+        return
+    table = _build_table(
+        "kvferry / contender (worse of read and write)", ["path", "pattern", "contender"], [*_PAGE, "GB/s", "CPU", "p50"]
+    )
+    for ratio in found:
+        figures = [_format_number(value, 2) for value in (ratio.gbps, ratio.cpu, ratio.p50)]
+        table.add_row(ratio.path, ratio.pattern, format_impl(ratio.against), size_text(ratio.size), *figures)
+    console.print(table)
+
+
+def _show_rows(console: Console, pattern: str, rows: Sequence[Row]) -> None:
+    table = _build_table(
+        f"Pattern {pattern}: read/write, medians",
+        ["", "path"],
+        ["threads", "streams", *_PAGE, "GB/s", "CPU s/GB", "p50 µs", "p99 µs", "peak MiB", "private MiB"],
+    )
+    lines: dict[tuple[str, str, int | None, int], list[Row]] = {}
+    for row in rows:
+        lines.setdefault((row.impl, row.path, row.streams, row.size), []).append(row)
+    for (impl, path, streams, size), ops in lines.items():
+        figures = ["/".join(cells) if any(cells) else "" for cells in zip(*map(_format_cells, ops), strict=True)]
+        table.add_row(
+            format_impl(impl), path, _format_number(ops[0].data_threads, 0), _format_number(streams, 0), size_text(size), *figures
+        )
+    console.print(table)
+
+
+def show_costs(console: Console, costs: Sequence[Cost]) -> None:
+    """Print the per-page costs by path and page count."""
+    table = _build_table(
+        "Median ns per page (batch and hand-off: 4 KiB pages; other columns: sender CPU time)",
+        ["", "path"],
+        ["pages", "submit", "batch CPU", "batch time", "open", "announce", "sender", "hand-off time"],
+    )
+    for cost in costs:
+        figures = [
+            _format_number(value, 1)
+            for value in (
+                cost.submitting_ns,
+                cost.moving_ns,
+                cost.moved_ns,
+                cost.opening_ns,
+                cost.announcing_ns,
+                cost.sender_ns,
+                cost.elapsed_ns,
+            )
+        ]
+        table.add_row(cost.impl, cost.path, f"{cost.pages:,}", *figures)
+    console.print(table)
+
+
+def show_recommended_streams(console: Console, enough: Mapping[str, Mapping[int, int]]) -> None:
+    """Print the recommended ``--streams`` value for each path and page size."""
+    for path, streams in enough.items():
+        figures = ", ".join(f"{count} for {size_text(size)} pages" for size, count in streams.items())
+        console.print(f"{path}: recommended --streams: {figures}", markup=False, soft_wrap=True)
+
+
+def _show_layers(console: Console, rows: Sequence[Row]) -> None:
+    layers = [row for row in rows if row.tail_ms is not None]
+    if not layers:
+        return
+    table = _build_table(
+        "Decode wait after the last layer is computed, medians",
+        ["", "path"],
+        ["streams", *_PAGE, "layer-wise, ms", "all at once, ms"],
+    )
+    for row in layers:
+        times = [_format_number(value, 2) for value in (row.tail_ms, row.whole_ms)]
+        table.add_row(row.impl, row.path, _format_number(row.streams, 0), size_text(row.size), *times)
+    console.print(table)
+
+
+def _format_cells(row: Row) -> list[str]:
+    figures = ((row.gbps, 2), (row.cpu_s_per_gb, 2), (row.p50_us, 1), (row.p99_us, 0), (row.peak_mib, 0), (row.own_mib, 0))
+    return [_format_number(value, digits) for value, digits in figures]
+
+
+def _show_many(console: Console, rows: Sequence[Row]) -> None:
+    many = [row for row in rows if row.finish_spread is not None]
+    if not many:
+        return
+    table = _build_table(
+        "Concurrent batches", ["", "path", "op"], ["streams", *_PAGE, "GB/s", "sequential GB/s", "last/first finish"]
+    )
+    for row in many:
+        figures = [_format_number(value, 2) for value in (row.gbps, row.single_gbps, row.finish_spread)]
+        table.add_row(row.impl, row.path, row.op, _format_number(row.streams, 0), size_text(row.size), *figures)
+    console.print(table)
+
+
+def _build_table(title: str, names: Sequence[str], figures: Sequence[str]) -> Table:
+    table = Table(title=title, box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
+    for name in names:
+        table.add_column(name, no_wrap=True)
+    for figure in figures:
+        table.add_column(figure, justify="right", no_wrap=True)
+    return table
+
+
+def _format_number(value: float | None, digits: int) -> str:
+    return "" if value is None else f"{value:.{digits}f}"
+
+
+def format_impl(impl: str) -> str:
+    """Return the display name for a row's ``impl``."""
+    return next((known.label for known in Impl if known.value == impl), impl)
+
+
+def size_text(size: int) -> str:
+    """Format a byte count in the largest exact unit up to MiB, for example 4096 as "4 KiB"."""
+    for unit, name in ((1 << 20, "MiB"), (1 << 10, "KiB")):
+        if size % unit == 0:
+            return f"{size // unit} {name}"
+    return f"{size} B"

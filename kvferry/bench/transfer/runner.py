@@ -1,0 +1,229 @@
+"""Schedules the transfer benchmark. In each round, every contender runs every measurement once."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path as FilePath
+
+from kvferry.bench.transfer.child import ChildSpec
+from kvferry.bench.transfer.config import BenchConfig, BenchPattern
+from kvferry.bench.transfer.contenders.registry import Impl, count_data_threads, peer_impl
+from kvferry.bench.transfer.devices import find_ports
+from kvferry.bench.transfer.memory import Regions, WrongBytesError
+from kvferry.bench.transfer.perftest import Perftest
+from kvferry.bench.transfer.processes import Pair, PairError
+from kvferry.bench.transfer.results import Row, Sample, SampleSet, summarize_samples
+from kvferry.bench.transfer.workload import BATCHES, Op, Task, Timing, Warmup, Workload
+from kvferry.transfer.native import DETAIL
+from kvferry.types import Path
+
+__all__ = ["Contender", "Measurement", "Runner", "list_contenders", "list_measurements"]
+
+_LATENCY_OPS = 2000  # Single-page transfers timed per round.
+_LATENCY_PAGES = 32
+_SWEEP_STREAMS = (1, 2, 4, 8)
+_MANY_REPEATS = 8  # Batches that each concurrent caller sends back to back in the "many" pattern.
+
+
+@dataclass(frozen=True, slots=True)
+class Contender:
+    """An implementation on one path. ``streams`` counts TCP connections or queue pairs, and is None if not configurable."""
+
+    impl: Impl
+    path: Path
+    streams: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """A combination of access pattern, page size in bytes and direction that every contender runs."""
+
+    pattern: BenchPattern
+    size: int
+    op: Op
+
+
+def list_contenders(config: BenchConfig) -> list[Contender]:
+    """List kvferry and the requested peers and baselines, once for each requested path that they support.
+
+    A sweep lists only kvferry, once per stream count, on the paths that have streams.
+    """
+    if config.sweep:
+        paths = [path for path in config.paths if Impl.KVFERRY.takes_streams(path)]
+        return [Contender(Impl.KVFERRY, path, streams) for path in paths for streams in _SWEEP_STREAMS]
+    impls = [Impl.KVFERRY, *map(peer_impl, config.peer)]
+    if config.perftest:
+        impls.append(Impl.PERFTEST)
+    if config.limit:
+        impls += [Impl.LIMIT, Impl.LIMIT_TWO_THREADS, Impl.MEMCPY]
+    return [
+        Contender(impl, path, config.streams if impl.takes_streams(path) else None)
+        for path in config.paths
+        for impl in impls
+        if path in impl.paths
+    ]
+
+
+def list_measurements(config: BenchConfig) -> list[Measurement]:
+    """List the measurements of one round in order. The "layers" pattern is excluded because it runs separately."""
+    patterns = [pattern for pattern in config.patterns if pattern is not BenchPattern.LAYERS]
+    return [Measurement(*combination) for combination in itertools.product(patterns, config.sizes, Op)]
+
+
+class Runner:
+    """Starts each contender's processes and runs them in turn. If one fails, its error is recorded and the rest continue."""
+
+    def __init__(self, config: BenchConfig, regions: Regions, directory: FilePath) -> None:
+        self._config = config
+        self._regions = regions
+        self._directory = directory
+        self._task_ids = itertools.count(1)
+        self._pairs: dict[Contender, Pair | Perftest] = {}
+        self._samples: dict[tuple[Contender, Measurement], SampleSet] = {}
+        self.errors: dict[Contender, str] = {}
+        self.measurements = list_measurements(config)
+        self.contenders = list_contenders(config) if self.measurements else []
+
+    @property
+    def steps(self) -> int:
+        """The number of times that :meth:`run` calls its progress callback."""
+        return len(self.contenders) * (1 + len(self.measurements) * self._config.rounds)
+
+    def run(self, advance: Callable[[], None]) -> None:
+        """Run all rounds, calling ``advance`` after each step. Raises WrongBytesError if a source page was modified."""
+        for contender in self.contenders:
+            with self._record_failure(contender):
+                self._start(contender)
+            advance()
+        for round_index, measurement in itertools.product(range(self._config.rounds), self.measurements):
+            for contender in self.contenders:
+                if contender in self._pairs and _is_supported(contender, measurement):
+                    samples = self._samples.setdefault((contender, measurement), SampleSet())
+                    with self._record_failure(contender):
+                        self._run_measurement(self._pairs[contender], measurement, round_index, samples)
+                advance()
+        self._regions.check_sources()
+
+    def rows(self) -> Iterator[Row]:
+        """Yield one result row for each contender and each measurement that it supports."""
+        for measurement in self.measurements:
+            for contender in self.contenders:
+                if _is_supported(contender, measurement):
+                    samples = self._samples.get((contender, measurement), SampleSet())
+                    yield summarize_samples(self._empty_row(contender, measurement), samples)
+
+    def close(self) -> None:
+        """Stop the processes of all contenders."""
+        for contender in list(self._pairs):
+            self._pairs.pop(contender).close()
+
+    @contextlib.contextmanager
+    def _record_failure(self, contender: Contender) -> Iterator[None]:
+        try:
+            yield
+        except (PairError, WrongBytesError) as error:
+            self.errors[contender] = str(error)
+            pair = self._pairs.pop(contender, None)
+            if pair is not None:
+                pair.close()
+
+    def _start(self, contender: Contender) -> None:
+        ends = find_ports(contender.path, self._config.devices)
+        if contender.impl is Impl.PERFTEST:
+            self._pairs[contender] = Perftest(ends, contender.streams or 1)
+            return
+        plan = ChildSpec(
+            impl=contender.impl,
+            path=contender.path,
+            conductor=os.getpid(),
+            mine=self._regions.target.fd,
+            theirs=self._regions.initiator.fd,
+            region=self._regions.size,
+            directory=self._directory,
+            threads=self._config.threads,
+            streams=contender.streams or 1,
+            target_pid=0,
+            log=self._directory / f"{contender.impl.value}-{contender.path.value}.log",
+            ends=ends[::-1],
+        )
+        pair = self._pairs[contender] = Pair(plan)
+        with pair.turn():
+            for op in Op:
+                pair.measure(Task(next(self._task_ids), Warmup(op, self._regions.size)))
+
+    def _run_measurement(self, pair: Pair | Perftest, measurement: Measurement, round_index: int, samples: SampleSet) -> None:
+        config, size = self._config, measurement.size
+        if isinstance(pair, Perftest):
+            samples.samples.append(pair.measure(measurement.op, size, config.total))
+            return
+        many = measurement.pattern is BenchPattern.MANY
+        if many:
+            batches = min(BATCHES, config.total // size)
+            pages = max(1, min(BATCHES, config.total // size // BATCHES))
+            work = self._build_workload(measurement, round_index, batches * pages * size, batches)
+            sequential, _ = self._measure(pair, work)
+            samples.single_gbps.append(work.total / sequential.seconds / 1e9)
+        else:
+            if measurement.pattern is BenchPattern.SCATTERED:
+                samples.latencies += self._measure_latencies(pair, measurement, round_index)
+            work = self._build_workload(measurement, round_index, config.total)
+        timing, sample = self._measure(pair, work, turns=_MANY_REPEATS if many else 1, together=many)
+        samples.samples.append(sample)
+        if many:
+            samples.finish_spreads.append(max(timing.each) / min(timing.each))
+
+    def _measure_latencies(self, pair: Pair, measurement: Measurement, round_index: int) -> list[float]:
+        """Return single-page latencies in seconds, after an equally long warm-up. Larger pages get fewer samples."""
+        pages = min(_LATENCY_PAGES, self._config.total // measurement.size)
+        turns = math.ceil(_LATENCY_OPS / pages)
+        turns = max(1, min(turns, self._config.total // (pages * measurement.size)))
+        work = self._build_workload(measurement, round_index, pages * measurement.size, pages)
+        timing, _ = self._measure(pair, work, turns=2 * turns)
+        return list(timing.each[turns * pages :])
+
+    def _measure(self, pair: Pair, work: Workload, *, turns: int = 1, together: bool = False) -> tuple[Timing, Sample]:
+        check = self._regions.before(work)
+        pair.forget_peak()
+        with pair.turn():
+            timing = pair.measure(Task(next(self._task_ids), work, turns, together))
+            usage = pair.usage()
+        check.verify()
+        return timing, Sample(work.total * turns, timing.seconds, timing.cpu_seconds, usage.peak_mib, usage.own_mib)
+
+    def _build_workload(self, measurement: Measurement, round_index: int, total: int, batches: int = 1) -> Workload:
+        return Workload(measurement.op, measurement.pattern, measurement.size, total, self._regions.size, round_index, batches)
+
+    def _empty_row(self, contender: Contender, measurement: Measurement) -> Row:
+        is_kvferry = contender.impl is Impl.KVFERRY
+        threads = {Impl.KVFERRY: self._config.threads, Impl.LIMIT_TWO_THREADS: 2, Impl.MEMCPY: 1, Impl.LIMIT: 1}.get(
+            contender.impl
+        )
+        return Row(
+            impl=contender.impl.value,
+            path=contender.path.value,
+            op=measurement.op.value,
+            pattern=measurement.pattern.value,
+            size=measurement.size,
+            total=self._config.total,
+            gbps=None,
+            cpu_s_per_gb=None,
+            p50_us=None,
+            p99_us=None,
+            rounds=0,
+            peak_mib=None,
+            own_mib=None,
+            threads=threads if contender.path is Path.SHM else None,
+            streams=contender.streams,
+            detail=DETAIL if is_kvferry else None,
+            error=self.errors.get(contender),
+            data_threads=count_data_threads(contender.impl, contender.path, self._config.threads, contender.streams),
+        )
+
+
+def _is_supported(contender: Contender, measurement: Measurement) -> bool:
+    return contender.impl.at_once or measurement.pattern is not BenchPattern.MANY

@@ -1,0 +1,126 @@
+"""Defines the processes of each setup that the vLLM benchmark compares."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from pathlib import Path
+
+from kvferry.bench.vllm.config import BenchVllmConfig, VllmSetup
+from kvferry.config import SharePrompts
+from kvferry.errors import ConfigError
+from kvferry.launch.cluster import ProcessSpec, free_port
+from kvferry.launch.vllm_cluster import HOST, router_over, vllm_processes, vllm_server
+from kvferry.options import environment_of_children
+from kvferry.types import Role
+
+__all__ = ["build_processes", "describe_setup", "list_prefill_urls", "read_thread_settings", "require_packages"]
+
+
+@dataclass(frozen=True, slots=True)
+class _StockConnector:
+    """A KV connector that ships with vLLM.
+
+    Attributes:
+        transfer_config: The value of ``--kv-transfer-config``.
+        import_name: The module that the connector imports.
+        package: The pip package that provides that module.
+        port_variable: The environment variable that sets the connector's side-channel port.
+        server_module: The module that runs ``vllm serve``.
+    """
+
+    transfer_config: Mapping[str, object]
+    import_name: str
+    package: str
+    port_variable: str
+    server_module: str
+
+
+_NIXL = _StockConnector(
+    {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cpu"},
+    import_name="nixl",
+    package="nixl",
+    port_variable="VLLM_NIXL_SIDE_CHANNEL_PORT",
+    server_module="kvferry.cli.vllm_server",
+)
+_STOCK_CONNECTORS = {
+    VllmSetup.NIXL: _NIXL,
+    VllmSetup.NIXL_QUIET: replace(_NIXL, server_module="kvferry.bench.vllm.nixl_server"),
+    VllmSetup.MOONCAKE: _StockConnector(
+        {"kv_connector": "MooncakeConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"mooncake_protocol": "tcp"}},
+        import_name="mooncake",
+        package="mooncake-transfer-engine-non-cuda",
+        port_variable="VLLM_MOONCAKE_BOOTSTRAP_PORT",
+        server_module="kvferry.bench.vllm.mooncake_server",
+    ),
+}
+_DESCRIPTIONS = {
+    VllmSetup.NIXL: "NixlConnector with its progress thread",
+    VllmSetup.NIXL_QUIET: "NixlConnector without its progress thread",
+    VllmSetup.MOONCAKE: "MooncakeConnector over TCP",
+    VllmSetup.KVFERRY: "KvferryConnector",
+    VllmSetup.KVFERRY_SPLIT: "KvferryConnector with split prefill (two engines compute one prompt; not a connector comparison)",
+}
+
+
+def require_packages(config: BenchVllmConfig) -> None:
+    """Raise ConfigError if a requested connector's transfer library is not installed."""
+    for setup in config.against:
+        stock = _STOCK_CONNECTORS.get(setup)
+        if stock is not None and find_spec(stock.import_name) is None:
+            why = f"vLLM's {stock.transfer_config['kv_connector']} needs {stock.import_name}, which is not installed"
+            hint = f"Run `pip install {stock.package}`, or omit {setup.value} from --against."
+            raise ConfigError(f"cannot measure {setup.value}", why=why, hint=hint)
+
+
+def build_processes(setup: VllmSetup, config: BenchVllmConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
+    """Return the processes of a setup that serves the OpenAI API on ``port``.
+
+    Only kvferry-split splits prefills. In any other row, the second engine's compute would be credited to the connector.
+    """
+    if setup is VllmSetup.SINGLE:
+        return [vllm_server(config, "single", model_dir, port, None)]
+    if setup in _STOCK_CONNECTORS:
+        specs = _build_stock_processes(_STOCK_CONNECTORS[setup], config, model_dir, port)
+    else:
+        specs = vllm_processes(config, run_dir, model_dir, port)
+    mode = SharePrompts.IDLE if setup is VllmSetup.KVFERRY_SPLIT else SharePrompts.NEVER
+    flag = f"--share-prompts={mode.value}"
+    return [replace(spec, arguments=(*spec.arguments, flag)) if spec.name == "router" else spec for spec in specs]
+
+
+def _build_stock_processes(stock: _StockConnector, config: BenchVllmConfig, model_dir: Path, port: int) -> list[ProcessSpec]:
+    prefill, decode = ([free_port(HOST, 0) for _ in range(count)] for count in (config.prefill, config.decode))
+    specs = [router_over(config, port, prefill, decode)]
+    for role, ports in ((Role.PREFILL, prefill), (Role.DECODE, decode)):
+        for index, engine_port in enumerate(ports):
+            name, variables = f"{role.value}-{index}-vllm", {stock.port_variable: str(free_port(HOST, 0))}
+            specs.append(
+                vllm_server(config, name, model_dir, engine_port, stock.transfer_config, stock.server_module, **variables)
+            )
+    return specs
+
+
+def list_prefill_urls(specs: Sequence[ProcessSpec]) -> tuple[str, ...]:
+    """Return the base URLs of the prefill instances in ``specs``, or of the single aggregated instance."""
+    return tuple(
+        f"http://{HOST}:{argument.removeprefix('--port=')}"
+        for spec in specs
+        if spec.name.startswith((VllmSetup.SINGLE.value, Role.PREFILL.value))
+        for argument in spec.arguments
+        if argument.startswith("--port=")
+    )
+
+
+def describe_setup(setup: VllmSetup, config: BenchVllmConfig) -> str:
+    """Describe a setup's engine count and connector, for the legend of the results."""
+    if setup is VllmSetup.SINGLE:
+        return "1 engine, aggregated serving"
+    return f"{config.prefill} prefill + {config.decode} decode engines, {_DESCRIPTIONS[setup]}"
+
+
+def read_thread_settings() -> dict[str, str | None]:
+    """Return the environment variables that set every engine's compute threads, with None for those that are unset."""
+    environment = environment_of_children()
+    return {name: environment.get(name) for name in ("OMP_NUM_THREADS", "VLLM_CPU_OMP_THREADS_BIND")}

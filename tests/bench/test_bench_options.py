@@ -1,0 +1,55 @@
+"""Spellings, warnings and errors of the benchmark options."""
+
+import pytest
+
+from kvferry.bench.transfer.config import BenchPeer
+from kvferry.bench.vllm.config import VllmSetup
+from kvferry.cli import main
+from kvferry.cli.benches import _BENCHES
+from kvferry.options import parse
+from kvferry.types import Path
+
+
+@pytest.mark.parametrize(
+    ("name", "flag", "field", "value"),
+    [
+        ("transfer", "--baseline", "limit", True),
+        ("transfer", "--limit", "limit", True),
+        ("transfer", "--paths=TCP, shm", "paths", (Path.TCP, Path.SHM)),
+        ("transfer", "--peer=NIXL_tuned", "peer", (BenchPeer.NIXL_TUNED,)),
+        ("transfer", "--sizes=4k, 1 MiB,", "sizes", (4096, 1 << 20)),
+        ("transfer", "--compute-ms=500us", "compute_ms", 0.5),
+        ("eviction", "--ttl=10m", "ttl", 600),
+        ("eviction", "--blocks=1k", "blocks", (1024,)),
+        ("directory", "--blocks=1e6", "blocks", 1_000_000),
+        ("directory", "--against=gRPC, redis://Host", "against", ("grpc", "redis://Host")),
+        ("reuse", "--tokens=128, 2K", "tokens", (128, 2048)),
+        ("vllm", "--vary=50%", "vary", 0.5),
+        ("vllm", "--warm-cache", "known", True),
+        ("vllm", "--against=Kvferry_Split", "against", (VllmSetup.KVFERRY_SPLIT,)),
+    ],
+)
+def test_ordinary_spellings(name, flag, field, value):
+    config = parse(_BENCHES[name].config, [flag], {"KVFERRY_TRACE": "trace"}, prog=name)
+    assert getattr(config, field) == value
+
+
+@pytest.mark.parametrize("flags", ["--sweep --peer=nixl", "--paths=shm --peer=mooncake", "--paths=rdma --baseline"])
+def test_skipped_contender_is_reported(flags, capsys):
+    parse(_BENCHES["transfer"].config, flags.split(), {}, prog="transfer")
+    assert "has no effect" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("evict", "unknown benchmark 'evict'"),
+        ("reuse --prefill=1", "--prefill must be at least 2"),
+        ("reuse --tokens=", "--tokens needs at least one value"),
+        ("vllm --output-tokens=1", "--output-tokens must be at least 2"),
+        ("vllm --vary=100%", "less than 1"),
+    ],
+)
+def test_invalid_arguments_are_refused(arguments, message, capsys):
+    assert main(["bench", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err
