@@ -69,6 +69,16 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.transfer.native.twin.served_shm": "kvferry.transfer.native.fallback.target_shm",
     "kvferry.transfer.native.twin.served_tcp": "kvferry.transfer.native.fallback.target_tcp",
     # kvferry.workers
+    "kvferry.workers.block_source": "kvferry.workers.reference.block_source",
+    "kvferry.workers.engine": "kvferry.workers.reference.engine",
+    "kvferry.workers.kv_cache": "kvferry.workers.reference.kv_cache",
+    "kvferry.workers.main": "kvferry.workers.reference.main",
+    "kvferry.workers.paged_attention": "kvferry.workers.reference.paged_attention",
+    "kvferry.workers.prompts": "kvferry.workers.reference.recent_prompts",
+    "kvferry.workers.sampler": "kvferry.workers.reference.sampler",
+    "kvferry.workers.scheduler": "kvferry.workers.reference.scheduler",
+    "kvferry.workers.sequence": "kvferry.workers.reference.sequence",
+    "kvferry.workers.service": "kvferry.workers.reference.service",
 }
 
 # "old.module": {"Name": "new.module:NewName"}. The old module may still exist, have moved, or be gone.
@@ -145,6 +155,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "MOST_SLICE_BYTES": "kvferry.transfer.native.fallback.frames:MAX_SLICE_BYTES",
     },
     # kvferry.workers
+    "kvferry.workers.models": {
+        "LoadedModel": "kvferry.workers.reference.loader:LoadedModel",
+        "load_model": "kvferry.workers.reference.loader:load_model",
+    },
     "kvferry.workers.vllm.worker_side": {"model_directory": "kvferry.workers.vllm.identity.checkpoints:model_directory"},
 }
 

@@ -15,7 +15,7 @@ from kvferry.kvstore.daemon import lifecycle
 from kvferry.node import NodeState
 from kvferry.router import attempt, members, steps
 from kvferry.transfer import grants, peer_links, session
-from kvferry.workers import sequence
+from kvferry.workers.reference import sequence
 
 __all__ = ["PAGE", "page"]
 

@@ -159,7 +159,7 @@ def _worker(arguments: Sequence[str]) -> int:
     # Importing torch creates many permanent objects, and collecting garbage meanwhile costs about a second of CPU time.
     gc.disable()
     try:
-        from kvferry.workers.main import run
+        from kvferry.workers.reference.main import run
     finally:
         gc.freeze()
         gc.enable()

@@ -29,7 +29,7 @@ from kvferry.options import parse
 from kvferry.proto.codec import rpc
 from kvferry.types import decode_owner, prefill_owner
 from kvferry.workers.attachment import DaemonBlocks, keep_attached
-from kvferry.workers.service import WorkerService
+from kvferry.workers.reference.service import WorkerService
 
 MODULE = "tests.fakes.mock_engine"
 _NUM_BYTE_TOKENS = 256

@@ -19,12 +19,12 @@ from kvferry.keys import NO_NAMESPACE
 from kvferry.kvstore.daemon.node import Attendance, Node
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId, Role
-from kvferry.workers import main
 from kvferry.workers.attachment import Attachment
-from kvferry.workers.engine import Engine
-from kvferry.workers.models import load_model
-from kvferry.workers.paged_attention import ATTENTION
-from kvferry.workers.service import WorkerService
+from kvferry.workers.reference import main
+from kvferry.workers.reference.engine import Engine
+from kvferry.workers.reference.loader import load_model
+from kvferry.workers.reference.paged_attention import ATTENTION
+from kvferry.workers.reference.service import WorkerService
 from tests.integration.test_reading_from_neighbours import daemons
 from tests.tiny_models import tiny_llama
 

@@ -1,4 +1,4 @@
-"""What stands in for ``kvferry.workers.engine``: the same calls and the same use of the daemon's pool, with a model of hashes."""
+"""What stands in for ``kvferry.workers.reference.engine``: the same calls and the same use of the daemon's pool, with a model of hashes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvferry.keys import Fingerprint, Namespace, block_keys
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, OwnerId, decode_owner, prefill_owner
 from kvferry.workers.attachment import Attachment
-from kvferry.workers.sequence import Listener
+from kvferry.workers.reference.sequence import Listener
 from tests.sim.data_net import Violation
 from tests.sim.model import KvMemory, next_token, states
 

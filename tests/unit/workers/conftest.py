@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from kvferry.workers.models import LoadedModel, load_model
-from kvferry.workers.paged_attention import ATTENTION
+from kvferry.workers.reference.loader import LoadedModel, load_model
+from kvferry.workers.reference.paged_attention import ATTENTION
 from tests.tiny_models import tiny_llama, tiny_qwen3
 
 _KINDS: dict[str, Callable[[Path], Path]] = {

@@ -19,9 +19,9 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace, block_k
 from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import Layout
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId, RequestId, decode_owner
-from kvferry.workers.engine import Engine, EngineLimits
-from kvferry.workers.kv_cache import KvCache, layout_of
-from kvferry.workers.models import LoadedModel
+from kvferry.workers.reference.engine import Engine, EngineLimits
+from kvferry.workers.reference.kv_cache import KvCache, layout_of
+from kvferry.workers.reference.loader import LoadedModel
 from tests.tiny_models import EOS, VOCAB_SIZE
 
 FINGERPRINT = Fingerprint(model="tiny", revision="0", dtype="float64")

@@ -21,8 +21,8 @@ from kvferry.errors import (
 from kvferry.generation import SamplingParams, Token, WorkerLoad
 from kvferry.handoff import PagesReady
 from kvferry.types import BlockId, OwnerId, RequestId, decode_owner, prefill_owner
-from kvferry.workers.engine import EngineLimits
-from kvferry.workers.kv_cache import KvCache
+from kvferry.workers.reference.engine import EngineLimits
+from kvferry.workers.reference.kv_cache import KvCache
 from tests.tiny_models import VOCAB_SIZE
 from tests.unit.workers.conftest import Pair
 from tests.unit.workers.engine_rig import Blocks, Recorder, Rig, generate, prompt_of

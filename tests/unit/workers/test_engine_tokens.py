@@ -12,7 +12,7 @@ import pytest
 from kvferry.generation import FinishReason, SamplingParams
 from kvferry.keys import NO_NAMESPACE, Namespace, block_keys
 from kvferry.types import OwnerId, RequestId, decode_owner, prefill_owner
-from kvferry.workers.sampler import sample
+from kvferry.workers.reference.sampler import sample
 from tests.tiny_models import EOS
 from tests.unit.workers.conftest import Pair
 from tests.unit.workers.engine_rig import FINGERPRINT, Rig, generate, next_logits, prompt_of, split

@@ -19,7 +19,8 @@ from kvferry.config import WorkerConfig
 from kvferry.errors import ModelFilesError
 from kvferry.types import Role
 from kvferry.workers import hub
-from kvferry.workers.models import load_model, resolve_model
+from kvferry.workers.models import resolve_model
+from kvferry.workers.reference.loader import load_model
 from tests.tiny_models import tiny_llama
 
 REVISION = "0123456789abcdef0123456789abcdef01234567"

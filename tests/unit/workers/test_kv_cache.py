@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvferry.errors import LayoutMismatchError, ModelFilesError
 from kvferry.layout import CROSS_LAYER, FUSED, HND, Axis, DType, Layout
 from kvferry.types import BlockId
-from kvferry.workers.kv_cache import KvCache, layout_of
+from kvferry.workers.reference.kv_cache import KvCache, layout_of
 from tests.unit.workers.conftest import Pair
 
 

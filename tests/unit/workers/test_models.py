@@ -19,7 +19,8 @@ from transformers import AttentionInterface, AutoModelForCausalLM, AutoTokenizer
 from kvferry.errors import ModelFilesError
 from kvferry.keys import fingerprint_differences
 from kvferry.workers import models
-from kvferry.workers.models import fingerprint, load_model, resolve_model
+from kvferry.workers.models import fingerprint, resolve_model
+from kvferry.workers.reference.loader import load_model
 from tests.tiny_models import EOS, KV_HEADS, VOCAB_SIZE, tiny_llama, tiny_qwen3
 
 if TYPE_CHECKING:
@@ -154,7 +155,8 @@ from kvferry.workers import models
 path = models.resolve_model(sys.argv[1])
 assert "torch" not in sys.modules and "transformers" not in sys.modules, "resolving must stay light"
 import torch
-loaded = models.load_model(path, torch.float32, "sdpa", 1)
+from kvferry.workers.reference.loader import load_model
+loaded = load_model(path, torch.float32, "sdpa", 1)
 models.fingerprint(path, torch.float32)
 """
 

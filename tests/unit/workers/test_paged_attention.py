@@ -21,8 +21,8 @@ from transformers import (
 
 from kvferry.errors import ModelFilesError
 from kvferry.generation import SamplingParams
-from kvferry.workers.models import LoadedModel
-from kvferry.workers.paged_attention import ATTENTION, check_supported
+from kvferry.workers.reference.loader import LoadedModel
+from kvferry.workers.reference.paged_attention import ATTENTION, check_supported
 from tests.unit.workers.engine_rig import Rig, generate
 
 _SHAPE: dict[str, Any] = {

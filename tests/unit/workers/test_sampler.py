@@ -13,7 +13,7 @@ from transformers import TemperatureLogitsWarper, TopKLogitsWarper, TopPLogitsWa
 
 from kvferry.errors import InternalError
 from kvferry.generation import SamplingParams
-from kvferry.workers.sampler import restricted, sample, uniform
+from kvferry.workers.reference.sampler import restricted, sample, uniform
 
 VOCAB = 50
 

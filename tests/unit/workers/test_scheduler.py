@@ -12,8 +12,8 @@ from kvferry.errors import InternalError, Stage
 from kvferry.generation import FinishReason, SamplingParams
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, OwnerId
-from kvferry.workers.scheduler import Slice, has_room, next_to_ask, plan_step, victim
-from kvferry.workers.sequence import Sequence, State
+from kvferry.workers.reference.scheduler import Slice, has_room, next_to_ask, plan_step, victim
+from kvferry.workers.reference.sequence import Sequence, State
 from tests.unit.workers.engine_rig import Recorder
 
 

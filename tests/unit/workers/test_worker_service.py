@@ -27,9 +27,9 @@ from kvferry.keys import Fingerprint, Namespace
 from kvferry.layout import DType, Layout
 from kvferry.transfer.doorbell import Kind
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, RequestId, Role
-from kvferry.workers import main
-from kvferry.workers.sequence import Listener
-from kvferry.workers.service import WorkerService
+from kvferry.workers.reference import main
+from kvferry.workers.reference.sequence import Listener
+from kvferry.workers.reference.service import WorkerService
 
 REQUEST = RequestId("r")
 PAGES = [PagesReady(0, 2, 0, 1), PagesReady(0, 1, 1, 2), PagesReady(1, 1, 1, 2)]

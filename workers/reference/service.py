@@ -22,10 +22,10 @@ from kvferry.transfer.native import Doorbell
 from kvferry.transfer.plan import require_same_fingerprint
 from kvferry.types import BlockId, OwnerId, Role, decode_owner, prefill_owner
 from kvferry.workers.attachment import Attachment
-from kvferry.workers.prompts import Prompts
+from kvferry.workers.reference.recent_prompts import Prompts
 
 if TYPE_CHECKING:
-    from kvferry.workers.engine import Engine
+    from kvferry.workers.reference.engine import Engine
 
 __all__ = ["WorkerService"]
 

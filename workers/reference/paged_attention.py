@@ -19,8 +19,8 @@ from transformers import AttentionInterface
 from kvferry.errors import ModelFilesError
 
 if TYPE_CHECKING:
-    from kvferry.workers.kv_cache import KvCache
-    from kvferry.workers.models import LoadedModel
+    from kvferry.workers.reference.kv_cache import KvCache
+    from kvferry.workers.reference.loader import LoadedModel
 
 __all__ = ["ATTENTION", "PagedStep", "Rows", "check_supported"]
 

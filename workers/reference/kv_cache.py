@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from kvferry.types import BlockId
-    from kvferry.workers.models import LoadedModel
+    from kvferry.workers.reference.loader import LoadedModel
 
 __all__ = ["KvCache", "layout_of"]
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvferry.errors import Stage
-from kvferry.workers.sequence import Sequence, State
+from kvferry.workers.reference.sequence import Sequence, State
 
 __all__ = ["Slice", "has_room", "next_to_ask", "plan_step", "victim"]
 

@@ -33,15 +33,15 @@ from kvferry.generation import WorkerLoad
 from kvferry.handoff import PagesReady
 from kvferry.keys import BlockKey, Fingerprint, block_keys
 from kvferry.types import BlockId, OwnerId, decode_owner, prefill_owner
-from kvferry.workers.paged_attention import PagedStep, Rows, check_supported
-from kvferry.workers.sampler import sample
-from kvferry.workers.scheduler import Slice, has_room, next_to_ask, plan_step, victim
-from kvferry.workers.sequence import Listener, Sequence, State
+from kvferry.workers.reference.paged_attention import PagedStep, Rows, check_supported
+from kvferry.workers.reference.sampler import sample
+from kvferry.workers.reference.scheduler import Slice, has_room, next_to_ask, plan_step, victim
+from kvferry.workers.reference.sequence import Listener, Sequence, State
 
 if TYPE_CHECKING:
-    from kvferry.workers.block_source import BlockSource
-    from kvferry.workers.kv_cache import KvCache
-    from kvferry.workers.models import LoadedModel
+    from kvferry.workers.reference.block_source import BlockSource
+    from kvferry.workers.reference.kv_cache import KvCache
+    from kvferry.workers.reference.loader import LoadedModel
 
 __all__ = ["Engine", "EngineLimits"]
 
