@@ -16,6 +16,7 @@ from kvferry.types import BlockId, BlockState, GrantId, NodeAddress, OwnerId, Pa
 __all__ = [
     "BlockRange",
     "DiskUse",
+    "EngineInfo",
     "Holding",
     "NodeInfo",
     "NodeState",
@@ -56,6 +57,23 @@ class WorkerInfo:
         return not self.target
 
 
+@dataclass(frozen=True, slots=True)
+class EngineInfo:
+    """An engine with its own HTTP API, as its sidecar announces it to routers.
+
+    Attributes:
+        kind: The protocol that the engine speaks, such as "vllm".
+        url: Base URL of its HTTP API. The server may start listening some time after the announcement.
+        tp_size: Number of tensor-parallel ranks.
+        worker: Its role, its model, and the hand-off layout and fingerprint of rank 0, which form its compatibility class.
+    """
+
+    kind: str
+    url: str
+    tp_size: int
+    worker: WorkerInfo
+
+
 class NodeState(Enum):
     """The lifecycle state of a node. docs/state-machines.md lists the transitions."""
 
@@ -69,19 +87,28 @@ class NodeState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """A daemon's directory entry. ``control`` is its gRPC address; ``worker`` is None while no worker is attached."""
+    """The directory entry of one pool of a sidecar.
+
+    Attributes:
+        control: gRPC target. For all but a sidecar's primary pool it ends in ``#POOL``.
+        worker: The attached worker. None if there is none, or if the engine allocates the pool's blocks itself.
+        engine: The engine that routers may send HTTP requests to. Set only on the primary pool, while rank 0 is attached.
+        sidecar: Node name of the primary pool of the same sidecar. Empty for a primary pool.
+    """
 
     address: NodeAddress
     control: str
     endpoint: DataEndpoint
     worker: WorkerInfo | None
     draining: bool = False
+    engine: EngineInfo | None = None
+    sidecar: str = ""
 
     @property
     def state(self) -> NodeState:
         if self.draining:
             return NodeState.DRAINING
-        return NodeState.STARTING if self.worker is None else NodeState.READY
+        return NodeState.STARTING if self.worker is None and self.engine is None else NodeState.READY
 
 
 @dataclass(frozen=True, slots=True)

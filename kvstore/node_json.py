@@ -11,12 +11,13 @@ from typing import Any
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
-from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
 __all__ = ["node_from_json", "node_to_json"]
 
 _NODE: dict[str, type] = {"node": str, "incarnation": str, "control": str, "host": str, "unix": str, "tcp": str}
+_ENGINE: dict[str, type] = {"kind": str, "url": str, "tp_size": int, "worker": dict}
 _WORKER: dict[str, type] = {
     "role": str,
     "target": str,
@@ -29,7 +30,6 @@ _WORKER: dict[str, type] = {
 
 
 def node_to_json(node: NodeInfo) -> str:
-    worker = node.worker
     return json.dumps(
         {
             "node": node.address.node,
@@ -38,18 +38,11 @@ def node_to_json(node: NodeInfo) -> str:
             "host": node.endpoint.host,
             "unix": node.endpoint.unix,
             "tcp": node.endpoint.tcp,
-            "worker": worker
-            and {
-                "role": worker.role.value,
-                "target": worker.target,
-                "model": worker.model,
-                "model_dir": worker.model_dir,
-                "context": worker.context,
-                "layout": worker.layout.to_json(),
-                "fingerprint": worker.fingerprint.to_json(),
-            },
-            # Omitted when false, because the oldest readers accept only the fields above.
+            "worker": node.worker and _encode_worker(node.worker),
+            # Omitted when unset, because the oldest readers accept only the fields above.
             **({"draining": True} if node.draining else {}),
+            **({"engine": _encode_engine(node.engine)} if node.engine else {}),
+            **({"sidecar": node.sidecar} if node.sidecar else {}),
         }
     )
 
@@ -60,16 +53,40 @@ def node_from_json(text: str | bytes) -> NodeInfo:
     worker, draining = (raw.pop("worker", None), raw.pop("draining", False)) if isinstance(raw, dict) else (None, False)
     _require_shape({"draining": draining}, {"draining": bool})
     _require_shape(raw, _NODE)
+    _require_shape({"sidecar": "", **raw}, {"sidecar": str})
     return NodeInfo(
         address=NodeAddress(NodeId(raw["node"]), Incarnation(raw["incarnation"])),
         control=raw["control"],
         endpoint=DataEndpoint(host=raw["host"], unix=raw["unix"], tcp=raw["tcp"]),
-        worker=None if worker is None else _worker(worker),
+        worker=None if worker is None else _decode_worker(worker),
         draining=draining,
+        engine=None if raw.get("engine") is None else _decode_engine(raw["engine"]),
+        sidecar=raw.get("sidecar", ""),
     )
 
 
-def _worker(raw: Any) -> WorkerInfo:
+def _encode_engine(engine: EngineInfo) -> dict[str, Any]:
+    return {"kind": engine.kind, "url": engine.url, "tp_size": engine.tp_size, "worker": _encode_worker(engine.worker)}
+
+
+def _decode_engine(raw: Any) -> EngineInfo:
+    _require_shape(raw, _ENGINE)
+    return EngineInfo(raw["kind"], raw["url"], raw["tp_size"], _decode_worker(raw["worker"]))
+
+
+def _encode_worker(worker: WorkerInfo) -> dict[str, Any]:
+    return {
+        "role": worker.role.value,
+        "target": worker.target,
+        "model": worker.model,
+        "model_dir": worker.model_dir,
+        "context": worker.context,
+        "layout": worker.layout.to_json(),
+        "fingerprint": worker.fingerprint.to_json(),
+    }
+
+
+def _decode_worker(raw: Any) -> WorkerInfo:
     _require_shape(raw, _WORKER)
     return WorkerInfo(
         role=Role(raw["role"]),

@@ -312,15 +312,23 @@ class NodeInfo(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     WORKER_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
+    ENGINE_FIELD_NUMBER: _builtins.int
+    SIDECAR_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     draining: _builtins.bool
     """It takes nothing new, finishes what runs, and leaves."""
+    sidecar: _builtins.str
+    """Node name of the primary pool of the same sidecar. Empty for a primary pool."""
     @_builtins.property
     def address(self) -> Global___NodeAddress: ...
     @_builtins.property
     def endpoint(self) -> Global___DataEndpoint: ...
     @_builtins.property
     def worker(self) -> Global___WorkerInfo: ...
+    @_builtins.property
+    def engine(self) -> Global___EngineInfo:
+        """Set on a sidecar's primary pool while an engine with its own HTTP API is attached."""
+
     def __init__(
         self,
         *,
@@ -329,14 +337,50 @@ class NodeInfo(_message.Message):
         endpoint: Global___DataEndpoint | None = ...,
         worker: Global___WorkerInfo | None = ...,
         draining: _builtins.bool = ...,
+        engine: Global___EngineInfo | None = ...,
+        sidecar: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "endpoint", b"endpoint", "worker", b"worker"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "endpoint", b"endpoint", "engine", b"engine", "worker", b"worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "sidecar", b"sidecar", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeInfo: _TypeAlias = NodeInfo  # noqa: Y015
+
+@_typing.final
+class EngineInfo(_message.Message):
+    """An engine with its own HTTP API."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    TP_SIZE_FIELD_NUMBER: _builtins.int
+    WORKER_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """The protocol that the engine speaks, such as "vllm"."""
+    url: _builtins.str
+    tp_size: _builtins.int
+    @_builtins.property
+    def worker(self) -> Global___WorkerInfo:
+        """The engine's role and model, and the hand-off layout and fingerprint of rank 0."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        url: _builtins.str = ...,
+        tp_size: _builtins.int = ...,
+        worker: Global___WorkerInfo | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["worker", b"worker"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "tp_size", b"tp_size", "url", b"url", "worker", b"worker"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EngineInfo: _TypeAlias = EngineInfo  # noqa: Y015
 
 @_typing.final
 class Grant(_message.Message):

@@ -16,7 +16,7 @@ from kvferry.errors import KvferryError, Where, error_class, read_reason, read_s
 from kvferry.handoff import DataEndpoint, Grant, HandoffReport, Ticket
 from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint
 from kvferry.layout import NHD, Axis, DType, Kind, Layout
-from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
 from kvferry.proto import types_pb2
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId, Role
 
@@ -234,6 +234,8 @@ def write_node_info(value: NodeInfo) -> types_pb2.NodeInfo:
         endpoint=write_endpoint(value.endpoint),
         worker=write_worker_info(value.worker) if value.worker else None,
         draining=value.draining,
+        engine=_write_engine(value.engine) if value.engine else None,
+        sidecar=value.sidecar,
     )
 
 
@@ -246,7 +248,17 @@ def read_node_info(raw: bytes) -> NodeInfo:
         endpoint=read_endpoint(message.endpoint),
         worker=read_worker_info(message.worker) if message.HasField("worker") else None,
         draining=message.draining,
+        engine=_read_engine(message.engine) if message.HasField("engine") else None,
+        sidecar=read_name(message.sidecar),
     )
+
+
+def _write_engine(value: EngineInfo) -> types_pb2.EngineInfo:
+    return types_pb2.EngineInfo(kind=value.kind, url=value.url, tp_size=value.tp_size, worker=write_worker_info(value.worker))
+
+
+def _read_engine(message: types_pb2.EngineInfo) -> EngineInfo:
+    return EngineInfo(read_name(message.kind), message.url, message.tp_size, read_worker_info(message.worker))
 
 
 def write_grant(value: Grant) -> types_pb2.Grant:
