@@ -76,6 +76,7 @@ def test_doctor_on_success(redis_address):
     assert "0 nodes" in str(rows)
 
 
+@pytest.mark.slow
 def test_benchmark_on_success(redis_address):
     url = f"redis://:{PASSWORD}@{redis_address}?socket_timeout=30"
     assert redis_address in run(f"bench directory --json --blocks=10000 --nodes=2 --against={url}").stdout
