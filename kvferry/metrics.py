@@ -34,7 +34,7 @@ TABLE: tuple[Metric, ...] = (
         "requests",
         Kind.COUNTER,
         ("endpoint", "outcome"),
-        "Finished requests, by outcome: ok, too_large, defect (internal error), or an error reason.",
+        "Finished requests, by outcome: ok, refused (by the engine), too_large, defect (internal error), or an error reason.",
     ),
     Metric("request_seconds", Kind.HISTOGRAM, ("endpoint", "outcome"), "End-to-end request latency.", _SECONDS),
     Metric("requests_running", Kind.GAUGE, (), "Requests in flight."),

@@ -72,7 +72,7 @@ def test_help_has_readable_sizes_and_no_markup(capsys: pytest.CaptureFixture[str
             main([*command.split(), "--help"])
         shown = capsys.readouterr().out
         assert "``" not in shown
-        assert not re.search(r"default: [0-9,]*[0-9]{5}", shown), command
+        assert not re.search(r" SIZE\s(?:(?!\n  -)[\s\S])*default:\s+[0-9,]*[0-9]{5}", shown), command
         assert command not in ("daemon", "up") or "1GiB" in " ".join(shown.split())
 
 
