@@ -63,6 +63,18 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.cli.checks.talk": "kvferry.cli.checks.peer_protocol",
     # kvferry.kvstore
     # kvferry.router
+    "kvferry.router.attempt": "kvferry.router.lifecycle",
+    "kvferry.router.chat_template": "kvferry.router.backends.reference.chat_template",
+    "kvferry.router.fronting.ahead": "kvferry.router.backends.vllm.prediction",
+    "kvferry.router.fronting.bodies": "kvferry.router.backends.vllm.bodies",
+    "kvferry.router.http_errors": "kvferry.router.api.errors",
+    "kvferry.router.index": "kvferry.router.scheduling.index",
+    "kvferry.router.jobs": "kvferry.router.backends.reference.jobs",
+    "kvferry.router.replies": "kvferry.router.backends.reference.replies",
+    "kvferry.router.schema": "kvferry.router.backends.reference.schema",
+    "kvferry.router.text": "kvferry.router.backends.reference.text",
+    "kvferry.router.tokenizer": "kvferry.router.backends.reference.tokenizer",
+    "kvferry.router.watch": "kvferry.router.admin.watch",
     # kvferry.transfer
     "kvferry.transfer.native.twin": "kvferry.transfer.native.fallback",
     "kvferry.transfer.native.twin.served": "kvferry.transfer.native.fallback.target_link",
@@ -148,6 +160,16 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "kvferry.cli.up": {"until_ready": "kvferry.launch.runner:until_ready"},
     # kvferry.kvstore
     # kvferry.router
+    "kvferry.router.admin": {"readiness": "kvferry.router.admin.views:readiness"},
+    "kvferry.router.dispatch": {"Job": "kvferry.router.backends.reference.jobs:Job"},
+    "kvferry.router.fronting.relay": {"passed_on": "kvferry.router.backends.vllm.client:filter_headers"},
+    "kvferry.router.jobs": {"NAMESPACE_HEADER": "kvferry.router.api.tenants:NAMESPACE_HEADER"},
+    "kvferry.router.members": {
+        "Incompatible": "kvferry.router.registry:Incompatible",
+        "PairState": "kvferry.router.registry:PairState",
+        "PairStatus": "kvferry.router.registry:PairStatus",
+    },
+    "kvferry.router.replies": {"usage": "kvferry.router.backends.reference.endpoints:usage"},
     # kvferry.transfer
     "kvferry.transfer.native.twin.frames": {
         "MOST_NOTE_BYTES": "kvferry.transfer.native.fallback.frames:MAX_NOTE_BYTES",

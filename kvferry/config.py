@@ -217,16 +217,16 @@ _host = partial(_http, "127.0.0.1", "Address on which the HTTP API listens.", va
 _port = partial(_http, help_text="Port of the HTTP API. 0 selects a free port.", parser=values.parse_port)
 _request_timeout = partial(
     _http,
-    120.0,
-    "Deadline for a whole request, including generation. 0 or none lifts the limit (to 7 days).",
+    None,
+    "Deadline for a whole request, including generation. Without it, a request times out only after 120s with no output. "
+    "0 or none lifts both limits (to 7 days).",
     lambda text: _parse_timeout(text) or _NO_TIMEOUT_SECONDS,
     metavar="DURATION",
 )
 _placement = partial(
     _routing,
     Placement.PREFIX,
-    "How instances are selected. prefix: weigh cached prefixes against load. load: fewest requests in flight. "
-    "vLLM instances are always selected by load.",
+    "How instances are selected. prefix: weigh cached prefixes against load. load: fewest requests in flight.",
 )
 _model_name = partial(
     _model,
@@ -434,9 +434,21 @@ class RouterConfig(Common):
     directory_listen: str = _cluster(
         "127.0.0.1:0", "Address on which daemons register with the embedded directory. May be unix:PATH.", values.parse_target
     )
-    request_timeout: float = _request_timeout()
+    request_timeout: float | None = _request_timeout()
+    idle_timeout: float | None = _http(
+        None,
+        "Longest wait for a request's first token, and between its tokens. 0 or none lifts the limit.",
+        lambda text: _parse_timeout(text) or _NO_TIMEOUT_SECONDS,
+        metavar="DURATION",
+        default_text="--request-timeout if set, else 120s",
+    )
     max_body_bytes: int = _http(8 << 20, "Maximum size of a request body.", parse_size, positive=True)
-    max_requests: int = _http(256, "Maximum number of concurrent requests. Further requests get HTTP 429.", positive=True)
+    max_requests: int | None = _http(
+        None,
+        "Maximum number of concurrent requests. Further requests get HTTP 429.",
+        positive=True,
+        default_text="256 per decode instance",
+    )
     stop_seconds: float = _http(
         25, "Grace period for requests in flight after SIGTERM. A second signal aborts them.", parse_duration
     )
@@ -456,19 +468,26 @@ class RouterConfig(Common):
         metavar="URL",
     )
     share_prompts: SharePrompts = _routing(
-        SharePrompts.IDLE,
+        SharePrompts.NEVER,
         "Split long prefills between the prefill and decode instances. idle: split when the decode instance has no requests in "
         "flight. never: disable splitting. Requires --prefill.",
         aliases=("--split-prefill",),
     )
+    stall_timeout: float = _routing(
+        20.0,
+        "Eject a vLLM instance that has requests but makes no progress for this long. Must exceed its longest engine step. "
+        "0 or none disables ejection.",
+        lambda text: _parse_timeout(text) or _NO_TIMEOUT_SECONDS,
+        metavar="DURATION",
+    )
 
     def warnings(self) -> Iterator[str]:
-        if self.prefill:
-            yield from self._ignored("with --prefill", "directory", "directory_listen")
-            return
-        yield from self._ignored("without --prefill", "share_prompts")
-        if self.directory != "embedded":
+        if not self.prefill:
+            yield from self._ignored("without --prefill", "share_prompts", "stall_timeout")
+        if "://" in self.directory:
             yield from self._ignored("with a Redis directory", "directory_listen")
+        elif self.prefill:
+            yield from self._ignored("unless it is a Redis URL", "directory")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -499,7 +518,7 @@ class UpConfig(Common):
     chunk_tokens: int = _chunk_tokens()
     dtype: str = _dtype()
     context: int = _context()
-    request_timeout: float = _request_timeout()
+    request_timeout: float | None = _request_timeout()
     placement: Placement = _placement()
     run_dir: Path | None = _cluster(
         None, "Directory for sockets and logs. By default, a temporary directory that is removed on exit.", metavar="DIR"

@@ -43,7 +43,8 @@ TABLE: tuple[Metric, ...] = (
         "undivided_requests",
         Kind.COUNTER,
         ("why",),
-        "vLLM requests that were prefilled on the decode instance, by cause: no_prefill_server, not_kept or several_prompts.",
+        "vLLM requests that were prefilled on the decode instance, by cause: no_prefill_server, not_kept, several_prompts, "
+        "prompt_logprobs, stateful or endpoint.",
     ),
     Metric("ttft_seconds", Kind.HISTOGRAM, (), "Time to first token (TTFT), from the arrival of the request.", _SECONDS),
     Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),

@@ -1,1 +1,1 @@
-"""Choosing: which nodes there are, which two serve a request, and the HTTP front that speaks OpenAI's API to clients."""
+"""The router: serves the OpenAI API and splits each request between a prefill and a decode instance."""

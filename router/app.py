@@ -1,35 +1,49 @@
-"""The HTTP application: routes, and everything that is not generation."""
+"""The router's aiohttp application: its components, its routes and its graceful shutdown."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import socket
 from functools import partial
 from importlib import resources
-from typing import Any
 
+from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
-from starlette.applications import Starlette
-from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
-from kvferry.errors import KvferryError
-from kvferry.node import WorkerInfo
-from kvferry.router import admin
+from kvferry.clock import SystemClock
+from kvferry.config import RouterConfig
+from kvferry.errors import UnknownModelError
+from kvferry.kvstore.directory import Directory
+from kvferry.metrics import Metrics
+from kvferry.proto.codec.channels import Channels
+from kvferry.router.admin import views
+from kvferry.router.admin.watch import Watch
+from kvferry.router.api.errors import handle_errors, json_response
+from kvferry.router.api.exchange import Admission, Endpoint
+from kvferry.router.backends.base import Backend
+from kvferry.router.backends.reference import endpoints as reference_endpoints
+from kvferry.router.backends.reference.backend import ReferenceBackend
+from kvferry.router.backends.reference.tokenizer import Tokenizers
+from kvferry.router.backends.vllm import endpoints as vllm_endpoints
+from kvferry.router.backends.vllm.backend import VllmBackend
+from kvferry.router.backends.vllm.client import open_session
 from kvferry.router.cluster import Cluster
-from kvferry.router.exchange import Endpoint, Exchange
-from kvferry.router.front import Front, Generation
-from kvferry.router.http_errors import EXCEPTION_HANDLERS, error_response
-from kvferry.router.schema import ChatBody, CompletionBody
-from kvferry.router.tokenize import Tokenize
-from kvferry.router.watch import Watch
 
-__all__ = ["build"]
+__all__ = ["Router"]
 
 log = logging.getLogger(__name__)
 
-_PAGE = {"admin.html": "text/html", "admin.css": "text/css", "admin.js": "text/javascript"}
-# The page loads nothing but itself, and nobody may frame it.
+# Longer than the 60 s for which load balancers keep idle connections. A request sent while the router closes one is lost.
+_KEEPALIVE_SECONDS = 75
+_MAX_HEADER_BYTES = 64 << 10
+# Without --request-timeout, streams from a worker that is no longer announced get this long to finish.
+_UNLISTED_CHANNEL_SECONDS = 3600.0
+_PAGES = {
+    "/admin": ("admin.html", "text/html"),
+    "/admin/admin.css": ("admin.css", "text/css"),
+    "/admin/admin.js": ("admin.js", "text/javascript"),
+}
 _PAGE_HEADERS = {
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:;"
     " frame-ancestors 'none'",
@@ -38,66 +52,113 @@ _PAGE_HEADERS = {
 }
 
 
-def build(front: Front, cluster: Cluster, watch: Watch) -> Starlette:
-    """The application over a running cluster."""
-    running: set[Exchange] = set()
-    members = cluster.members
+class Router:
+    """One router. Create it inside a running event loop, call :meth:`serve`, then :meth:`close`."""
 
-    def generation(name: str, body: type[ChatBody | CompletionBody]) -> Endpoint:
-        return Endpoint(front, partial(Generation, front, name, body), running)
+    def __init__(self, config: RouterConfig, directory: Directory) -> None:
+        clock, metrics = SystemClock(), Metrics()
+        channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
+        self.cluster = Cluster(directory, channels, clock, metrics)
+        self.backend, endpoints = _create_backend(config, self.cluster)
+        self._admission = Admission(config, self.cluster)
+        self._watch = Watch(self.cluster.registry, channels, clock, metrics)
+        self._stop_seconds = config.stop_seconds
+        self._stopping = asyncio.Event()
+        self.application = web.Application(middlewares=[handle_errors])
+        self.application.add_routes(
+            [
+                *(web.post(endpoint.path, partial(self._admission.serve, endpoint)) for endpoint in endpoints),
+                web.get("/v1/models", self._get_models),
+                web.get("/v1/models/{name:.*}", self._get_models),
+                web.get("/health", self._get_health),
+                web.get("/ready", self._get_ready),
+                web.get("/metrics", self._get_metrics),
+                web.get("/admin/state.json", self._get_state),
+                *(web.get(path, partial(_get_page, *page)) for path, page in _PAGES.items()),
+            ]
+        )
+        for resource in list(self.application.router.resources()):
+            if not resource.canonical.startswith("/v1/models"):
+                self.application.router.add_route("*", f"{resource.canonical}/", _redirect_without_slash)
 
-    async def health(_: Request) -> Response:
-        return JSONResponse({"status": "ok"})
+    async def watch_cluster(self) -> None:
+        """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
+        await self.cluster.run(self.backend)
 
-    async def ready(_: Request) -> Response:
-        body = admin.readiness(members, cluster.directory_error)
-        return JSONResponse(body, 200 if body["ready"] else 503)
+    async def serve(self, listener: socket.socket) -> None:
+        """Serve HTTP until :meth:`stop` is called and the requests in flight have finished or used up their grace period."""
+        runner = web.AppRunner(
+            self.application,
+            handler_cancellation=True,
+            access_log=None,
+            keepalive_timeout=_KEEPALIVE_SECONDS,
+            max_field_size=_MAX_HEADER_BYTES,
+            shutdown_timeout=self._stop_seconds + 1,
+        )
+        await runner.setup()
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(self.watch_cluster())
+            try:
+                await web.SockSite(runner, listener, backlog=1024).start()
+                log.info("serving on http://%s:%s", *listener.getsockname()[:2])
+                await self._stopping.wait()
+            finally:
+                grace = asyncio.get_running_loop().call_later(self._stop_seconds, self._admission.abort_all)
+                await runner.cleanup()
+                grace.cancel()
+                watching.cancel()
 
-    async def models(_: Request) -> Response:
-        return JSONResponse({"object": "list", "data": [_model(front.worker(name)) for name in members.models()]})
+    def stop(self) -> None:
+        """Stop accepting connections. A second call also aborts the requests in flight."""
+        if self._stopping.is_set():
+            self._admission.abort_all()
+        self._stopping.set()
 
-    async def model(request: Request) -> Response:
-        try:
-            return JSONResponse(_model(front.worker(request.path_params["name"])))
-        except KvferryError as error:
-            return error_response(error)
+    async def close(self) -> None:
+        """Finish releasing the KV blocks of ended requests, then close all connections."""
+        await self.cluster.close()
+        await self.backend.close()
 
-    async def metrics(_: Request) -> Response:
-        await watch.answers()
-        return Response(generate_latest(front.metrics.registry), media_type=CONTENT_TYPE_LATEST)
+    async def _get_models(self, request: web.Request) -> web.Response:
+        status, body = await self.backend.list_models(request.headers)
+        if status != 200 or not request.match_info.get("name"):
+            return json_response(body, status)
+        name = self.backend.resolve_model(request.match_info["name"])
+        if card := next((card for card in body["data"] if card["id"] == name), None):
+            return json_response(card)
+        raise UnknownModelError(f"model: {name!r} does not exist", hint="See /v1/models.", field="model")
 
-    async def state(_: Request) -> Response:
-        answers = await watch.answers()
-        body = admin.state(members, answers, cluster.load, len(running), cluster.directory_error)
-        return JSONResponse(body, headers={"cache-control": "no-store"})
+    async def _get_health(self, _: web.Request) -> web.Response:
+        return json_response({"status": "ok"})
 
-    return Starlette(
-        routes=[
-            Route("/v1/chat/completions", generation("chat_completions", ChatBody), methods=["POST"]),
-            Route("/v1/completions", generation("completions", CompletionBody), methods=["POST"]),
-            Route("/v1/models", models),
-            Route("/v1/models/{name:path}", model),
-            Route("/tokenize", Tokenize(front).answer, methods=["POST"]),
-            Route("/health", health),
-            Route("/ready", ready),
-            Route("/metrics", metrics),
-            Route("/admin", _file("admin.html")),
-            Route("/admin/admin.css", _file("admin.css")),
-            Route("/admin/admin.js", _file("admin.js")),
-            Route("/admin/state.json", state),
-        ],
-        exception_handlers=EXCEPTION_HANDLERS,
-    )
+    async def _get_ready(self, _: web.Request) -> web.Response:
+        body = views.readiness(self.cluster.registry, self.cluster.directory_error)
+        return json_response(body, 200 if body["ready"] else 503)
 
+    async def _get_metrics(self, _: web.Request) -> web.Response:
+        await self._watch.answers()
+        views.count_nodes(self.cluster.registry, self.cluster.metrics)
+        return web.Response(body=generate_latest(self.cluster.metrics.registry), headers={"content-type": CONTENT_TYPE_LATEST})
 
-def _model(worker: WorkerInfo) -> dict[str, Any]:
-    return {"id": worker.model, "object": "model", "created": 0, "owned_by": "kvferry", "max_model_len": worker.context}
+    async def _get_state(self, _: web.Request) -> web.Response:
+        statuses = await self._watch.answers()
+        body = views.state(self.cluster.registry, statuses, len(self._admission.running), self.cluster.directory_error)
+        return json_response(body, headers={"cache-control": "no-store"})
 
 
-def _file(name: str) -> Any:
-    content = resources.files("kvferry.router").joinpath("static", name).read_bytes()
+def _create_backend(config: RouterConfig, cluster: Cluster) -> tuple[Backend, list[Endpoint]]:
+    if config.prefill:
+        vllm = VllmBackend(cluster, config, open_session())
+        return vllm, vllm_endpoints.create(vllm)
+    tokenizers = Tokenizers()
+    reference = ReferenceBackend(cluster, config.placement, tokenizers)
+    return reference, reference_endpoints.create(reference, tokenizers)
 
-    async def serve(_: Request) -> Response:
-        return Response(content, media_type=_PAGE[name], headers=_PAGE_HEADERS)
 
-    return serve
+async def _get_page(name: str, content_type: str, _: web.Request) -> web.Response:
+    content = resources.files("kvferry.router.admin").joinpath("static", name).read_bytes()
+    return web.Response(body=content, content_type=content_type, charset="utf-8", headers=_PAGE_HEADERS)
+
+
+async def _redirect_without_slash(request: web.Request) -> web.Response:
+    return web.Response(status=307, headers={"location": request.path.rstrip("/")})

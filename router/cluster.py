@@ -1,215 +1,216 @@
-"""The living cluster as this router sees it: listings polled, pairs probed, load counted, pairs handed to requests."""
+"""Keeps the registry current by polling the directory and running probes, and assigns pairs to requests."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
 from kvferry.clock import Clock
-from kvferry.config import Placement
 from kvferry.errors import ContextLengthError, InternalError, KvferryError, NoWorkersError, Stage, Where
 from kvferry.handoff import HandoffReport
-from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory
 from kvferry.logs import shown
 from kvferry.metrics import Metrics
-from kvferry.node import NodeState, WorkerInfo
+from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
 from kvferry.redact import redact
-from kvferry.router.index import Index
-from kvferry.router.members import Membership, Pair, PairState
-from kvferry.router.policy import Chance, Shares, choose
-from kvferry.types import NodeAddress
+from kvferry.router.backends.base import Backend
+from kvferry.router.instances import Pair
+from kvferry.router.registry import PairState, Record, Registry
+from kvferry.router.scheduling.policy import Demand, Failures, choose_pair
 
-__all__ = ["Cluster", "Prober"]
+__all__ = ["Cluster"]
 
 log = logging.getLogger(__name__)
 
-_POLL_SECONDS = 0.5
-_PROBES_AT_ONCE = 4
-# How long a request waits for workers that were there before: a worker is back 10 to 20 seconds after it died.
-_ABSENCE_SECONDS = 60.0
+T = TypeVar("T")
 
-Prober = Callable[[Pair], Awaitable[HandoffReport]]
-"""Makes one real hand-off over a pair and returns its report, or raises the KvferryError that broke it."""
+_POLL_SECONDS = 0.5
+_MIN_CONCURRENT_PROBES = 4
+_INSTANCES_PER_PROBE = 16
+# How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
+_ABSENCE_SECONDS = 60.0
 
 
 class Cluster:
-    """Shell around :class:`Membership`. ``run`` keeps it up to date; the rest is called by requests in between."""
+    """The state and connections that all requests of a router share.
 
-    def __init__(
-        self,
-        directory: Directory,
-        channels: Channels,
-        clock: Clock,
-        chance: Chance,
-        metrics: Metrics,
-        placement: Placement = Placement.PREFIX,
-    ) -> None:
-        self.members = Membership()
+    Attributes:
+        stall_listeners: One callback per running request, called with the name of a hung instance and the error.
+    """
+
+    def __init__(self, directory: Directory, channels: Channels, clock: Clock, metrics: Metrics) -> None:
+        self.registry = Registry()
+        self.directory = directory
         self.directory_error: KvferryError | None = None
-        self._directory = directory
-        self._index = Index(directory, clock) if placement is Placement.PREFIX else None
-        self._channels = channels
-        self._clock = clock
-        self._chance = chance
-        self._metrics = metrics
-        self._load: Counter[NodeAddress] = Counter()
+        self.channels = channels
+        self.clock = clock
+        self.metrics = metrics
+        self.num_decode_instances = 0
+        self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
+        self._listing: tuple[NodeInfo, ...] = ()
         self._changed = asyncio.Event()
-        self._probes: set[asyncio.Task[None]] = set()
-        self._known: dict[NodeAddress, tuple[NodeState, WorkerInfo | None]] = {}
-        self._counted: Counter[tuple[str, str]] = Counter()  # nodes, by role and whether they are ready
+        self._background: set[asyncio.Task[Any]] = set()
+        self._logged_mismatches: set[str] = set()
+        self._num_chosen = 0
 
-    async def run(self, probe: Prober) -> None:
-        """Poll and probe until cancelled."""
-        try:
+    async def run(self, backend: Backend) -> None:
+        """Poll and probe until cancelled. A slow directory does not delay probes."""
+        self.apply_listing((), backend)
+        async with asyncio.TaskGroup() as tasks:
+            _ = tasks.create_task(self._poll(backend, tasks))
             while True:
-                await self._poll()
-                for pair in self.members.take_due(self._clock.now(), _PROBES_AT_ONCE):
-                    task = asyncio.create_task(self._probe(pair, probe))
-                    self._probes.add(task)
-                    task.add_done_callback(self._probes.discard)
+                self._start_probes(backend, tasks)
                 await asyncio.sleep(_POLL_SECONDS)
-        finally:
-            for task in self._probes:
-                task.cancel()
-            await asyncio.gather(*self._probes, return_exceptions=True)
+                self._log_mismatches()
 
-    async def stored(self, model: str, keys_for: Callable[[WorkerInfo], Awaitable[Sequence[BlockKey]]]) -> Shares:
-        """Which part of a prompt nodes have, whose keys ``keys_for`` makes for a worker; empty where that changes no choice."""
-        shares: dict[NodeAddress, float] = {}
-        if self._index is not None and self.directory_error is None:
-            for worker in self.members.ready(model).kinds():
-                shares.update(await self._index.shares(await keys_for(worker)))
-        return shares
+    def apply_listing(self, listing: tuple[NodeInfo, ...], backend: Backend) -> None:
+        """Update the registry from a directory listing."""
+        registry, self._listing = self.registry, listing
+        before = {node.address.node: node for node in registry.nodes()}
+        registry.set_nodes(listing)
+        instances = backend.discover(registry.nodes())
+        registry.set_instances(instances, self.clock.now())
+        self.num_decode_instances = sum(instance.role.decodes for instance in instances)
+        for node in registry.nodes():
+            if before.pop(node.address.node, None) != node:
+                role = node.worker.role.value if node.worker else "no worker"
+                log.info(
+                    "%s", shown(node=node.address, state=node.state.value, role=role, model=node.worker and node.worker.model)
+                )
+        for node in before.values():
+            log.info("node left: %s", shown(node=node.address))
+        self._notify()
 
-    async def choose(self, model: str, tokens: int, avoid: Collection[Pair], deadline: float, stored: Shares) -> Pair:
-        """A ready pair whose decode pool can hold ``tokens``, counted as loaded until :meth:`leave` is called for both nodes.
+    async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> tuple[Record, Record]:
+        """Choose a prefill and a decode instance, waiting for restarting ones. The caller must decrement the load of both.
 
-        Waits for workers that are away for the moment. Raises NoWorkersError, or ContextLengthError where no pool, even
-        empty, holds so many tokens, nor did one that is away.
+        Raises:
+            ContextLengthError: The prompt exceeds the capacity of every current and recent pair.
+            NoWorkersError: No instances became available in time.
         """
-        give_up = min(deadline, self._clock.now() + _ABSENCE_SECONDS)
-        while True:
-            changed = self._changed
-            ready = self.members.ready(model)
-            pair = choose(ready, tokens, self._load, avoid, self._chance, stored)
-            if pair is not None:
-                self._load[pair.prefill.address] += 1
-                self._load[pair.decode.address] += 1
-                return pair
-            if ready and tokens > self.members.most_tokens(model):
+        deadline = min(deadline, self.clock.now() + _ABSENCE_SECONDS)
+        while (pair := choose_pair(self.registry, demand, failures, self.clock.now())) is None:
+            max_tokens = self.registry.max_tokens(demand.model)
+            if max_tokens is not None and demand.num_tokens > max_tokens and any(self.registry.find_ready(demand.model)):
                 raise ContextLengthError(
-                    f"prompt: needs KV blocks for {tokens} tokens, which exceeds the pool capacity of every pair",
+                    f"prompt: needs KV blocks for {demand.num_tokens} tokens, which exceeds the pool capacity of every pair",
                     hint="Shorten the prompt, or start daemons with a larger --pool-bytes.",
                     field="prompt",
                 )
-            left = give_up - self._clock.now()
-            if left <= 0 or not self.members.has_served(model):
-                raise NoWorkersError(
-                    f"no pair of workers is ready for model {model} with capacity for {tokens} tokens",
-                    where=Where(stage=Stage.ADMISSION),
-                    why=self._lacking(model, tokens),
-                    hint="See /ready for the state of each pair, and retry.",
-                )
-            try:
-                async with asyncio.timeout(left):
-                    await changed.wait()
-            except TimeoutError:
-                continue
+            if max_tokens is None or self.clock.now() >= deadline:
+                raise self._explain_unavailable(demand, failures)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(deadline - self.clock.now(), 0.001)):
+                    await self._changed.wait()
+        records = self.registry.records[pair.prefill.name], self.registry.records[pair.decode.name]
+        for record in records:
+            self._num_chosen += 1
+            record.load += 1
+            record.last_chosen = self._num_chosen
+        return records
 
-    def _lacking(self, model: str, tokens: int) -> str:
-        """Why no pair of the model that has room for ``tokens`` is ready, by the example of one."""
-        of_model = [status for status in self.members.statuses() if status.pair.model == model]
-        lacking = [status for status in of_model if status.state is not PairState.READY]
-        for status in sorted(lacking, key=lambda status: tokens > status.pair.most_tokens):
-            return f"{status.pair}: {status.error or 'its first probe has not finished'}"
-        if of_model:
-            return "the workers with enough capacity are unavailable"
-        return "no compatible prefill/decode pair is registered"
+    def report_failure(self, pair: Pair, error: KvferryError) -> None:
+        """Take the instance that the error names out of service, or the pair if it names neither."""
+        if error.where.peer is not None and error.where.peer in pair.key:
+            log.warning("node is suspect: %s", shown(node=error.where.peer, error=error))
+            self.registry.instance_failed(error.where.peer, error, self.clock.now())
+        else:
+            log.warning("pair is suspect: %s", shown(pair=pair, error=error))
+            self.registry.pair_failed(pair, error, self.clock.now())
 
-    def leave(self, address: NodeAddress) -> None:
-        """A request is done with this node."""
-        self._load[address] -= 1
-        if self._load[address] <= 0:
-            del self._load[address]
+    def report_stall(self, name: str, error: KvferryError) -> None:
+        """Let the requests that are waiting for a hung instance move elsewhere."""
+        for listener in list(self.stall_listeners.values()):
+            listener(name, error)
 
-    def load(self, address: NodeAddress) -> int:
-        return self._load[address]
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+        """Run short-lived work that must outlive the request that started it."""
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._reap)
+        return task
 
-    def node_failed(self, address: NodeAddress, error: KvferryError) -> None:
-        """Take this life of a node out of service until a probe succeeds."""
-        log.warning("node is suspect: %s", shown(node=address, error=error))
-        self.members.call_failed(address, error, self._clock.now())
+    async def close(self) -> None:
+        """Wait for background work, then close the gRPC channels."""
+        while self._background:
+            await asyncio.wait(self._background)
+        await self.channels.close()
 
-    def pair_failed(self, pair: Pair, error: KvferryError) -> None:
-        """Take a pair out of service until a probe succeeds."""
-        log.warning("pair is suspect: %s", shown(pair=pair, error=error))
-        self.members.pair_failed(pair, error, self._clock.now())
+    def _reap(self, task: asyncio.Task[Any]) -> None:
+        self._background.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, KvferryError):
+            log.error("internal error in a background task", exc_info=error)
 
-    async def _poll(self) -> None:
-        try:
-            listing = await self._directory.nodes()
-        except KvferryError as error:
-            # The directory is soft state: without it, those that were there go on serving.
-            if self.directory_error is None:
-                log.warning("the directory is unreachable: %s", redact(str(error)))
-            self.directory_error = error
-            return
-        if self.directory_error is not None:
-            log.info("the directory is reachable again")
-            self.directory_error = None
-        self.members.observe(listing, self._clock.now())
-        self._tell_changes()
-        nodes = self.members.nodes()
-        await self._channels.close_idle(
-            {node.control for node in nodes} | {node.worker.target for node in nodes if node.worker is not None}
+    def _explain_unavailable(self, demand: Demand, failures: Failures) -> NoWorkersError:
+        hint = "See /ready for the state of each instance, and retry."
+        if last := next(reversed(failures.decodes.values()), None):
+            return NoWorkersError("no decode instance is available", where=last.where, why=last.why, hint=hint)
+        statuses = [status for status in self.registry.statuses() if status.pair.model == demand.model]
+        why = (
+            "the workers with enough capacity are unavailable" if statuses else "no compatible prefill/decode pair is registered"
         )
-        self._count_nodes()
+        if unready := [status for status in statuses if status.state is not PairState.READY]:
+            example = min(unready, key=lambda status: demand.num_tokens > status.pair.max_tokens)
+            why = f"{example.pair}: {example.error or 'its first probe has not finished'}"
+        what = f"no pair of workers is ready for model {demand.model} with capacity for {demand.num_tokens} tokens"
+        return NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
 
-    async def _probe(self, pair: Pair, probe: Prober) -> None:
+    async def _poll(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
+        while True:
+            try:
+                listing = await self.directory.nodes()
+            except KvferryError as error:  # The directory is soft state, so known instances keep serving.
+                if self.directory_error is None:
+                    log.warning("the directory is unreachable: %s", redact(str(error)))
+                self.directory_error = error
+            else:
+                if self.directory_error is not None:
+                    log.info("the directory is reachable again")
+                self.directory_error = None
+                if listing != self._listing:
+                    self.apply_listing(listing, backend)
+                    self._start_probes(backend, tasks)
+                self.registry.expire(self.clock.now())
+                workers = {node.worker.target for node in listing if node.worker}
+                await self.channels.close_idle(workers | {node.control for node in listing})
+            await asyncio.sleep(_POLL_SECONDS)
+
+    def _start_probes(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
+        limit = max(_MIN_CONCURRENT_PROBES, len(self.registry.records) // _INSTANCES_PER_PROBE)
+        for pair in self.registry.take_due(self.clock.now(), limit):
+            _ = tasks.create_task(self._probe(backend, pair))
+
+    async def _probe(self, backend: Backend, pair: Pair) -> None:
         try:
-            result: HandoffReport | KvferryError = await probe(pair)
+            result: HandoffReport | KvferryError | None = await backend.probe(pair)
         except KvferryError as error:
             result = error
-        except Exception as defect:  # the task's edge: a pair whose probe never ends is never tried again
+        except Exception as error:  # Without a result, the pair would never be probed again.
             log.exception("internal error in a probe: %s", shown(pair=pair))
-            result = InternalError("the probe failed", why=repr(defect), hint="Please report this.")
-        news = self.members.probed(pair, result, self._clock.now())
-        if isinstance(result, HandoffReport):
-            log.info("pair is ready: %s", shown(pair=pair, path=result.path.value, bytes=result.bytes))
-            self._notify()
-        elif news:
-            log.warning("pair is not ready: %s", shown(pair=pair, error=result))
-        self._count_nodes()
+            result = InternalError("the probe failed", why=redact(repr(error)), hint="Please report this.")
+        if self.registry.record_probe(pair, result, self.clock.now()):
+            kind = "instance" if pair.is_aggregated else "pair"
+            if isinstance(result, KvferryError):
+                log.warning("%s is not ready: %s", kind, shown(**{kind: pair}, error=result))
+            else:
+                log.info(
+                    "%s is ready: %s",
+                    kind,
+                    shown(**{kind: pair}, path=result and result.path.value, bytes=result and result.bytes),
+                )
+                self._notify()
+
+    def _log_mismatches(self) -> None:
+        current = {entry.error.why: entry.error for entry in self.registry.incompatible()}
+        for why in current.keys() - self._logged_mismatches:
+            log.warning("%s", current[why])
+        self._logged_mismatches = set(current)
 
     def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
-
-    def _tell_changes(self) -> None:
-        nodes = {node.address: (node.state, node.worker) for node in self.members.nodes()}
-        for address, (state, worker) in nodes.items():
-            if self._known.get(address) != (state, worker):
-                role = worker.role.value if worker else "no worker"
-                log.info("%s", shown(node=address, state=state.value, role=role, model=worker and worker.model))
-        for address in self._known.keys() - nodes.keys():
-            log.info("node left: %s", shown(node=address))
-        if nodes != self._known:
-            for entry in self.members.incompatible():
-                log.warning("%s", entry.error)
-            self._notify()
-        self._known = nodes
-
-    def _count_nodes(self) -> None:
-        ready, counted = self.members.ready_nodes(), Counter[tuple[str, str]]()
-        for node in self.members.nodes():
-            role = node.worker.role.value if node.worker is not None else "none"
-            counted[role, "ready" if node.address in ready else "not_ready"] += 1
-        if counted != self._counted:
-            self._counted, gauge = counted, self._metrics.gauge("nodes")
-            gauge.clear()
-            for labels, nodes in counted.items():
-                gauge.labels(*labels).set(nodes)

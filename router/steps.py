@@ -1,4 +1,4 @@
-"""What :mod:`kvferry.router.attempt` hears (events) and says (commands). Pure."""
+"""Events and commands of the request state machine in :mod:`kvferry.router.lifecycle`. Pure."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ __all__ = [
     "Closed",
     "Command",
     "DeadlinePassed",
+    "DecodeReady",
     "Decoded",
     "Emit",
     "End",
@@ -36,7 +37,7 @@ __all__ = [
 
 
 class Part(Enum):
-    """The parts of an attempt that run on their own and can fail."""
+    """A step of an attempt that runs as its own task and can fail."""
 
     CHOICE = "choice"
     GRANT = "grant"
@@ -53,7 +54,9 @@ _STAGES = {Part.CHOICE: Stage.ADMISSION, Part.GRANT: Stage.GRANT, Part.PREFILL: 
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """A pair is there."""
+    """The policy chose instances. If ``aggregated`` is set, the decode instance also runs prefill."""
+
+    aggregated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +65,13 @@ class Granted:
 
 
 @dataclass(frozen=True, slots=True)
+class DecodeReady:
+    """Decode can start. Replaces FirstToken for engines whose decode instance generates the entire response."""
+
+
+@dataclass(frozen=True, slots=True)
 class FirstToken:
-    """Prefill's token, by its id; ``last``: the answer ends with it."""
+    """Prefill produced the token with ID ``token``. If ``last`` is set, it ends the response."""
 
     last: bool
     token: int
@@ -71,7 +79,7 @@ class FirstToken:
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
-    """Another token, from decode; ``last``: the answer ends with it."""
+    """Decode produced output. If ``last`` is set, it ends the response."""
 
     last: bool
 
@@ -90,8 +98,11 @@ class Closed:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
+    """A step failed. ``crashed`` means that the engine died while running the request, which may be the cause."""
+
     part: Part
     error: KvferryError
+    crashed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,15 +117,17 @@ class DeadlinePassed:
 
 @dataclass(frozen=True, slots=True)
 class CallerLeft:
-    """The client is gone, or takes no more."""
+    """The client disconnected or stopped reading."""
 
 
-Event = Chosen | Granted | FirstToken | Decoded | Reported | Closed | Failed | TimerFired | DeadlinePassed | CallerLeft
+Event = (
+    Chosen | Granted | DecodeReady | FirstToken | Decoded | Reported | Closed | Failed | TimerFired | DeadlinePassed | CallerLeft
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Choose:
-    """Find a pair; the answer is Chosen or Failed."""
+    """Choose a pair, then report Chosen or Failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +147,7 @@ class StartDecode:
 
 @dataclass(frozen=True, slots=True)
 class Emit:
-    """Give the token that has just come to the client."""
+    """Send the current event's output to the client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,14 +157,14 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True)
 class Revoke:
-    """Take the grant back: decode has not taken it over."""
+    """Release the KV blocks that are held for a hand-off which decode has not consumed."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class Blame:
-    """This part's node failed; let others be warned."""
+    """Report the failure to the registry, so that other requests avoid the instance or pair."""
 
     part: Part
     error: KvferryError
@@ -159,7 +172,7 @@ class Blame:
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """Forget this attempt's tokens; another attempt follows."""
+    """Discard this attempt, because another one follows."""
 
     part: Part
     error: KvferryError
@@ -172,7 +185,7 @@ class StartTimer:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The one terminal outcome; ``error`` None: the answer is whole."""
+    """Finish the request. ``error`` is None if the response is complete."""
 
     error: KvferryError | None
 

@@ -13,7 +13,8 @@ from kvferry.errors import CancelledByCallerError, ChecksumMismatchError, Intern
 from kvferry.kvstore import hold_steps
 from kvferry.kvstore.daemon import lifecycle
 from kvferry.node import NodeState
-from kvferry.router import attempt, members, steps
+from kvferry.router import lifecycle as attempt
+from kvferry.router import registry, steps
 from kvferry.transfer import grants, peer_links, session
 from kvferry.workers.reference import sequence
 
@@ -66,7 +67,7 @@ def _render_section(title: str, module: ModuleType, initial: Enum, edges: Iterab
 
 def _machines() -> Iterator[tuple[str, ModuleType, Enum, Iterable[_Edge]]]:
     yield "Request", attempt, attempt.State.CHOOSING, _explore_request_edges()
-    yield "Prefill/decode pair", members, members.PairState.NEW, _edges(members._TRANSITIONS)
+    yield "Prefill/decode pair", registry, registry.PairState.NEW, _edges(registry._TRANSITIONS)
     yield "Node", lifecycle, NodeState.STARTING, _edges(lifecycle.TRANSITIONS)
     yield "Block ownership", hold_steps, hold_steps.HoldState.ABSENT, _edges(hold_steps.TRANSITIONS)
     yield "Grant", grants, grants.GrantState.GRANTED, _edges(grants.TRANSITIONS)
@@ -94,6 +95,7 @@ def _explore_request_edges() -> list[_Edge]:
     """Find the request machine's edges by breadth-first search, because its table holds handlers instead of target states."""
     errors = PeerUnavailableError("lost"), InternalError("bug"), ChecksumMismatchError("corrupt"), CancelledByCallerError("left")
     events: list[steps.Event] = [
+        steps.Chosen(aggregated=True), steps.DecodeReady(),
         steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7), steps.FirstToken(last=False, token=8),
         steps.FirstToken(last=True, token=7), steps.Decoded(last=False), steps.Decoded(last=True), steps.Reported(),
         steps.Closed(steps.Part.PREFILL), steps.Closed(steps.Part.DECODE),

@@ -103,7 +103,7 @@ async def test_an_engineer_sees_where_the_kv_is(tmp_path: FilePath) -> None:
 async def test_the_page_over_stores_does_not_wait_for_workers(tmp_path: FilePath) -> None:
     store = FakeNode("store-0", Role.STORE, tiny_tokenizer(tmp_path / "model"), Hub())
     async with serving([store], wait_ready=False) as cluster:
-        await eventually(cluster.router._cluster.members.are_stores, "the store is known")
+        await eventually(cluster.router.cluster.registry.is_directory_only, "the store is known")
         shown = text(await page(f"{cluster.url}/admin", tmp_path / "profile"))
     assert "no requests go through it · 1 node" in shown
     assert "not ready" not in shown
@@ -116,11 +116,10 @@ async def test_a_page_without_its_router_says_so(tmp_path: FilePath) -> None:
         assert "No daemon has announced itself." in text(html)
         assert "not ready" in text(html)
 
-        async def lost(_scope: object, _receive: object, send: object) -> None:
+        async def fail() -> None:
             raise ConnectionError("as if the router were gone")
 
-        route = next(route for route in cluster.router.application.routes if getattr(route, "path", "") == "/admin/state.json")
-        route.app = lost  # type: ignore[attr-defined]
+        cluster.router._watch.answers = fail
         html = await page(f"{cluster.url}/admin", tmp_path / "profile")
         assert '<body class="stale">' in html
         assert "no response yet" in text(html)

@@ -11,12 +11,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import httpx
-import uvicorn
 
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.kvstore.directory import EmbeddedDirectory
-from kvferry.router.main import Router
+from kvferry.router.app import Router
 from tests.fakes.node import FakeNode
 
 __all__ = ["FakeCluster", "eventually", "serving", "stream_events"]
@@ -78,21 +77,18 @@ async def eventually(condition: Callable[[], Any], what: str, seconds: float = 1
 
 @contextlib.asynccontextmanager
 async def serving(nodes: Sequence[FakeNode], *, wait_ready: bool = True, **options: Any) -> AsyncIterator[FakeCluster]:
-    """The router of ``RouterConfig(**options)`` over ``nodes``, all started; ends with nothing left running."""
+    """Start ``nodes`` and a router with ``RouterConfig(**options)``, and stop all of them on exit."""
     directory = EmbeddedDirectory(SystemClock())
     for node in nodes:
         await node.start(directory)
-    router = Router(RouterConfig(**options), directory)
+    router = Router(RouterConfig(**{"stop_seconds": 1, **options}), directory)
     listener = socket.create_server(("127.0.0.1", 0))
     url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-    config = uvicorn.Config(router.application, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1)
-    server = uvicorn.Server(config)
-    server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign,assignment]
-    tasks = [asyncio.create_task(router.watch_cluster()), asyncio.create_task(server.serve(sockets=[listener]))]
+    task = asyncio.create_task(router.serve(listener))
 
     async def stop() -> None:
-        server.should_exit = True
-        await asyncio.wait({tasks[1]})
+        router.stop()
+        await task
 
     try:
         async with httpx.AsyncClient(base_url=url, timeout=30, trust_env=False) as http:
@@ -101,10 +97,7 @@ async def serving(nodes: Sequence[FakeNode], *, wait_ready: bool = True, **optio
                 await cluster.ready()
             yield cluster
     finally:
-        server.should_exit = True
-        tasks[0].cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        listener.close()
+        await stop()
         await router.close()
         for node in nodes:
             await node.die()

@@ -1,4 +1,4 @@
-"""Servers in the test process that act as vLLMs do with a connector: real HTTP, and answers that tell whose prompt they had."""
+"""Fake vLLM servers over real HTTP. A response reveals which prompt's KV it was generated from."""
 
 from __future__ import annotations
 
@@ -6,26 +6,28 @@ import asyncio
 import contextlib
 import itertools
 import json
-import socket
 import sys
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
+from os.path import commonprefix
 from typing import Any
 
 import httpx
-import uvicorn
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from aiohttp import web
 
 from kvferry.cli import cluster
-from tests.fakes.cluster import eventually
+from kvferry.control import Empty
+from kvferry.proto.codec import api, rpc
+from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.integration.daemons import ROOT
 
-__all__ = ["Asked", "FakeVllm", "free_port", "listening", "router_process"]
+REQUEST: dict[str, Any] = {"model": "m", "prompt": "the fox", "max_tokens": 9, "min_tokens": 2}
+ANSWER = 'answer to "the fox"'
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """One request as it came."""
+    """A request as the server received it."""
 
     path: str
     headers: dict[str, str]
@@ -34,118 +36,203 @@ class Asked:
 
 @dataclass
 class FakeVllm:
-    """``kept`` is shared by all: prompts that were computed for others, each to be fetched once.
+    """A vLLM server with a KV connector.
 
-    ``status``: answer with it instead; ``breaks``: end the connection in the middle of the second event, or of a whole body;
-    ``hold``: answer when this is set; ``connector``: HOST:PORT of what keeps the prompts, as kvferry's says it.
+    Attributes:
+        kept: Prompts that were prefilled for a hand-off, shared by all servers. Each can be fetched once.
+        status: Respond to everything with this status, and with ``message`` as the error.
+        breaks: Drop the connection in the middle of the body or of the second event.
+        hold: Requests wait for this event.
+        connector: HOST:PORT that prefill responses name, as kvferry's connector does.
+        loses: Every hand-off to this server fails, and it recomputes the prompt.
+        steps: Engine steps so far, which the metrics reflect.
     """
 
     kept: dict[str, Any]
     status: int = 200
+    message: str = ""
     breaks: bool = False
     hold: asyncio.Event | None = None
     connector: str = ""
+    models: tuple[str, ...] = ("m",)
+    api_key: str = ""
+    block_size: int = 32
+    loses: bool = False
+    token_seconds: float = 0.0
     asked: list[Asked] = field(default_factory=list)
     fetched: int = 0
     computed: int = 0
     aborted: int = 0
+    lost: int = 0
+    steps: int = 0
+    running: int = 0
     url: str = ""
+    _cache: list[tuple[str | None, str]] = field(default_factory=list)
     _numbers: Any = field(default_factory=itertools.count)
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        raw, more = b"", True
-        while more:
-            message = await receive()
-            raw, more = raw + message.get("body", b""), message.get("more_body", False)
-        headers = {name.decode(): value.decode() for name, value in scope["headers"]}
-        work = asyncio.create_task(self._serve(scope["path"], headers, raw, send))
-        gone = asyncio.create_task(_next(receive))  # the client's end of the connection
-        await asyncio.wait({work, gone}, return_when=asyncio.FIRST_COMPLETED)
-        gone.cancel()
-        if not work.done():
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        if self.api_key and request.path.startswith("/v1") and request.headers.get("authorization") != f"Bearer {self.api_key}":
+            return web.json_response({"error": "Unauthorized"}, status=401)
+        if request.path == "/metrics":
+            return web.Response(text=format_metrics(self.steps, self.block_size, self.fetched, self.lost))
+        if request.method == "GET":
+            return web.json_response({"object": "list", "data": [{"id": name} for name in self.models]}, status=self.status)
+        self.running += 1
+        try:
+            return await self._generate(request)
+        except (asyncio.CancelledError, ConnectionError):
             self.aborted += 1
-            work.cancel()
-        await asyncio.gather(work, gone, return_exceptions=True)
-        if work.done() and not work.cancelled() and work.exception():
-            raise ConnectionError("as told")  # the server then cuts the connection
+            raise asyncio.CancelledError from None
+        finally:
+            self.running -= 1
 
-    async def _serve(self, path: str, headers: dict[str, str], raw: bytes, send: Send) -> None:
-        if path == "/health":
-            return await _whole(send, self.status, {})
-        if path == "/v1/models":
-            return await _whole(send, self.status, {"object": "list", "data": [{"id": "m"}]})
-        body = json.loads(raw)
-        self.asked.append(Asked(path, headers, body))
+    async def _generate(self, request: web.Request) -> web.StreamResponse:
+        body = dict(await request.post()) if request.content_type == "multipart/form-data" else await request.json()
+        is_canary = "x-request-id" not in request.headers and body.get("prompt") == [0]
+        if not is_canary:
+            self.asked.append(Asked(request.path, {name.lower(): value for name, value in request.headers.items()}, body))
         if self.hold is not None:
             await self.hold.wait()
-        if self.status != 200:
-            return await _whole(send, self.status, {"error": {"message": f"says {self.url}", "code": self.status}})
+        status = self.status if body.get("model") in (None, *self.models) else 404
+        if status != 200 or is_canary:
+            return web.json_response({"error": {"message": self.message or f"says {self.url}", "code": status}}, status=status)
         params = body.get("kv_transfer_params") or {}
-        if params.get("do_remote_prefill") and "transfer_id" in params:  # as kvferry's does
-            await eventually(lambda: params["transfer_id"] in self.kept, "the prompt is computed")
-        answer = self._answer(body)
-        if not body.get("stream"):
-            return await _whole(send, 200, answer, short=self.breaks)
-        await _start(send, 200, "text/event-stream; charset=utf-8")
-        for number, word in enumerate(answer["text"].split(" ")):
-            event = f"data: {json.dumps({'text': word})}\n\n".encode()
-            if number and self.breaks:
-                await send({"type": "http.response.body", "body": event[:9], "more_body": True})
-                raise ConnectionError("as told")
-            await send({"type": "http.response.body", "body": event, "more_body": True})
-        return await send({"type": "http.response.body", "body": b"data: [DONE]\n\n"})
+        if params.get("do_remote_prefill") and "transfer_id" in params:
+            await eventually(lambda: params["transfer_id"] in self.kept, "the prompt is prefilled")
+        answer = self._complete(body)
+        kind, parts = "application/json", [json.dumps(answer)]
+        if body.get("stream"):
+            events = [{"text": word} for word in answer["text"].split(" ")]
+            if body.get("stream_options"):
+                events += [{"choices": [{"finish_reason": "stop"}]}, {"usage": answer["usage"]}]
+            kind, parts = (
+                "text/event-stream; charset=utf-8",
+                [f"data: {each}\n\n" for each in (*map(json.dumps, events), "[DONE]")],
+            )
+        response = web.StreamResponse(headers={"content-type": kind, "x-engine": "fake"})
+        await response.prepare(request)
+        for number, part in enumerate(parts):
+            await asyncio.sleep(self.token_seconds)
+            self.steps += 1
+            if self.breaks and (number or len(parts) == 1):
+                await response.write(part[:9].encode())
+                await asyncio.sleep(0.1)  # aiohttp discards unread data when the connection drops.
+                request.transport.close()
+                break
+            await response.write(part.encode())
+        return response
 
-    def _answer(self, body: dict[str, Any]) -> dict[str, Any]:
-        """The text depends on the prompt that the KV is of, which is the kept one where there is one."""
-        params, prompt = body.get("kv_transfer_params") or {}, body.get("prompt", body.get("messages"))
-        if params.get("do_remote_prefill"):
+    def _complete(self, body: dict[str, Any]) -> dict[str, Any]:
+        params, prompt = body.get("kv_transfer_params") or {}, body.get("prompt", body.get("messages", body.get("input")))
+        earlier = [text for salt, text in self._cache if salt == body.get("cache_salt")]
+        common = max((len(commonprefix([text, str(prompt)])) for text in earlier), default=0)  # noqa: RUF071
+        cached = params.get("remote_prefill_cached_tokens", common - common % self.block_size)  # A character is a token.
+        self._cache.append((body.get("cache_salt"), str(prompt)))
+        if params.get("do_remote_prefill") and not self.loses:
             prompt = self.kept.pop(params["remote_request_id"])
             self.fetched += 1
         else:
             self.computed += 1
-        told = None
+            self.lost += bool(params.get("do_remote_prefill"))
+        transfer = None
         if params.get("do_remote_decode"):
             name = params.get("transfer_id") or f"{self.url}#{next(self._numbers)}"
             self.kept[name] = prompt
-            told = {"do_remote_prefill": True, "do_remote_decode": False, "remote_request_id": name}
+            transfer = {"do_remote_prefill": True, "do_remote_decode": False, "remote_request_id": name}
+            transfer["remote_prefill_cached_tokens"] = cached
             if self.connector:
                 host, _, port = self.connector.rpartition(":")
-                told |= {"remote_host": host, "remote_port": int(port), "remote_other_ranks": [], "shares_prompts": True}
-        return {"text": f"answer to {json.dumps(prompt)}", "kv_transfer_params": told}
+                transfer |= {"remote_host": host, "remote_port": int(port), "remote_other_ranks": [], "shares_prompts": True}
+        usage = {"prompt_tokens": len(str(prompt)), "completion_tokens": 4, "prompt_tokens_details": {"cached_tokens": cached}}
+        return {"text": f"answer to {json.dumps(prompt)}", "usage": usage, "kv_transfer_params": transfer}
 
 
-async def _next(receive: Receive) -> Message:
-    return await receive()
-
-
-async def _start(send: Send, status: int, kind: str, length: int | None = None) -> None:
-    headers = [(b"content-type", kind.encode()), (b"x-engine", b"fake")]
-    headers += [(b"content-length", str(length).encode())] if length is not None else []
-    await send({"type": "http.response.start", "status": status, "headers": headers})
-
-
-async def _whole(send: Send, status: int, body: dict[str, Any], *, short: bool = False) -> None:
-    raw = json.dumps(body).encode()
-    await _start(send, status, "application/json", len(raw))
-    if short:
-        await send({"type": "http.response.body", "body": raw[:5], "more_body": True})
-        raise ConnectionError("as told")
-    await send({"type": "http.response.body", "body": raw})
+def format_metrics(steps: int, block_size: int = 32, received: int = 0, lost: int = 0) -> str:
+    labels = '{engine="0",model_name="m"}'
+    return (
+        f"# TYPE vllm:kv_cache_usage_perc gauge\nvllm:kv_cache_usage_perc{labels} {steps / 1e6}\n"
+        f'vllm:cache_config_info{{_block_size_resolved="True",block_size="{block_size}",mamba_block_size="8"}} 1.0\n'
+        f"vllm:kvferry_received_prompts_total{labels} {received}.0\nvllm:kvferry_lost_prompts_total{labels} {lost}.0\n"
+    )
 
 
 @contextlib.asynccontextmanager
-async def listening(application: ASGIApp) -> AsyncIterator[str]:
-    """The URL at which a real HTTP server serves it."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        config = uvicorn.Config(application, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1)
-        server = uvicorn.Server(config)
-        server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign,assignment]
-        serving = asyncio.create_task(server.serve(sockets=[listener]))
-        try:
-            yield f"http://127.0.0.1:{listener.getsockname()[1]}"
-        finally:
-            server.should_exit = True
-            await serving
+async def listening(server: FakeVllm) -> AsyncIterator[str]:
+    """Serve on a free port and yield the URL."""
+    application = web.Application(client_max_size=16 << 20)
+    application.router.add_route("*", "/{path:.*}", server.handle)
+    runner = web.AppRunner(application, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    try:
+        server.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+        yield server.url
+    finally:
+        await runner.cleanup()
+
+
+@dataclass
+class VllmCluster:
+    """A client of a router over fake vLLM servers."""
+
+    http: httpx.AsyncClient
+    prefill: list[FakeVllm]
+    decode: list[FakeVllm]
+    cluster: FakeCluster
+
+    async def ask(self, path: str = "completions", **body: Any) -> httpx.Response:
+        return await self.http.post(f"/v1/{path}", json=REQUEST | body)
+
+    async def counted(self, line: str) -> float:
+        found = [row for row in (await self.http.get("/metrics")).text.splitlines() if row.startswith(f"kvferry_{line} ")]
+        return float(found[0].rpartition(" ")[2]) if found else 0.0
+
+    async def until(self, condition: Any) -> dict[str, Any]:
+        """Wait until the body of /ready satisfies ``condition``, and return it."""
+        async with asyncio.timeout(40):
+            while not condition(body := (await self.http.get("/ready")).json()):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        return body
+
+
+@contextlib.asynccontextmanager
+async def vllm_cluster(prefill: Any = ({}, {}), decode: Any = ({}, {}), **options: Any) -> AsyncIterator[VllmCluster]:
+    """Start a router over servers with the given attributes. Equally loaded servers are chosen in list order."""
+    kept: dict[str, Any] = {}
+    sides = [[FakeVllm(kept, **attributes) for attributes in side] for side in (prefill, decode)]
+    async with contextlib.AsyncExitStack() as stack:
+        urls = [tuple([await stack.enter_async_context(listening(server)) for server in side]) for side in sides]
+        running = await stack.enter_async_context(serving([], wait_ready=False, prefill=urls[0], decode=urls[1], **options))
+        router = VllmCluster(running.http, *sides, running)
+        await router.until(lambda body: body["ready"])
+        yield router
+
+
+@contextlib.asynccontextmanager
+async def fake_connector(declined: list[str]) -> AsyncIterator[str]:
+    """Serve the Decline RPC, recording transfer IDs in ``declined``, and yield the address."""
+
+    async def decline(name: str, _: rpc.Call) -> Empty:
+        declined.append(name)
+        return Empty()
+
+    server = await rpc.new_server([[(api.DECLINE, decline)]])
+    address = rpc.bind(server, "127.0.0.1:0")
+    await server.start()
+    try:
+        yield address
+    finally:
+        await server.stop(0)
+
+
+@contextlib.asynccontextmanager
+async def concurrent_cluster(**options: Any) -> AsyncIterator[VllmCluster]:
+    """Start a cluster whose router has learned the prefill connectors' addresses, so that it dispatches concurrently."""
+    async with fake_connector([]) as address, vllm_cluster([{"connector": address}] * 2, **options) as router:
+        for _ in range(6):
+            assert (await router.ask()).json()["text"] == ANSWER
+        yield router
+        assert router.prefill[0].kept == {}
 
 
 def free_port() -> int:
@@ -154,12 +241,12 @@ def free_port() -> int:
 
 @contextlib.asynccontextmanager
 async def router_process(
-    prefill: Sequence[str], decode: Sequence[str], stop: asyncio.Event | None = None
+    prefill: Sequence[str], decode: Sequence[str], stop: asyncio.Event | None = None, extra: Sequence[str] = ()
 ) -> AsyncIterator[httpx.AsyncClient]:
-    """``kvferry router`` over servers that run, once it is ready; it must end in peace. Where ``stop`` is set, it is told to."""
+    """Run ``kvferry router`` with ``extra`` flags and require a clean exit. Setting ``stop`` sends it SIGTERM."""
     port = free_port()
     flags = (f"--port={port}", *(f"--prefill={url}" for url in prefill), *(f"--decode={url}" for url in decode))
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "kvferry.cli", "router", *flags, cwd=ROOT)
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "kvferry.cli", "router", *flags, *extra, cwd=ROOT)
     async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as http:
 
         async def is_ready() -> bool:

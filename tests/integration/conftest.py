@@ -22,7 +22,12 @@ TEXT = "Größe 你好 🙂 the quick fox stops END of it"
 @pytest.fixture(autouse=True)
 def _patient_router(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shared machine may stand still for longer than a router gives those whom it asks beside a request."""
-    for name in ("dispatch._REVOKE", "watch._ASK", "fronting.app._ASK", "fronting.app._READY", "fronting.engines._DECLINE"):
+    for name in (
+        "backends.reference.request._REVOKE",
+        "admin.watch._TIMEOUT",
+        "backends.vllm.backend._CALL",
+        "backends.vllm.monitor._CHECK",
+    ):
         monkeypatch.setattr(f"kvferry.router.{name}_SECONDS", 30.0)
 
 

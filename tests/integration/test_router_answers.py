@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from kvferry.generation import SamplingParams
 from kvferry.keys import NO_NAMESPACE, block_keys
-from kvferry.router.dispatch import Job, Run
-from kvferry.router.text import TextStream
+from kvferry.router.backends.reference.jobs import Job
+from kvferry.router.backends.reference.text import TextStream
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.node import FINGERPRINT, MODEL, FakeNode, Hub
@@ -150,12 +150,12 @@ async def test_tokens_after_a_stop_string_are_not_counted(nodes: list[FakeNode],
     count = next(count for count in range(100) if "quick" in tokenizer.decode(hub.answer[:count]))
     nodes[0].script.report_seconds = 5.0  # for which the end of the request waits a little
     async with serving(nodes) as cluster:
-        dispatcher = cluster.router._dispatcher
-        now, sampling = dispatcher.clock.now(), SamplingParams(max_tokens=100)
+        backend = cluster.router.backend
+        now, sampling = backend.cluster.clock.now(), SamplingParams(max_tokens=100)
         job = Job("r", MODEL, NO_NAMESPACE, tuple(tokenizer.encode("the fox")), sampling, ("quick",), True, now, now + 20)
-        run = Run(job, dispatcher, lambda: TextStream(tokenizer.decode, job.stops))
+        run = backend.create_run(job, lambda: TextStream(tokenizer.decode, job.stops))
         async for _ in run.pieces():
-            await eventually(lambda: nodes[1].given_out > len(hub.answer) - 2 or run._events.full(), "decode has gone on")
+            await eventually(lambda: nodes[1].given_out and not nodes[1].decoding, "decode has ended")
         assert run.completion_tokens == count
 
 

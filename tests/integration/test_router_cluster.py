@@ -18,9 +18,9 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.placements import InventoryReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.router import tokenizer as tokenizer_module
+from kvferry.router.backends.reference import tokenizer as tokenizer_module
+from kvferry.router.backends.reference.tokenizer import ModelText
 from kvferry.router.main import DirectoryService
-from kvferry.router.tokenizer import ModelText
 from kvferry.types import Role
 from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.fakes.node import FINGERPRINT, FakeNode, Hub

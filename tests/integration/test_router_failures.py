@@ -166,7 +166,7 @@ async def test_a_full_pool_is_waited_for(nodes: list[FakeNode], caplog: pytest.L
 
 
 async def test_a_pool_that_stays_full_is_429(nodes: list[FakeNode], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvferry.router.attempt.FULL_SECONDS", 0.5)
+    monkeypatch.setattr("kvferry.router.lifecycle.FULL_SECONDS", 0.5)
     nodes[1].script.grant_errors.extend([OutOfBlocksError("full", hint="Wait.")] * 50)
     async with serving(nodes) as cluster:
         response = await cluster.complete()
@@ -197,7 +197,7 @@ async def test_more_requests_than_the_router_takes_are_429(nodes: list[FakeNode]
 async def test_the_deadline_ends_everything(
     nodes: list[FakeNode], stage: str, stream: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvferry.router.exchange._GRACE_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.router.api.exchange._GRACE_SECONDS", 60.0)
     async with serving(nodes, request_timeout=3.0) as cluster:
         slow = nodes[1 if stage != "prefill" else 0]
         setattr(slow.script, f"{stage}_seconds", 60.0)  # longer than the client waits

@@ -264,10 +264,8 @@ async def test_unknown_routes_and_methods(cluster: FakeCluster) -> None:
     check(await cluster.http.delete("/v1/models"), 405, None, "method_not_allowed")
 
 
-async def test_a_body_over_the_limit_is_refused_unread(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patient:  # this client reads when it has sent all
-        patient.setattr("kvferry.router.exchange._DISCARD_SECONDS", 30.0)
-        response = await cluster.http.post("/v1/completions", content=json.dumps({**COMPLETION, "prompt": "x" * (10 << 20)}))
+async def test_a_body_over_the_limit_is_refused_unread(cluster: FakeCluster) -> None:
+    response = await cluster.http.post("/v1/completions", content=json.dumps({**COMPLETION, "prompt": "x" * (10 << 20)}))
     message = check(response, 413, None, "request_too_large")
     assert str(2 << 20) in message
     # Announced by its length: the answer comes before a byte of it is sent.

@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from tests.fakes.cluster import eventually, serving
-from tests.integration.test_fronting_engines import REQUEST, fronted, known
+from tests.fakes.vllm import REQUEST, concurrent_cluster, vllm_cluster
 
 HEADER = "x-kvferry-namespace"
 # Includes pairs that would collide if the two values were concatenated, with or without a separator.
@@ -33,7 +33,7 @@ async def namespace_at_engines(request, nodes):
         assert first == second
         return first or ""
 
-    async with serving(nodes) if request.param == "reference" else fronted() as router:
+    async with serving(nodes) if request.param == "reference" else vllm_cluster() as router:
         yield on_reference if request.param == "reference" else on_vllm
 
 
@@ -54,7 +54,7 @@ async def test_a_single_value_cannot_name_a_combined_namespace(namespace_at_engi
 
 async def test_namespaces_that_vllm_would_refuse_as_salts_are_hashed():
     names = ["team/a", "team@a", "team\\a", "x" * 200, "x" * 201]
-    async with fronted() as router:
+    async with vllm_cluster() as router:
         for name, salt in itertools.product(names, (None, "s" * 128)):
             (await send(router.http, name, salt, "m")).raise_for_status()
         salts = {asked.body["cache_salt"] for server in router.decode for asked in server.asked}
@@ -64,7 +64,7 @@ async def test_namespaces_that_vllm_would_refuse_as_salts_are_hashed():
 
 @pytest.mark.parametrize("path", ["concurrent", "aggregated", "prefill fails", "decode fails"])
 async def test_the_namespace_reaches_vllm_on_every_path(path):
-    async with known() as router:
+    async with concurrent_cluster() as router:
         servers = router.prefill + router.decode
         for server in servers:
             server.asked.clear()
@@ -82,7 +82,7 @@ async def test_the_namespace_reaches_vllm_on_every_path(path):
 
 
 async def test_invalid_tenants_are_refused(nodes):
-    async with serving(nodes) as reference, fronted() as vllm:
+    async with serving(nodes) as reference, vllm_cluster() as vllm:
         for http, model in ((reference.http, "tiny"), (vllm.http, "m")):
             for salt in ("", 5, ["a"]):
                 response = await send(http, "acme", salt, model)

@@ -18,6 +18,7 @@ from unittest import mock
 
 import numpy as np
 import numpy.typing as npt
+from kvferry.workers.service import WorkerService
 
 from kvferry.config import PathPolicy, Placement
 from kvferry.control import Attached
@@ -55,10 +56,9 @@ from kvferry.metrics import Metrics
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.cluster import Cluster
-from kvferry.router.dispatch import Dispatcher
 from kvferry.router.main import DirectoryService
-from kvferry.router.probe import probe
 from kvferry.transfer import engine as engine_module
 from kvferry.transfer import native, turns
 from kvferry.transfer.checksummer import Told
@@ -73,7 +73,6 @@ from kvferry.transfer.wire import Identity
 from kvferry.types import GrantId, Incarnation, NodeAddress, NodeId, Path, Role, Verify
 from kvferry.workers import attachment as attachment_module
 from kvferry.workers.attachment import Attachment, keep_attached
-from kvferry.workers.service import WorkerService
 from tests.sim.checked_store import CheckedStore, WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet
 from tests.sim.data_net import (
@@ -325,13 +324,11 @@ async def run_directory(process: Process, control: ControlNet, directory: Embedd
     control.listen(process, DIRECTORY, [DirectoryService(directory).handlers()])
 
 
-async def run_router(clock: SimClock, chance: Random, placement: Placement, ready: Callable[[Dispatcher], None]) -> None:
-    metrics = Metrics()
-    channels = Channels(clock, _IDLE_SECONDS)
-    cluster = Cluster(GrpcDirectory(DIRECTORY), channels, clock, chance, metrics, placement)
-    dispatcher = Dispatcher(cluster, channels, clock, metrics)
-    ready(dispatcher)
-    await cluster.run(lambda pair: probe(dispatcher, pair))
+async def run_router(clock: SimClock, placement: Placement, ready: Callable[[ReferenceBackend], None]) -> None:
+    cluster = Cluster(GrpcDirectory(DIRECTORY), Channels(clock, _IDLE_SECONDS), clock, Metrics())
+    backend = ReferenceBackend(cluster, placement)
+    ready(backend)
+    await cluster.run(backend)
 
 
 @contextmanager

@@ -23,7 +23,8 @@ from kvferry.kvstore.deadlines import Deadlines
 from kvferry.kvstore.free_runs import FreeRuns
 from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.pool import BlockPool
-from kvferry.router import attempt, dispatch, members
+from kvferry.router import instances
+from kvferry.router.lifecycle import Attempts
 from kvferry.transfer import grants, plan
 from kvferry.transfer.coverage import Coverage
 from kvferry.transfer.credit import Credit
@@ -150,13 +151,13 @@ def _lease_not_renewed() -> Iterator[Patch]:
 
 def _fingerprint_not_checked() -> Iterator[Patch]:
     """Workers of two models serve together."""
-    for module in (members, plan):
+    for module in (instances, plan):
         yield module, "fingerprint_differences", lambda ours, theirs: []
 
 
 def _layout_not_checked() -> Iterator[Patch]:
     """Workers whose caches are of two types serve together."""
-    for module in (members, plan):
+    for module in (instances, plan):
         yield module, "differences", lambda ours, theirs: []
     yield plan, "_common_to", lru_cache(plan._common_to.__wrapped__)  # it remembers whom it has let pass
 
@@ -176,13 +177,13 @@ def _decoded_before_complete() -> Iterator[Patch]:
 
 def _retried_after_a_token() -> Iterator[Patch]:
     """A request is begun anew although its client has seen a token."""
-    plain = attempt.Attempts._may_retry
+    plain = Attempts._may_retry
 
-    def may_retry(self: attempt.Attempts, event: Any, now: float) -> bool:
+    def may_retry(self: Attempts, event: Any, now: float) -> bool:
         self._has_token, self._seen = False, None
         return plain(self, event, now)
 
-    yield attempt.Attempts, "_may_retry", may_retry
+    yield Attempts, "_may_retry", may_retry
 
 
 def _namespace_not_in_keys() -> Iterator[Patch]:
@@ -191,7 +192,7 @@ def _namespace_not_in_keys() -> Iterator[Patch]:
     def keys(namespace: Namespace, *arguments: Any) -> Any:
         return block_keys(Namespace(""), *arguments)
 
-    yield dispatch, "block_keys", keys
+    yield "kvferry.router.backends.reference.request", "block_keys", keys
     yield "tests.sim.engine", "block_keys", keys
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvferry.config import PathPolicy
 from kvferry.errors import ChecksumMismatchError
-from kvferry.router.members import PairState
+from kvferry.router.registry import PairState
 from kvferry.types import Role, Verify
 from tests.sim.faults import NONE
 from tests.sim.model import layout
@@ -30,8 +30,8 @@ class _Mended(World):
 
     async def _mend(self) -> None:
         await asyncio.sleep(10.0)
-        for _, dispatcher in self.routers.values():
-            (status,) = dispatcher.cluster.members.statuses()
+        for _, backend in self.routers.values():
+            (status,) = backend.cluster.registry.statuses()
             assert status.state is PairState.FAILED
             assert isinstance(status.error, ChecksumMismatchError)
         self.data.faults = NONE

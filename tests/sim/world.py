@@ -21,9 +21,9 @@ from kvferry.kvstore.daemon.reporter import CHECK_SECONDS
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType
 from kvferry.proto.codec import api, rpc
-from kvferry.router.dispatch import Dispatcher, Job, Run
-from kvferry.router.members import PairState
-from kvferry.router.text import TextStream
+from kvferry.router.backends.reference.backend import ReferenceBackend
+from kvferry.router.backends.reference.jobs import Job
+from kvferry.router.registry import PairState
 from kvferry.types import Role
 from tests.sim.control_net import ControlNet
 from tests.sim.data_net import DataNet, Violation
@@ -138,7 +138,7 @@ class World:
         self.data = DataNet(self.loop, self.chance("data"), NONE, self.control.latency, self.control.parted, self.control.at)
         self.places = self._drawn_places()
         self.hosts = {place.name: self._host(place) for place in self.places}
-        self.routers: dict[str, tuple[Process, Dispatcher]] = {}
+        self.routers: dict[str, tuple[Process, ReferenceBackend]] = {}
         self._asked: list[Asked] = []
         self.calm_since = 0.0  # when the last thing had gone wrong
         self._directory: Process | None = None
@@ -242,10 +242,10 @@ class World:
         process = Process(name, self.loop)
         chance = self.chance(name)
 
-        def ready(dispatcher: Dispatcher) -> None:
-            self.routers[name] = process, dispatcher
+        def ready(backend: ReferenceBackend) -> None:
+            self.routers[name] = process, backend
 
-        _ = process.start(run_router(self._clock(chance), chance, self.plan.placement, ready))
+        _ = process.start(run_router(self._clock(chance), self.plan.placement, ready))
 
     def _troubles(self) -> Iterator[Coroutine[Any, Any, None]]:
         faults = self.plan.faults
@@ -385,13 +385,13 @@ class World:
         streams: bool = True,
     ) -> Asked:
         """A request for ``most`` tokens within ``seconds``."""
-        process, dispatcher = self.routers[router]
-        now = dispatcher.clock.now()
+        process, backend = self.routers[router]
+        now = backend.cluster.clock.now()
         job = Job(name, MODEL, namespace, prompt, SamplingParams(max_tokens=most), (), streams, now, now + seconds)
         expected = [answer(one, prompt, most) for one in FINGERPRINTS]
         asked = Asked(job, expected, self.loop.time() + seconds, process)
         self._asked.append(asked)
-        asked.task = process.start(self._serve(dispatcher, asked))
+        asked.task = process.start(self._serve(backend, asked))
         return asked
 
     def leave(self, asked: Asked) -> None:
@@ -407,9 +407,9 @@ class World:
             if self.loop.time() > max(asked.ends_by, router.woken_at) + _LATE_SECONDS and router.life is Life.RUNNING:
                 return
 
-    async def _serve(self, dispatcher: Dispatcher, asked: Asked) -> None:
+    async def _serve(self, backend: ReferenceBackend, asked: Asked) -> None:
         """The router's HTTP handler."""
-        run = Run(asked.job, dispatcher, lambda: TextStream(lambda _: "", ()))
+        run = backend.create_run(asked.job)
         try:
             async with aclosing(run.pieces()) as pieces:
                 async for piece in pieces:
@@ -417,7 +417,7 @@ class World:
         except KvferryError as error:
             asked.error = error
         finally:
-            asked.cached_tokens = run.cached_tokens if run.attempts == 1 else 0  # later ones may find what the first left
+            asked.cached_tokens = (run.cached_tokens or 0) if run.attempts == 1 else 0  # Retries find their own blocks.
             asked.ended_at = self.loop.time()
             whole = "whole" if asked.tokens in asked.expected else "not whole"
             self.log(f"{asked.job.id} has {len(asked.tokens)} of {asked.job.sampling.max_tokens} tokens: {asked.error or whole}")
@@ -473,8 +473,8 @@ class World:
             for other in self.places
             if one.role.prefills and other.role.decodes and _can_share(one, other)
         ]
-        clusters = [dispatcher.cluster for _, dispatcher in self.routers.values()]
-        ready = [[status.state for status in cluster.members.statuses()].count(PairState.READY) for cluster in clusters]
+        clusters = [backend.cluster for _, backend in self.routers.values()]
+        ready = [[status.state for status in cluster.registry.statuses()].count(PairState.READY) for cluster in clusters]
         return all(count == len(pairs) for count in ready)
 
     def _quiet(self) -> bool:

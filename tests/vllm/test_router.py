@@ -104,7 +104,7 @@ async def test_both_servers_compute_long_prompts(tmp_path: Path) -> None:
             for number, daemon in enumerate((daemons.source, daemons.target))
         ]
         await ready((prefill, decode))
-        http = await stack.enter_async_context(router_process([prefill], [decode]))
+        http = await stack.enter_async_context(router_process([prefill], [decode], extra=["--split-prefill=idle"]))
         answers = [await tokens_of(http, [prompt]) for prompt in prompts]
         assert "kvferry_undivided_requests_total{" not in (await http.get("/metrics")).text
         assert await fetched(decode, "kvferry_lost_prompts") == 0

@@ -30,10 +30,10 @@ from kvferry.kvstore.directory import Directory
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
+from kvferry.router.backends.reference.backend import ReferenceBackend
+from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.cluster import Cluster
-from kvferry.router.dispatch import Dispatcher, Job, Run
-from kvferry.router.members import Member, Pair
-from kvferry.router.text import TextStream
+from kvferry.router.instances import Instance, Pair
 
 __all__ = ["Row", "run"]
 
@@ -85,12 +85,12 @@ def run(config: BenchReuseConfig) -> int:
     console = Console(stderr=True)
 
     async def measure(running: RunningCluster) -> int:
-        async with _open_dispatcher(running.directory) as (directory, dispatcher):
+        async with _open_backend(running.directory) as (directory, backend):
             first, other = await _wait_for_pairs(directory)
             rows = []
             for tokens in config.tokens:
                 with console.status(f"measuring with a first turn of {tokens} tokens"):
-                    rows.append(await _measure_row(dispatcher, directory, first, other, tokens, config.rounds))
+                    rows.append(await _measure_row(backend, directory, first, other, tokens, config.rounds))
         if config.json:
             print(json.dumps({"rows": [{**asdict(row), "faster": row.faster} for row in rows]}))
         else:
@@ -101,16 +101,15 @@ def run(config: BenchReuseConfig) -> int:
 
 
 @asynccontextmanager
-async def _open_dispatcher(target: str) -> AsyncIterator[tuple[Directory, Dispatcher]]:
-    """Open an in-process dispatcher. Unlike the HTTP API, it lets the benchmark choose the workers for a request."""
+async def _open_backend(target: str) -> AsyncIterator[tuple[Directory, ReferenceBackend]]:
+    """Open an in-process backend. Unlike the HTTP API, it lets the benchmark choose the workers for a request."""
     directory, clock, metrics = GrpcDirectory(target, _TIMEOUT_SECONDS), SystemClock(), Metrics()
     channels = Channels(clock, _TIMEOUT_SECONDS)
-    dispatcher = Dispatcher(Cluster(directory, channels, clock, Random(1), metrics), channels, clock, metrics)
+    backend = ReferenceBackend(Cluster(directory, channels, clock, metrics))
     try:
-        yield directory, dispatcher
+        yield directory, backend
     finally:
-        await dispatcher.close()
-        await channels.close()
+        await backend.cluster.close()
         await directory.close()
 
 
@@ -119,7 +118,7 @@ async def _wait_for_pairs(directory: Directory) -> tuple[Pair, Pair]:
     async with asyncio.timeout(_TIMEOUT_SECONDS):
         while True:
             nodes = await directory.nodes()
-            members = [Member(node.address, node.control, node.worker) for node in nodes if node.worker is not None]
+            members = [Instance.from_announcement(node) for node in nodes if node.worker is not None]
             prefill = [member for member in members if not member.worker.role.decodes]
             decode = [member for member in members if member.worker.role.decodes]
             if decode and len(prefill) > 1:
@@ -127,20 +126,22 @@ async def _wait_for_pairs(directory: Directory) -> tuple[Pair, Pair]:
             await asyncio.sleep(_POLL_SECONDS)
 
 
-async def _measure_row(dispatcher: Dispatcher, directory: Directory, first: Pair, other: Pair, tokens: int, rounds: int) -> Row:
+async def _measure_row(
+    backend: ReferenceBackend, directory: Directory, first: Pair, other: Pair, tokens: int, rounds: int
+) -> Row:
     read: list[_Turn] = []
     computed: list[_Turn] = []
     prompt: tuple[int, ...] = ()
     for number in range(rounds + 1):
         rng, chat = Random(f"{tokens} {number}"), Namespace(f"chat-{tokens}-{number}")
         first_prompt = tuple(rng.randrange(_VOCAB_SIZE) for _ in range(tokens))
-        first_turn = await _generate(dispatcher, first, chat, first_prompt, _OUTPUT_TOKENS)
+        first_turn = await _generate(backend, first, chat, first_prompt, _OUTPUT_TOKENS)
         prompt = (*first_prompt, *first_turn.tokens, *(rng.randrange(_VOCAB_SIZE) for _ in range(_NEW_TOKENS)))
         await _wait_for_placement(directory, first, chat, first_prompt)
         turns = [(read, chat), (computed, Namespace(f"{chat}-alone"))]
         outputs = []
         for samples, namespace in turns if number % 2 else reversed(turns):
-            turn = await _generate(dispatcher, other, namespace, prompt, 2)
+            turn = await _generate(backend, other, namespace, prompt, 2)
             outputs.append(turn.tokens)
             if number:  # Round 0 only warms up connections and caches.
                 samples.append(turn)
@@ -153,14 +154,16 @@ async def _measure_row(dispatcher: Dispatcher, directory: Directory, first: Pair
     )
 
 
-async def _generate(dispatcher: Dispatcher, pair: Pair, namespace: Namespace, prompt: tuple[int, ...], max_tokens: int) -> _Turn:
-    now = dispatcher.clock.now()
+async def _generate(
+    backend: ReferenceBackend, pair: Pair, namespace: Namespace, prompt: tuple[int, ...], max_tokens: int
+) -> _Turn:
+    now = backend.cluster.clock.now()
     sampling = SamplingParams(max_tokens=max_tokens, ignore_eos=True)
     job = Job(f"reuse-{namespace}-{len(prompt)}", pair.model, namespace, prompt, sampling, (), True, now, now + _TIMEOUT_SECONDS)
-    request = Run(job, dispatcher, lambda: TextStream(lambda _: "", ()), only=pair, max_attempts=1)
+    request = backend.create_run(job, only=pair)
     async with aclosing(request.pieces()) as pieces:
         tokens = [piece.token.token_id async for piece in pieces]
-    return _Turn(tuple(tokens), request.cached_tokens, request.ttft_seconds or 0.0)
+    return _Turn(tuple(tokens), request.cached_tokens or 0, request.ttft_seconds or 0.0)
 
 
 async def _wait_for_placement(directory: Directory, pair: Pair, namespace: Namespace, tokens: Sequence[int]) -> None:

@@ -116,7 +116,7 @@ def test_usage_error_is_one_line_and_status_2(arguments: list[str], capsys: pyte
     assert captured.err.startswith("kvferry: ")
 
 
-@pytest.mark.parametrize(("absent", "named"), [("uvicorn", True), ("kvferry.router.main", False)])
+@pytest.mark.parametrize(("absent", "named"), [("aiohttp", True), ("kvferry.router.main", False)])
 def test_a_missing_extra_is_named(absent: str, named: bool) -> None:
     """A module of ours that is missing is a defect, and shows as one. In a process of its own: imports would stay broken."""
     script = f"import sys; sys.modules[{absent!r}] = None; from kvferry.cli import main; sys.exit(main(['router']))"

@@ -13,7 +13,7 @@ from jinja2 import TemplateError
 from transformers.utils.chat_template_utils import render_jinja_template
 
 from kvferry.errors import ModelFilesError
-from kvferry.router.chat_template import ChatTemplate, find_template
+from kvferry.router.backends.reference.chat_template import ChatTemplate, find_template
 
 TEMPLATES = {
     "chatml": (

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from kvferry.errors import Reason, Stage, Where, error_class
-from kvferry.router.http_errors import HTTP, error_body, error_event, error_response
+from kvferry.router.api.errors import HTTP, error_body, error_event, error_response
 
 EXPECTED = {
     Reason.INVALID_REQUEST: 400,
@@ -36,7 +36,7 @@ def test_an_error_tells_what_where_why_and_the_field(reason: Reason) -> None:
     assert set(body["error"]) == {"message", "type", "param", "code"}
     assert body["error"]["param"] == "prompt"
     assert all(part in body["error"]["message"] for part in ("it broke", "handoff", "d@1", "no reason", "Mend it."))
-    assert ("retry-after" in response.headers) == (response.status_code in (429, 503) and reason is not Reason.MEMORY_UNAVAILABLE)
+    assert ("retry-after" in response.headers) == (response.status in (429, 503) and reason is not Reason.MEMORY_UNAVAILABLE)
 
 
 def test_an_error_in_a_stream_says_what_to_do_as_the_headers_of_others_do() -> None:

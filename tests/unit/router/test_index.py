@@ -12,7 +12,7 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.placements import Replica
-from kvferry.router.index import Index
+from kvferry.router.scheduling.index import Index
 from kvferry.types import Incarnation, NodeAddress, NodeId
 
 ONE, TWO = (NodeAddress(NodeId(name), Incarnation("1" * 16)) for name in ("one", "two"))

@@ -12,8 +12,8 @@ from kvferry.errors import ContextLengthError, InvalidRequestError, ModelFilesEr
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
-from kvferry.router.schema import Message
-from kvferry.router.tokenizer import ModelText, Tokenizers, load
+from kvferry.router.backends.reference.schema import Message
+from kvferry.router.backends.reference.tokenizer import ModelText, Tokenizers, load
 from kvferry.types import Role
 from tests.fakes.tokenizer import tiny_tokenizer
 

@@ -115,8 +115,9 @@ def test_invalid_value_is_refused_with_its_cause(line, cause):
 
 @pytest.mark.parametrize("text", ["nan", "-2", "-inf", "1e999", "", "5 apples"])
 def test_every_numeric_option_refuses_nonsense(text):
-    flags = [(command, "--" + field.name.replace("_", "-")) for command, field in FIELDS if field.type in ("int", "float")]
-    assert ("router", "--request-timeout") in flags
+    types = ("int", "float", *(("int | None", "float | None") if text else ()))  # A blank optional value means unset.
+    flags = [(command, "--" + field.name.replace("_", "-")) for command, field in FIELDS if field.type in types]
+    assert ("router", "--stall-timeout") in flags
     for command, flag in flags:
         with pytest.raises(ConfigError, match=flag):
             read(f"{command} '{flag}={text}'")
@@ -138,9 +139,9 @@ def test_require_core_zero_is_false():
 
 
 def test_split_prefill_is_an_alias_of_share_prompts():
-    expected = config.RouterConfig(share_prompts=SharePrompts.NEVER)
-    assert read("router --split-prefill never") == read("router --share-prompts never") == expected
-    assert read("router", KVFERRY_SPLIT_PREFILL="never") == read("router", KVFERRY_SHARE_PROMPTS="never") == expected
+    expected = config.RouterConfig(share_prompts=SharePrompts.IDLE)
+    assert read("router --split-prefill idle") == read("router --share-prompts idle") == expected
+    assert read("router", KVFERRY_SPLIT_PREFILL="idle") == read("router", KVFERRY_SHARE_PROMPTS="idle") == expected
 
 
 @pytest.mark.parametrize(

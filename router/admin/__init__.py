@@ -1,0 +1,1 @@
+"""Operator views of the cluster: ``/ready``, ``/admin`` and per-node metrics."""

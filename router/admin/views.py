@@ -1,0 +1,225 @@
+"""Renders the cluster state as JSON for ``/ready`` and ``/admin/state.json``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from kvferry.errors import KvferryError
+from kvferry.handoff import HandoffRecord
+from kvferry.metrics import Metrics
+from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
+from kvferry.redact import redact
+from kvferry.router.admin.watch import Answer
+from kvferry.router.registry import Incompatible, PairState, PairStatus, Record, Registry
+from kvferry.types import PoolCounts, Role, is_probe, request_of
+
+__all__ = ["count_nodes", "readiness", "state"]
+
+_MAX_HANDOFFS = 40
+
+
+def readiness(members: Registry, directory_error: KvferryError | None) -> dict[str, Any]:
+    """Return the body of ``/ready``. ``ready`` means that requests are served, and ``whole`` that nothing is degraded."""
+    statuses, incompatible = members.statuses(), members.incompatible()
+    why = _explain_degradation(members, statuses, incompatible)
+    errors = {status.pair.decode.name: status.error for status in statuses if status.pair.is_aggregated}
+    records = members.records.items()
+    return {
+        "ready": members.is_ready(),
+        "whole": why is None,
+        "directory_only": members.is_directory_only(),
+        "why": why,
+        "prefill": {name: record.is_ready for name, record in records if record.instance.role.prefills},
+        "decode": {name: record.is_ready for name, record in records if record.instance.role.decodes},
+        "instances": [_instance(record, errors.get(name)) for name, record in records],
+        "pairs": [_pair(status) for status in statuses if not status.pair.is_aggregated],
+        "incompatible": [
+            {"prefill": each.prefill.name, "decode": each.decode.name, "error": str(each.error)} for each in incompatible
+        ],
+        "directory_error": _text(directory_error),
+    }
+
+
+def state(
+    registry: Registry, answers: Sequence[Answer], requests_running: int, directory_error: KvferryError | None
+) -> dict[str, Any]:
+    """Return the body of ``/admin/state.json``."""
+    body = readiness(registry, directory_error)
+    mismatched, paired = ({row[side] for row in body[key] for side in ("prefill", "decode")} for key in ("incompatible", "pairs"))
+    unpaired, nodes = mismatched - paired, []
+    for answer in sorted(answers, key=_sort_key):
+        name = str(answer.node.address)
+        health = "ready" if _is_ready(registry, answer.node) else "incompatible" if name in unpaired else "not ready"
+        nodes.append(_node(answer, health, registry.get_load(name)))
+    return {"requests_running": requests_running, "nodes": nodes, "handoffs": _handoffs(each.status for each in answers), **body}
+
+
+def count_nodes(registry: Registry, metrics: Metrics) -> None:
+    """Set the gauge that counts daemons and statically configured instances by role and readiness."""
+    rows = [(node.worker.role.value if node.worker else "none", _is_ready(registry, node)) for node in registry.nodes()]
+    rows += [(each.instance.role.value, each.is_ready) for each in registry.records.values() if each.instance.node is None]
+    metrics.gauge("nodes").clear()
+    for role, is_ready in rows:
+        metrics.gauge("nodes").labels(role, "ready" if is_ready else "not_ready").inc()
+
+
+def _is_ready(registry: Registry, node: NodeInfo) -> bool:
+    record = registry.records.get(str(node.address))
+    return record.is_ready if record else node.worker is not None and node.worker.role is Role.STORE
+
+
+def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], incompatible: Sequence[Incompatible]) -> str | None:
+    if registry.is_directory_only():
+        return "this router only hosts the directory for KV stores: no requests go through it"
+    problems = [each.error for each in incompatible if each.decode.standalone]
+    problems += [each.error for each in statuses if each.error and each.pair.decode.standalone]
+    if problems:
+        return f"degraded: {problems[0]}"
+    # Suspect pairs of announced workers do not count: usually one worker has left and its entry is about to expire.
+    num_new, num_failed = (sum(each.state is wanted for each in statuses) for wanted in (PairState.NEW, PairState.FAILED))
+    if num_new or num_failed:
+        return f"{num_new} probes are pending and {num_failed} have failed"
+    if registry.is_ready():
+        return None
+    if not statuses:
+        return "no compatible prefill/decode pair is registered"
+    starting = ", ".join(node.address.node for node in registry.find_starting_nodes())
+    return f"no worker has attached to {starting} yet" if starting else "no pair is healthy"
+
+
+def _instance(record: Record, error: KvferryError | None) -> dict[str, Any]:
+    return {
+        "name": record.instance.name,
+        "role": record.instance.role.value,
+        "models": [model for model in record.instance.models if model],
+        "state": "ready" if record.is_ready else "not ready",
+        "requests": record.load,
+        "error": _text(error),
+    }
+
+
+def _sort_key(answer: Answer) -> tuple[int, str]:
+    """Order nodes in the direction of the KV flow, prefill first."""
+    role = answer.node.worker.role if answer.node.worker else None
+    return ((Role.PREFILL, Role.BOTH, Role.DECODE, Role.STORE, None).index(role), answer.node.address.node)
+
+
+def _node(answer: Answer, health: str, load: int) -> dict[str, Any]:
+    node = answer.node
+    status = answer.status if isinstance(answer.status, NodeStatus) else None
+    # A newly attached worker appears in the daemon's status before it appears in the directory.
+    worker = (status.info.worker if status else None) or node.worker
+    return {
+        "node": node.address.node,
+        "incarnation": node.address.incarnation,
+        "control": node.control,
+        "state": _state(answer, worker, health),
+        "error": None if status else _text(answer.status),
+        "requests": load,
+        "worker": _worker(worker) if worker else None,
+        "pool": _pool(status.pool) if status else None,
+        "disk": asdict(status.disk) if status and status.disk else None,
+        "objects": asdict(status.objects) if status and status.objects else None,
+        "refusals": [
+            {"port": each.port.value, "reason": each.reason, "count": each.count} for each in (status.refusals if status else ())
+        ],
+        "reads": [
+            {"outcome": each.outcome, "path": each.path and each.path.value, "reads": each.reads, "blocks": each.blocks}
+            for each in (status.reads if status else ())
+        ],
+        "rails": [asdict(each) for each in (status.rails if status else ())],
+        "holdings": [_holding(holding) for holding in status.holdings] if status else [],
+    }
+
+
+def _state(answer: Answer, worker: WorkerInfo | None, health: str) -> str:
+    """Return the node's ``state`` field, which is ``health`` for a reachable node that has a worker and is not draining."""
+    if not isinstance(answer.status, NodeStatus):
+        return "no answer"
+    if answer.node.draining or answer.status.info.draining:
+        return NodeState.DRAINING.value
+    if worker is None:  # Engines that allocate their own blocks, such as vLLM, are not announced as workers.
+        return "hands over" if answer.status.pool.total else "no worker"
+    return health
+
+
+def _worker(worker: WorkerInfo) -> dict[str, Any]:
+    layout = worker.layout
+    return {
+        "role": worker.role.value,
+        "model": worker.model,
+        "fingerprint": worker.fingerprint.digest(),
+        "target": worker.target,
+        "context": worker.context,
+        "dtype": layout.dtype.value,
+        "block_tokens": layout.block_tokens,
+        "block_bytes": layout.block_bytes,
+    }
+
+
+def _pool(pool: PoolCounts) -> dict[str, int]:
+    return {
+        "total": pool.total,
+        "free": pool.free,
+        "cached": pool.cached,
+        "owned": pool.owned,
+        "leased": pool.leased,
+        "quarantined": pool.quarantined,
+    }
+
+
+def _holding(holding: Holding) -> dict[str, Any]:
+    return {
+        "owner": holding.owner,
+        "request": request_of(holding.owner),
+        "stage": holding.stage and holding.stage.value,
+        "blocks": holding.blocks,
+        "ranges": [{"first": each.first, "blocks": each.blocks, "state": each.state.value} for each in holding.ranges],
+        "held_seconds": holding.held_seconds,
+        "remaining_seconds": holding.remaining_seconds,
+        "grant": holding.grant and str(holding.grant),  # JavaScript would round a 64-bit number.
+        "peer": holding.peer and str(holding.peer),
+    }
+
+
+def _pair(status: PairStatus) -> dict[str, Any]:
+    report = status.report
+    return {
+        "prefill": status.pair.prefill.name,
+        "decode": status.pair.decode.name,
+        "model": status.pair.model,
+        "state": status.state.value,
+        "path": report.path.value if report else None,
+        "probe_bytes": report.bytes if report else None,
+        "error": _text(status.error),
+    }
+
+
+def _handoffs(statuses: Iterable[NodeStatus | KvferryError]) -> list[dict[str, Any]]:
+    records = [record for status in statuses if isinstance(status, NodeStatus) for record in status.handoffs]
+    return [_handoff(record) for record in sorted(records, key=lambda record: record.age_seconds)[:_MAX_HANDOFFS]]
+
+
+def _handoff(record: HandoffRecord) -> dict[str, Any]:
+    report = record.report
+    return {
+        "request": report.request,
+        "probe": is_probe(report.request),
+        "source": str(report.source),
+        "target": str(report.target),
+        "path": report.path.value,
+        "tokens": report.tokens,
+        "bytes": report.bytes,
+        "pages": report.pages,
+        "transfer_seconds": report.transfer_seconds,
+        "gigabytes_per_second": report.gigabytes_per_second,
+        "outcome": record.outcome.value,
+        "error": _text(record.error),
+        "age_seconds": record.age_seconds,
+    }
+
+
+def _text(error: KvferryError | NodeStatus | None) -> str | None:
+    return redact(str(error)) if isinstance(error, KvferryError) else None

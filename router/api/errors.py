@@ -1,0 +1,122 @@
+"""Maps kvferry errors to HTTP responses in the format of the OpenAI API."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import Any
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from pydantic_core import to_json
+
+from kvferry.errors import InternalError, KvferryError, Reason
+
+__all__ = [
+    "HTTP",
+    "HttpShape",
+    "error_body",
+    "error_event",
+    "error_response",
+    "handle_errors",
+    "json_response",
+    "plain_error_response",
+]
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class HttpShape:
+    """The HTTP representation of an error reason.
+
+    Attributes:
+        code: The error's ``code`` field, if it differs from the reason.
+        retry_after: Seconds for the Retry-After header.
+        again: Value of ``x-should-retry``. Without that header, OpenAI clients retry every 5xx.
+    """
+
+    status: int
+    type: str
+    code: str | None = None
+    retry_after: int | None = None
+    again: bool = False
+
+
+_USER = "invalid_request_error"
+_LIMIT = "rate_limit_error"
+_SERVER = "server_error"
+
+HTTP: dict[Reason, HttpShape] = {
+    Reason.INVALID_REQUEST: HttpShape(400, _USER),
+    Reason.CONTEXT_LENGTH: HttpShape(400, _USER),
+    Reason.UNKNOWN_MODEL: HttpShape(404, _USER, code="model_not_found"),
+    Reason.CONFIG: HttpShape(500, _SERVER),
+    Reason.MODEL_FILES: HttpShape(500, _SERVER),
+    Reason.PEER_UNAVAILABLE: HttpShape(502, _SERVER, again=True),
+    Reason.WRONG_ROLE: HttpShape(502, _SERVER),
+    Reason.VERSION_MISMATCH: HttpShape(502, _SERVER),
+    Reason.LAYOUT_MISMATCH: HttpShape(502, _SERVER),
+    Reason.FINGERPRINT_MISMATCH: HttpShape(502, _SERVER),
+    Reason.CHECKSUM_MISMATCH: HttpShape(502, _SERVER, again=True),
+    Reason.PROTOCOL: HttpShape(502, _SERVER),
+    Reason.OUT_OF_BLOCKS: HttpShape(429, _LIMIT, retry_after=2, again=True),
+    Reason.OVERLOADED: HttpShape(429, _LIMIT, retry_after=1, again=True),
+    Reason.NO_WORKERS: HttpShape(503, _SERVER, retry_after=5, again=True),
+    Reason.MEMORY_UNAVAILABLE: HttpShape(503, _SERVER),
+    Reason.STALE_GRANT: HttpShape(502, _SERVER, again=True),
+    Reason.DEADLINE_EXCEEDED: HttpShape(504, _SERVER),
+    Reason.CANCELLED: HttpShape(499, _SERVER, again=True),
+    Reason.INTERNAL: HttpShape(500, _SERVER),
+}
+
+
+def error_body(error: KvferryError) -> dict[str, Any]:
+    """Return the ``{"error": {...}}`` object for an error."""
+    shape = HTTP[error.reason]
+    return _body(str(error), shape.type, error.field, shape.code or error.reason.value)
+
+
+def error_event(error: KvferryError) -> dict[str, Any]:
+    """Return the final event of a failed stream. The headers are already sent, so retry advice goes into the message."""
+    if HTTP[error.reason].again and not error.hint:
+        error = type(error)(error.what, where=error.where, why=error.why, hint="Retry the request.", field=error.field)
+    return error_body(error)
+
+
+def json_response(body: object, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    return web.Response(body=to_json(body), status=status, headers=headers, content_type="application/json")
+
+
+def error_response(error: KvferryError) -> web.Response:
+    shape = HTTP[error.reason]
+    headers = {"x-should-retry": str(shape.again).lower()}
+    if shape.retry_after is not None:
+        headers["Retry-After"] = str(shape.retry_after)
+    return json_response(error_body(error), shape.status, headers)
+
+
+def plain_error_response(status: int, message: str, code: str, headers: dict[str, str] | None = None) -> web.Response:
+    """Build the response for an HTTP-level error, such as an unknown route or an oversized body."""
+    return json_response(_body(message, _USER, None, code), status, headers)
+
+
+def _body(message: str, kind: str, param: str | None, code: str) -> dict[str, Any]:
+    return {"error": {"message": message, "type": kind, "param": param, "code": code}}
+
+
+@web.middleware
+async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Convert exceptions from routing and from handlers into JSON error responses."""
+    try:
+        return await handler(request)
+    except web.HTTPException as error:
+        code = {404: "not_found", 405: "method_not_allowed"}.get(error.status, "http_error")
+        allowed = {"allow": error.headers["allow"]} if "allow" in error.headers else None
+        path = request.path.encode(errors="replace").decode()
+        return plain_error_response(error.status, f"{request.method} {path}: {error.reason}", code, allowed)
+    except KvferryError as error:
+        return error_response(error)
+    except Exception as error:
+        log.exception("internal error in an HTTP handler")
+        return error_response(InternalError("the request failed", why=type(error).__name__, hint="Please report this."))

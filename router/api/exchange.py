@@ -1,0 +1,218 @@
+"""The HTTP side of an inference request: admission, body limits, streaming, disconnects, metrics and the access log."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import secrets
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from aiohttp import web
+from pydantic_core import to_json
+
+from kvferry.config import RouterConfig
+from kvferry.errors import (
+    DeadlineExceededError,
+    InternalError,
+    InvalidRequestError,
+    KvferryError,
+    NoWorkersError,
+    OverloadedError,
+    Reason,
+    Stage,
+    Where,
+)
+from kvferry.logs import shown
+from kvferry.router.api.errors import error_event, error_response, plain_error_response
+from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
+from kvferry.router.cluster import Cluster
+from kvferry.router.dispatch import Run
+
+__all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
+
+access = logging.getLogger("kvferry.router.access")
+log = logging.getLogger(__name__)
+
+DONE = b"data: [DONE]\n\n"
+_DEFAULT_IDLE_SECONDS = 120.0
+_DEFAULT_REQUESTS_PER_DECODE = 256
+# Extra time after the deadline, so that the state machine's more specific timeout error reaches the client.
+_GRACE_SECONDS = 2.0
+_ERROR_WRITE_SECONDS = 0.5
+_SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8", "cache-control": "no-cache", "x-accel-buffering": "no"}
+_ADMISSION = Where(stage=Stage.ADMISSION)
+
+
+def get_idle_seconds(config: RouterConfig) -> float:
+    """Return the idle timeout. An explicit ``--request-timeout`` replaces the default, so that it is the only limit."""
+    return config.idle_timeout or config.request_timeout or _DEFAULT_IDLE_SECONDS
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """A POST route of a backend. ``handle`` takes the exchange and the body, and responds or raises KvferryError."""
+
+    path: str
+    handle: Callable[[Exchange, bytes], Awaitable[None]]
+
+    @property
+    def name(self) -> str:
+        """The label for metrics and logs, such as ``chat_completions``."""
+        return self.path.removeprefix("/v1").strip("/").replace("/", "_")
+
+
+class Admission:
+    """Applies the router's limits to inference requests and tracks those in flight."""
+
+    def __init__(self, config: RouterConfig, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.running: set[Exchange] = set()
+        self.max_body_bytes = config.max_body_bytes
+        self.total_seconds = config.request_timeout or math.inf
+        self.idle_seconds = get_idle_seconds(config)
+        self._max_requests = config.max_requests
+        cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
+
+    async def serve(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
+        exchange = Exchange(self, endpoint, request)
+        limit = self._max_requests or _DEFAULT_REQUESTS_PER_DECODE * max(1, self.cluster.num_decode_instances)
+        try:
+            if len(self.running) < limit:
+                self.running.add(exchange)
+                await exchange.serve()
+            else:
+                what = f"the limit of {limit} concurrent requests is reached"
+                await exchange.fail(OverloadedError(what, where=_ADMISSION, hint="Retry later, or raise --max-requests."))
+        finally:
+            self.running.discard(exchange)
+            exchange.record()
+        return exchange.response
+
+    def abort_all(self) -> None:
+        """End every request in flight with an error that says the router is stopping."""
+        for exchange in self.running:
+            exchange.abort()
+
+
+class Exchange:
+    """One HTTP request and its response. aiohttp cancels the serving task if the client disconnects.
+
+    Attributes:
+        id: The request ID in the response, in logs and at the engines.
+        outcome: The metric label: "ok", "refused" or an error reason.
+        log_fields: Additional fields for the access log. They must not contain unchecked client input.
+    """
+
+    def __init__(self, admission: Admission, endpoint: Endpoint, request: web.Request) -> None:
+        self.id = secrets.token_hex(12)
+        self.headers = request.headers
+        self.arrived = admission.cluster.clock.now()
+        self.deadline = self.arrived + admission.total_seconds
+        self.idle_seconds = admission.idle_seconds
+        self.response = web.StreamResponse()
+        self.outcome: str = Reason.CANCELLED.value
+        self.log_fields: dict[str, object] = {}
+        self._admission = admission
+        self._endpoint = endpoint
+        self._request = request
+        self._run: Run[Any] | None = None
+        self._timeout = asyncio.timeout(min(admission.total_seconds, self.idle_seconds))
+        self._is_serving = self._is_aborted = False
+
+    def parse_tenant(self, kv_namespace: object, cache_salt: object) -> Tenant:
+        """Combine the namespace header with the body's fields. Stored keys depend on the header being read as Latin-1."""
+        names = [value.encode(errors="surrogateescape").decode("latin-1") for value in self.headers.getall(NAMESPACE_HEADER, ())]
+        return Tenant.parse(names, kv_namespace, cache_salt)
+
+    def attach(self, run: Run[Any]) -> None:
+        """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
+        self._run = run
+        if not self._is_aborted and not self._timeout.expired():
+            seconds = self.deadline + _GRACE_SECONDS - self._admission.cluster.clock.now()
+            self._timeout.reschedule(asyncio.get_running_loop().time() + seconds if seconds < math.inf else None)
+
+    def abort(self) -> None:
+        if self._is_serving and not self._timeout.expired():
+            self._is_aborted = True
+            self._timeout.reschedule(0)
+
+    async def serve(self) -> None:
+        """Read the body and run the endpoint, turning any failure into an error response."""
+        self._is_serving = True
+        try:
+            async with self._timeout:
+                await self._endpoint.handle(self, await self._read_body())
+        except web.HTTPRequestEntityTooLarge:
+            message = f"the request body exceeds the limit of {self._admission.max_body_bytes} bytes (--max-body-bytes)"
+            self.respond(plain_error_response(413, message, "request_too_large"), "too_large")
+            self.response.force_close()
+        except web.RequestPayloadError:
+            await self.fail(InvalidRequestError("the request body does not match its transfer or content encoding"))
+        except KvferryError as error:
+            await self.fail(error)
+        except TimeoutError:
+            stopping = NoWorkersError("the router is stopping", hint="Retry on another router.")
+            await self.fail(stopping if self._is_aborted else DeadlineExceededError("the request timed out", where=_ADMISSION))
+        except ConnectionError:
+            self.response.force_close()  # A write noticed the client's disconnect before aiohttp cancelled the task.
+        except Exception as error:
+            log.exception("internal error in a request: %s", shown(request=self.id))
+            await self.fail(InternalError("the request failed", why=type(error).__name__, hint="Please report this."))
+
+    def respond(self, response: web.Response, outcome: str = "ok") -> None:
+        """Set a complete response, which aiohttp sends when the handler returns."""
+        response.headers["x-request-id"] = self.id
+        self.response, self.outcome = response, outcome
+
+    async def start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
+        self.response.headers.update({**headers, "x-request-id": self.id})
+        await self.response.prepare(self._request)
+
+    async def send_event(self, value: dict[str, Any]) -> None:
+        await self.response.write(b"data: %b\n\n" % to_json(value))
+
+    async def fail(self, error: KvferryError) -> None:
+        """Respond with an error, or end the stream with an error event if it has started."""
+        self._is_serving, self.outcome = False, error.reason.value
+        if not self.response.prepared:
+            self.respond(error_response(error), self.outcome)
+            return
+        with contextlib.suppress(ConnectionError, TimeoutError):
+            async with asyncio.timeout(_ERROR_WRITE_SECONDS):
+                await self.response.write(b"data: %b\n\n%b" % (to_json(error_event(error)), DONE))
+                return
+        if self._request.transport is not None:  # The client has stopped reading.
+            self._request.transport.abort()
+
+    def record(self) -> None:
+        """Update the metrics and write the access log line."""
+        metrics, name, fields = self._admission.cluster.metrics, self._endpoint.name, self.log_fields
+        seconds = self._admission.cluster.clock.now() - self.arrived
+        metrics.counter("requests").labels(name, self.outcome).inc()
+        metrics.histogram("request_seconds").labels(name, self.outcome).observe(seconds)
+        if run := self._run:
+            if run.prompt_tokens:
+                metrics.counter("tokens").labels("prompt").inc(run.prompt_tokens)
+                metrics.counter("tokens").labels("completion").inc(run.completion_tokens)
+                fields |= {"prompt_tokens": run.prompt_tokens, "completion_tokens": run.completion_tokens}
+            fields |= {"pair": run.pair, "attempts": run.attempts, "path": run.report and run.report.path.value}
+            if run.first_token_at is not None:
+                metrics.histogram("ttft_seconds").observe(run.first_token_at - self.arrived)
+                fields["ttft"] = f"{run.ttft_seconds:.4f}"
+                if run.completion_tokens > 1:
+                    metrics.histogram("tpot_seconds").observe(
+                        (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
+                    )
+        access.info("%s", shown(request=self.id, endpoint=name, **fields, seconds=f"{seconds:.3f}", outcome=self.outcome))
+
+    async def _read_body(self) -> bytes:
+        limit, body = self._admission.max_body_bytes, bytearray()
+        while (size := max(len(body), self._request.content_length or 0)) <= limit:
+            if not (part := await self._request.content.readany()):
+                return bytes(body)
+            body += part
+        raise web.HTTPRequestEntityTooLarge(limit, size)

@@ -1,0 +1,1 @@
+"""Adapters between the request state machine and the protocol of each engine."""

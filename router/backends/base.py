@@ -1,0 +1,59 @@
+"""The interface that a backend implements. Instance choice, retries and timeouts are not a backend's concern."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
+from kvferry.handoff import HandoffReport
+from kvferry.node import NodeInfo
+from kvferry.router.instances import Instance, Pair
+from kvferry.router.scheduling.policy import Demand
+
+__all__ = ["Attempt", "Backend", "Request"]
+
+
+class Backend(Protocol):
+    """Finds and probes the instances of one kind of engine."""
+
+    def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
+        """Return the current instances, from the daemons' announcements and from static configuration."""
+
+    async def probe(self, pair: Pair) -> HandoffReport | None:
+        """Check within a bounded time that a pair works, and return the report if that took a hand-off. Raises KvferryError."""
+
+    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        """Return the status and body of ``/v1/models`` for a client that sent ``headers``."""
+
+    def resolve_model(self, name: str) -> str:
+        """Return the ID under which ``/v1/models`` lists the model that a client calls ``name``."""
+
+    async def close(self) -> None: ...
+
+
+class Request(Protocol):
+    """A client request in a backend's own representation."""
+
+    async def prepare(self) -> Demand:
+        """Describe the request to the policy. Called before each attempt."""
+
+    def start(self, pair: Pair) -> Attempt: ...
+
+
+class Attempt(Protocol):
+    """One attempt on one pair. Each coroutine runs as a task, reports through ``Run.emit`` and fails with a KvferryError."""
+
+    async def reserve(self) -> None:
+        """Reserve KV blocks on the decode instance, unless the engine allocates its own."""
+
+    async def prefill(self) -> None:
+        """Run prefill, emitting FirstToken or DecodeReady."""
+
+    async def decode(self) -> None:
+        """Run decode, emitting Decoded for each piece of output."""
+
+    def abort(self, why: str) -> None:
+        """Release, in the background, any KV blocks that decode has not consumed. Idempotent; called after every attempt."""
+
+    def progressed_at(self) -> float:
+        """Return when the engine last made progress that produced no output, or -inf. This extends the idle timeout."""

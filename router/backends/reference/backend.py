@@ -1,0 +1,133 @@
+"""Discovers reference workers from their daemons' announcements and probes them with real hand-offs."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import aclosing
+from typing import Any
+
+from kvferry.config import Placement
+from kvferry.errors import InternalError, ModelFilesError, NoWorkersError, Stage, UnknownModelError, Where
+from kvferry.generation import SamplingParams
+from kvferry.handoff import HandoffReport
+from kvferry.keys import Namespace
+from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.router.backends.reference.jobs import Job, names_directory
+from kvferry.router.backends.reference.request import ReferenceRequest
+from kvferry.router.backends.reference.text import Piece, TextStream
+from kvferry.router.backends.reference.tokenizer import Tokenizers
+from kvferry.router.cluster import Cluster
+from kvferry.router.dispatch import Run
+from kvferry.router.instances import Instance, Pair
+from kvferry.router.scheduling.index import Index
+from kvferry.types import PROBE_PREFIX, Role
+
+__all__ = ["ReferenceBackend"]
+
+_TOKENIZER_SECONDS = 60.0
+_PROBE_SECONDS = 30.0
+_PROBE_TOKENS = 2
+_MIN_VOCAB_SIZE = 8
+# A model stays known this long after its last worker left, so that requests wait for a restart instead of getting a 404.
+_RETENTION_SECONDS = 120.0
+
+
+class ReferenceBackend:
+    """The backend for ``kvferry worker``. With ``tokenizers``, a pair becomes ready only once its tokenizer has loaded."""
+
+    def __init__(self, cluster: Cluster, placement: Placement = Placement.PREFIX, tokenizers: Tokenizers | None = None) -> None:
+        self.cluster = cluster
+        self._index = Index(cluster.directory, cluster.clock) if placement is Placement.PREFIX else None
+        self._tokenizers = tokenizers
+        self._instances: dict[str, Instance] = {}
+        self._models: dict[str, tuple[WorkerInfo, float]] = {}  # The worker with the smallest context, and an expiry time.
+
+    def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
+        known, self._instances = self._instances, {}
+        now = self.cluster.clock.now()
+        self._models = {
+            name: (each, min(end, now + _RETENTION_SECONDS)) for name, (each, end) in self._models.items() if end > now
+        }
+        for node in nodes:
+            if (worker := node.worker) and not node.draining and worker.role is not Role.STORE:
+                cached = known.get(node.address.node)
+                self._instances[node.address.node] = (
+                    cached if cached and cached.node == node else Instance.from_announcement(node)
+                )
+                smallest, end = self._models.get(worker.model, (worker, now))
+                if end < math.inf or worker.context < smallest.context:
+                    self._models[worker.model] = worker, math.inf
+        return list(self._instances.values())
+
+    def create_run(
+        self,
+        job: Job,
+        text: Callable[[], TextStream] = lambda: TextStream(lambda _: "", ()),
+        idle_seconds: float = math.inf,
+        only: Pair | None = None,
+    ) -> Run[Piece]:
+        """Create the run of a job. ``text`` creates each attempt's detokenizer; ``only`` forces one attempt on that pair."""
+        return ReferenceRequest(job, self.cluster, self._index, text, idle_seconds, only).run
+
+    async def probe(self, pair: Pair) -> HandoffReport:
+        """Run a small request in a fresh namespace, so that nothing is cached and a hand-off must happen."""
+        worker = pair.decode.worker
+        await self._load_tokenizer(worker)
+        length = min(2 * worker.layout.block_tokens + 1, min(worker.context, pair.prefill.worker.context) - _PROBE_TOKENS)
+        now = self.cluster.clock.now()
+        job = Job(
+            id=PROBE_PREFIX + secrets.token_hex(8),
+            model=pair.model,
+            namespace=Namespace(PROBE_PREFIX + secrets.token_hex(16)),
+            prompt=tuple(index % _MIN_VOCAB_SIZE for index in range(length)),
+            sampling=SamplingParams(max_tokens=_PROBE_TOKENS, ignore_eos=True),
+            stops=(),
+            streams=False,
+            arrived=now,
+            deadline=now + _PROBE_SECONDS,
+        )
+        run = self.create_run(job, only=pair)
+        async with aclosing(run.pieces()) as pieces:
+            num_tokens = len([piece async for piece in pieces])
+        if run.report is None or num_tokens != _PROBE_TOKENS:
+            why = f"it returned {num_tokens} of {_PROBE_TOKENS} tokens and {'a' if run.report else 'no'} hand-off report"
+            raise InternalError("the probe completed without a hand-off", where=Where(Stage.HANDOFF, pair.prefill.name), why=why)
+        return run.report
+
+    def find_worker(self, model: str) -> WorkerInfo:
+        """Return the model's worker with the smallest context. Raises UnknownModelError, or NoWorkersError if there are none."""
+        workers = self._list_workers()
+        if not workers:
+            raise NoWorkersError("no worker has been announced yet", where=Where(stage=Stage.ADMISSION), hint="See /ready.")
+        matches = [each for each in workers if each.model == model] or [
+            each for each in workers if names_directory(model, each.model_dir)
+        ]
+        if len(matches) != 1:
+            hint = f"This router serves {', '.join(each.model for each in workers)}."
+            raise UnknownModelError(f"model: {model!r} does not exist", hint=hint, field="model")
+        return matches[0]
+
+    def resolve_model(self, name: str) -> str:
+        return self.find_worker(name).model
+
+    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        common = {"object": "model", "created": 0, "owned_by": "kvferry"}
+        cards = [{"id": worker.model, **common, "max_model_len": worker.context} for worker in self._list_workers()]
+        return 200, {"object": "list", "data": cards}
+
+    async def close(self) -> None:
+        """Do nothing, because the cluster owns the gRPC channels."""
+
+    def _list_workers(self) -> list[WorkerInfo]:
+        return [worker for _, (worker, end) in sorted(self._models.items()) if end > self.cluster.clock.now()]
+
+    async def _load_tokenizer(self, worker: WorkerInfo) -> None:
+        try:
+            if self._tokenizers is not None:
+                await asyncio.wait_for(self._tokenizers.of(worker), _TOKENIZER_SECONDS)
+        except TimeoutError:
+            what = f"loading the tokenizer in {worker.model_dir} timed out after {_TOKENIZER_SECONDS:g} s"
+            raise ModelFilesError(what, hint="Check that the file system is responsive.") from None

@@ -1,0 +1,171 @@
+"""Translates the state machine's commands into gRPC calls to reference workers and their daemons."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from contextlib import aclosing
+from dataclasses import replace
+
+from kvferry.control import DecodeWork, OpenGrant, PrefillWork, RevokeGrant
+from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError, Stage
+from kvferry.generation import Token
+from kvferry.handoff import HandoffReport, Ticket
+from kvferry.keys import BlockKey, Fingerprint, block_keys
+from kvferry.logs import shown
+from kvferry.node import WorkerInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.router import steps
+from kvferry.router.backends.reference.jobs import Job
+from kvferry.router.backends.reference.text import Piece, TextStream
+from kvferry.router.cluster import Cluster
+from kvferry.router.dispatch import Run
+from kvferry.router.instances import Pair
+from kvferry.router.lifecycle import MAX_ATTEMPTS, Rules
+from kvferry.router.scheduling.index import Index
+from kvferry.router.scheduling.policy import Demand
+from kvferry.transfer.plan import require_same_fingerprint
+from kvferry.types import RequestId
+
+__all__ = ["ReferenceRequest"]
+
+log = logging.getLogger(__name__)
+
+_OPEN_GRANT_SECONDS = 5.0
+_REVOKE_SECONDS = 2.0
+# Longer prompts are hashed off the event loop.
+_MAX_INLINE_TOKENS = 2048
+
+
+class ReferenceRequest:
+    """A job and the state that its attempts share."""
+
+    def __init__(
+        self,
+        job: Job,
+        cluster: Cluster,
+        index: Index | None,
+        text: Callable[[], TextStream],
+        idle_seconds: float,
+        only: Pair | None,
+    ) -> None:
+        rules = Rules(job.sampling.max_tokens > 1, job.streams, job.deadline, 1 if only else MAX_ATTEMPTS)
+        self.job = job
+        self.run: Run[Piece] = Run(job.id, self, cluster, rules, job.arrived, idle_seconds, only)
+        self.run.prompt_tokens = len(job.prompt)
+        self._cluster = cluster
+        self._index = index
+        self._text = text
+        self._keys: dict[tuple[Fingerprint, int], list[BlockKey]] = {}
+
+    async def prepare(self) -> Demand:
+        job, hits = self.job, dict[str, float]()
+        if self._index is not None and self._cluster.directory_error is None:
+            workers = [instance.worker for instance in self._cluster.registry.sample_formats(job.model)]
+            for worker in {(each.fingerprint, each.layout.block_tokens): each for each in workers}.values():
+                found = await self._index.shares(await self.compute_keys(worker))
+                hits |= {str(address): ratio for address, ratio in found.items()}
+        return Demand(job.model, len(job.prompt) + (job.sampling.max_tokens > 1), hits)
+
+    def start(self, pair: Pair) -> _Attempt:
+        return _Attempt(self, self._cluster, pair, self._text())
+
+    async def compute_keys(self, worker: WorkerInfo) -> list[BlockKey]:
+        """Return the prompt's block keys for the worker's fingerprint and block size."""
+        kind = worker.fingerprint, worker.layout.block_tokens
+        if kind not in self._keys:
+            arguments = (self.job.namespace, *kind, self.job.prompt)
+            inline = len(self.job.prompt) <= _MAX_INLINE_TOKENS
+            self._keys[kind] = block_keys(*arguments) if inline else await asyncio.to_thread(block_keys, *arguments)
+        return self._keys[kind]
+
+
+class _Attempt:
+    _first_token: int
+
+    def __init__(self, request: ReferenceRequest, cluster: Cluster, pair: Pair, text: TextStream) -> None:
+        assert pair.decode.node is not None  # noqa: S101 - reference workers are always announced
+        self._request, self._job, self._run = request, request.job, request.run
+        self._id = RequestId(f"{request.job.id}-{request.run.attempts}")
+        self._cluster = cluster
+        self._pair = pair
+        self._daemon = pair.decode.node.control
+        self._text = text
+        self._ticket: Ticket | None = None  # Set while the grant is the router's to revoke.
+        self._is_aborted = False
+
+    async def reserve(self) -> None:
+        keys = tuple(await self._request.compute_keys(self._pair.decode.worker))
+        grant = OpenGrant(self._id, len(self._job.prompt), keys, self._run.seconds_left(), self._job.namespace)
+        # The call survives cancellation, so that a grant that arrives late is revoked at once.
+        ticket = await asyncio.shield(self._cluster.spawn(self._open_grant(grant)))
+        # While the directory is down, a worker with another model may have taken over the address.
+        require_same_fingerprint(self._pair.decode.worker.fingerprint, ticket.fingerprint, self._pair.decode.name, Stage.GRANT)
+
+    async def prefill(self) -> None:
+        job, run, instance = self._job, self._run, self._pair.prefill
+        work = PrefillWork(self._id, job.namespace, job.prompt, job.sampling, self._ticket, instance.worker.fingerprint)
+        channel = self._cluster.channels.to(instance.worker.target)
+        async with aclosing(rpc.stream(channel, api.PREFILL, work, run.seconds_left(), instance.name)) as responses:
+            async for response in responses:
+                if isinstance(response.output, HandoffReport):
+                    run.report = response.output
+                    await run.emit(steps.Reported())
+                else:
+                    run.cached_tokens, self._first_token = response.cached_tokens, response.output.token_id
+                    piece = self._detokenize(response.output)
+                    await run.emit(steps.FirstToken(piece.finish is not None, self._first_token), piece)
+
+    async def decode(self) -> None:
+        assert self._ticket is not None  # noqa: S101 - decode starts after Granted and FirstToken
+        job, instance = self._job, self._pair.decode
+        capacity = instance.max_tokens - len(job.prompt) + 1  # The last token's KV is never computed.
+        work = DecodeWork(
+            request=self._id,
+            namespace=job.namespace,
+            token_ids=(*job.prompt, self._first_token),
+            prompt_tokens=len(job.prompt),
+            sampling=replace(job.sampling, max_tokens=int(min(job.sampling.max_tokens, capacity))),
+            grant=self._ticket.grant.grant,
+            epoch=self._ticket.grant.epoch,
+        )
+        timeout = max(job.deadline - self._cluster.clock.now(), 0.001) if job.deadline < math.inf else None
+        channel = self._cluster.channels.to(instance.worker.target)
+        async with aclosing(rpc.stream(channel, api.DECODE, work, timeout, instance.name)) as tokens:
+            async for token in tokens:
+                self._ticket = None
+                piece = self._detokenize(token)
+                await self._run.emit(steps.Decoded(piece.finish is not None), piece)
+
+    def abort(self, why: str) -> None:
+        ticket, self._ticket, self._is_aborted = self._ticket, None, True
+        if ticket is not None:
+            _ = self._cluster.spawn(self._revoke(RevokeGrant(ticket.grant.grant, ticket.grant.epoch, why)))
+
+    def progressed_at(self) -> float:
+        return -math.inf
+
+    def _detokenize(self, token: Token) -> Piece:
+        self._run.completion_tokens += 1
+        return self._text.push(token)
+
+    async def _open_grant(self, grant: OpenGrant) -> Ticket:
+        timeout, channel = min(grant.timeout_seconds, _OPEN_GRANT_SECONDS), self._cluster.channels.to(self._daemon)
+        try:
+            ticket = self._ticket = await rpc.call(channel, api.OPEN_GRANT, grant, timeout, self._pair.decode.name)
+        except DeadlineExceededError as error:
+            if timeout < _OPEN_GRANT_SECONDS:
+                raise
+            raise PeerUnavailableError(f"no grant within {timeout:g} s", why=error.what) from error
+        if self._is_aborted:
+            self.abort("the attempt ended before the grant arrived")
+        return ticket
+
+    async def _revoke(self, revoke: RevokeGrant) -> None:
+        name = self._pair.decode.name
+        try:
+            await rpc.call(self._cluster.channels.to(self._daemon), api.REVOKE_GRANT, revoke, _REVOKE_SECONDS, name)
+        except KvferryError as error:  # Usually the grant has already ended. Otherwise the daemon expires it.
+            log.debug("grant not revoked: %s", shown(request=self._id, node=name, error=error))

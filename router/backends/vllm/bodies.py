@@ -1,0 +1,113 @@
+"""Builds the prefill and decode request bodies, in the ``kv_transfer_params`` protocol of vLLM's NixlConnector. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic_core import from_json, to_json
+
+from kvferry.errors import InvalidRequestError
+from kvferry.types import RequestId
+
+__all__ = [
+    "find_aggregation_reason",
+    "for_decode",
+    "for_prefill",
+    "has_several_prompts",
+    "keepers",
+    "params_in",
+    "read",
+    "serialize_prompt",
+]
+
+_PREFILL_PARAMS = {
+    "do_remote_decode": True,
+    "do_remote_prefill": False,
+    "remote_engine_id": None,
+    "remote_block_ids": None,
+    "remote_host": None,
+    "remote_port": None,
+}
+# Parameters that both instances receive under concurrent dispatch.
+_COMMON = ("transfer_id", "may_share")
+# These only affect the prefill instance's one token, which is discarded. response_format is not among them, because some chat
+# templates render it into the prompt.
+_OUTPUT_ONLY = {
+    *("stream_options", "min_tokens", "structured_outputs", "seed"),
+    *("logprobs", "top_logprobs", "prompt_logprobs", "logprob_token_ids"),
+}
+
+
+def read(raw: bytes) -> dict[str, Any]:
+    """Parse a JSON object, leaving field validation to vLLM. Raises InvalidRequestError."""
+    try:
+        body = from_json(raw, allow_inf_nan=False)
+    except ValueError as error:
+        raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
+    if not isinstance(body, dict):
+        raise InvalidRequestError("the body must be a JSON object")
+    return body
+
+
+def has_several_prompts(body: Mapping[str, Any]) -> bool:
+    """Return whether the request runs several sequences. A prefill response names one hand-off, which is consumed once."""
+    prompt = body.get("prompt")
+    batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
+    several = any(body.get(field) not in (None, 1) for field in ("n", "best_of"))
+    return batch or several or bool(body.get("use_beam_search")) or body.get("prompt_embeds") is not None
+
+
+def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
+    """Return why a single instance must serve the request, as a metric label, or None if the request can be split."""
+    if has_several_prompts(body):
+        return "several_prompts"
+    # vLLM ignores cached KV when it computes prompt logprobs. echo implies them, in a chat even without logprobs.
+    if body.get("prompt_logprobs") is not None or (body.get("echo") and ("messages" in body or body.get("logprobs") is not None)):
+        return "prompt_logprobs"
+    return "stateful" if body.get("background") or body.get("previous_response_id") else None
+
+
+def serialize_prompt(body: Mapping[str, Any]) -> bytes:
+    """Serialize the fields that form the prompt, such that prompts with a common prefix have a common byte prefix."""
+    return to_json([body[name] for name in ("tools", "system", "instructions", "messages", "input", "prompt") if name in body])
+
+
+def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None) -> bytes:
+    """Build a one-token request that keeps its KV. ``early`` holds the decode parameters under concurrent dispatch."""
+    rest = {name: value for name, value in body.items() if name not in _OUTPUT_ONLY}
+    limits = {"max_tokens": 1, "max_completion_tokens": 1} if "messages" in body else {"max_tokens": 1}
+    if "input" in body:  # The Responses API.
+        limits |= {"max_output_tokens": 1, "store": False}
+    common = {name: early[name] for name in _COMMON if name in early} if early else {}
+    return _encode({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common}})
+
+
+def params_in(answer: bytes) -> dict[str, Any] | None:
+    """Extract ``kv_transfer_params`` from a prefill response, or return None if the instance kept no KV."""
+    try:
+        params = from_json(answer)["kv_transfer_params"]
+    except (ValueError, KeyError, TypeError):
+        return None
+    return params if isinstance(params, dict) else None
+
+
+def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:
+    """Return the transfer ID and each rank's connector address. Only kvferry's connector reports addresses."""
+    others = params.get("remote_other_ranks")
+    first = f"{params.get('remote_host')}:{params.get('remote_port')}"
+    return RequestId(str(params.get("remote_request_id"))), (first, *map(str, others)) if isinstance(others, list) else ()
+
+
+def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> bytes:
+    """Build the decode request. The client's own transfer parameters are dropped, because they could name another's KV."""
+    rest = {name: value for name, value in body.items() if name != "kv_transfer_params"}
+    sampling = rest.get("sampling_params")  # /inference/v1/generate accepts them here too.
+    if isinstance(sampling, dict) and isinstance(sampling.get("extra_args"), dict):
+        sampling["extra_args"].pop("kv_transfer_params", None)
+    return _encode({**rest, "kv_transfer_params": params} if params else rest)
+
+
+def _encode(body: Mapping[str, Any]) -> bytes:
+    return json.dumps(body, separators=(",", ":")).encode()

@@ -1,0 +1,91 @@
+"""HTTP access to a vLLM server."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from collections.abc import AsyncIterator, Mapping
+
+import aiohttp
+
+from kvferry.errors import PeerUnavailableError, Where
+from kvferry.redact import redact
+
+__all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session"]
+
+_CONNECT_SECONDS = 3.0
+# vLLM closes a connection after 5 idle seconds, and a request sent at that moment would be lost.
+_KEEPALIVE_SECONDS = 2.0
+_MAX_QUOTED_BYTES = 300
+_MAX_UNSTREAMED_BYTES = 1 << 20  # aiohttp warns about larger bodies passed as bytes.
+_ENGINE_DEAD = "EngineCore encountered an issue"  # The message of vLLM's EngineDeadError.
+_PER_HOP_HEADERS = {
+    *("connection", "expect", "host", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "upgrade"),
+    *("accept-encoding", "content-encoding", "content-length", "transfer-encoding", "date", "server", "x-request-id"),
+}
+
+
+class EngineCrashedError(Exception):
+    """vLLM reported that its engine process has died."""
+
+
+def open_session() -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEPALIVE_SECONDS),
+        timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_SECONDS),
+        cookie_jar=aiohttp.DummyCookieJar(),  # Cookies must not leak between clients.
+        skip_auto_headers=("accept", "content-type", "user-agent"),
+    )
+
+
+def filter_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the end-to-end headers, joining repeated ones (RFC 9110, 5.3). Non-ASCII values are ambiguous and dropped."""
+    kept: dict[str, str] = {}
+    for name, value in ((name.lower(), value) for name, value in headers.items()):
+        if name not in _PER_HOP_HEADERS and value.isascii():
+            kept[name] = f"{kept[name]}, {value}" if name in kept else value
+    return kept
+
+
+class Client:
+    """Sends requests to one server. ``name`` is its URL without credentials."""
+
+    def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
+        self.name = redact(url)
+        self._session = session
+        self._url = url
+
+    @contextlib.asynccontextmanager
+    async def open(
+        self, path: str, headers: Mapping[str, str], body: bytes | None = None
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a GET, or a POST if there is a body. Leaving the context early aborts the request in vLLM.
+
+        Raises:
+            EngineCrashedError: The response says that the engine died.
+            PeerUnavailableError: The connection failed, or the status is another 5xx except 501 (unsupported request).
+        """
+        data = io.BytesIO(body) if body is not None and len(body) > _MAX_UNSTREAMED_BYTES else body
+        method = "GET" if body is None else "POST"
+        try:
+            async with self._session.request(
+                method, self._url + path, data=data, headers=headers, allow_redirects=False
+            ) as response:
+                if response.status < 500 or response.status == 501:
+                    yield response
+                    return
+                text = (await response.read())[:_MAX_QUOTED_BYTES].decode(errors="replace")
+                why = f"{path} returned HTTP {response.status}: {text}"
+        except aiohttp.ClientError as error:
+            why = redact(str(error)) or type(error).__name__
+        if _ENGINE_DEAD in why:
+            raise EngineCrashedError(why)
+        raise PeerUnavailableError("the vLLM instance failed", where=Where(peer=self.name), why=why)
+
+    async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: bytes | None = None) -> tuple[int, bytes]:
+        """Return the status and body of one of the router's own requests. Raises PeerUnavailableError."""
+        try:
+            async with self.open(path, headers or {}, body) as response:
+                return response.status, await response.read()
+        except EngineCrashedError as error:
+            raise PeerUnavailableError("the vLLM engine has crashed", where=Where(peer=self.name), why=str(error)) from None

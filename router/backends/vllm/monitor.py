@@ -1,0 +1,140 @@
+"""Watches one vLLM instance: its health, models, block size, progress and hand-off failures.
+
+``/health`` stays 200 while the engine process hangs, so progress is read from the scheduler's metrics instead. They change with
+every step, including each chunk of a long prefill. If they stand still while work is pending, a one-token canary request
+distinguishes an engine that is merely waiting from one that hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from pydantic_core import from_json, to_json
+
+from kvferry.errors import PeerUnavailableError, Where
+from kvferry.router.backends.vllm.client import Client
+from kvferry.router.cluster import Cluster
+from kvferry.router.instances import ANY_MODEL, Instance, KvFormat
+from kvferry.types import Role
+
+__all__ = ["Monitor"]
+
+_CHECK_SECONDS = 5.0
+_CANARY_SECONDS = 2.0
+_IDLE_SCRAPE_SECONDS = 30.0
+# An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
+_EJECTION_SECONDS = 30.0
+_MAX_CONSECUTIVE_LOSSES = 8
+_PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
+_HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
+_BLOCK_SIZE = re.compile(rb'\nvllm:cache_config_info\{(?:.*,)?block_size="(\d+)"')
+
+
+class Monitor:
+    """The router's knowledge of one instance.
+
+    Attributes:
+        requires_key: The instance lists its models only to authenticated clients.
+        progressed_at: When a check last saw the engine make progress.
+    """
+
+    def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
+        self.client = client
+        self.instance = Instance(client.name, role, standalone=True)
+        self.requires_key = False
+        self.progressed_at = -math.inf
+        self._cluster = cluster
+        self._stall_seconds = stall_seconds
+        self._pending_since = math.inf  # Since when the engine has had work without showing progress.
+        self._next_scrape = -math.inf
+        self._progress: list[bytes] = []
+        self._num_received, self._num_lost, self._num_lost_before = math.nan, 0.0, 0.0
+        self._sources: dict[str, None] = {}  # The prefill instances used since the last successful hand-off.
+
+    def note_request(self, source: str | None = None) -> None:
+        """Record that a request is being sent, whose KV comes from the prefill instance ``source``."""
+        self._pending_since = min(self._pending_since, self._cluster.clock.now())
+        if source is not None:
+            self._sources[source] = None
+
+    def take_failing_sources(self) -> list[str]:
+        """Return the prefill instances involved if all recent hand-offs to this instance failed, and start counting again."""
+        if self._num_lost - self._num_lost_before < _MAX_CONSECUTIVE_LOSSES:
+            return []
+        sources, self._sources, self._num_lost_before = list(self._sources), {}, self._num_lost
+        return sources
+
+    async def check(self) -> None:
+        """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
+        where, now = Where(peer=self.client.name), self._cluster.clock.now
+        next_scrape, self._next_scrape = self._next_scrape, -math.inf  # After a failure it may restart with other settings.
+        try:
+            async with asyncio.timeout(_CHECK_SECONDS):
+                await self.client.fetch("/health")
+                self.requires_key = (await self.list_models({}))[0] in (401, 403)
+                if self._pending_since < math.inf or now() >= next_scrape:
+                    self._read_metrics((await self.client.fetch("/metrics"))[1])
+                    next_scrape = now() + _IDLE_SCRAPE_SECONDS
+        except TimeoutError:
+            error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
+            if now() - self._pending_since >= self._stall_seconds:
+                self._cluster.report_stall(self.client.name, error)
+            raise error from None
+        self._next_scrape = next_scrape
+        if now() - self._pending_since >= self._stall_seconds / 2:
+            await self._send_canary()
+        # Without metrics, a canary that is queued behind a long prefill would look like a hang.
+        if self._progress and now() - self._pending_since >= self._stall_seconds:
+            why = f"it has made no progress for {self._stall_seconds:g} s"
+            hint = "If one engine step can take that long, raise --stall-timeout."
+            error = PeerUnavailableError("the vLLM engine is hung", where=where, why=why, hint=hint)
+            self._cluster.report_stall(self.client.name, error)
+            raise error
+
+    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        """Fetch ``/v1/models`` and update the instance's models. A malformed response counts as status 502."""
+        status, raw = await self.client.fetch("/v1/models", headers)
+        try:
+            body = dict(from_json(raw))
+            if status == 200:
+                self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
+        except (ValueError, KeyError, TypeError):
+            return 502 if status == 200 else status, {}
+        return status, body
+
+    def _update(self, **changes: Any) -> None:
+        self.instance = replace(self.instance, **changes)
+        self._cluster.registry.update_instance(self.instance)
+
+    def _read_metrics(self, text: bytes) -> None:
+        if (progress := _PROGRESS.findall(text)) != self._progress:
+            self._progress = progress
+            self._note_progress()
+        handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
+        # kvferry's connector needs equal block sizes. Other connectors may convert between them.
+        self._update(kv_format=KvFormat(settings=(("block_size", block_size[1].decode()),) if handoffs and block_size else ()))
+        received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
+        if received != self._num_received or lost < self._num_lost:
+            self._sources, self._num_lost_before = {}, lost
+        self._num_received, self._num_lost = received, lost
+
+    def _note_progress(self) -> None:
+        self.progressed_at = self._cluster.clock.now()
+        self._pending_since = self.progressed_at if self._cluster.registry.get_load(self.client.name) else math.inf
+
+    async def _send_canary(self) -> None:
+        body = to_json({"model": self.instance.models[0] or None, "prompt": [0], "max_tokens": 1, "temperature": 0})
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CANARY_SECONDS):
+                status, _ = await self.client.fetch("/v1/completions", {"content-type": "application/json"}, body)
+            overdue = self._cluster.clock.now() - self._pending_since - self._stall_seconds
+            if status == 200:
+                self._note_progress()
+            elif overdue >= _EJECTION_SECONDS or (overdue < 0 and not self._cluster.registry.get_load(self.client.name)):
+                self._pending_since = math.inf

@@ -1,0 +1,112 @@
+"""Engine instances as the router sees them, whatever their backend. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError
+from kvferry.keys import Fingerprint, fingerprint_differences
+from kvferry.layout import FieldDifference, Layout, differences, render_differences
+from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.types import Role
+
+__all__ = ["ANY_MODEL", "Instance", "KvFormat", "Pair"]
+
+ANY_MODEL = ""
+"""The model name of an instance whose models are unknown. Such an instance is a candidate for every request."""
+
+
+@dataclass(frozen=True, slots=True)
+class KvFormat:
+    """A compatibility class: what the router knows about an instance's KV. Unknown properties match anything."""
+
+    fingerprint: Fingerprint | None = None
+    layout: Layout | None = None
+    settings: tuple[tuple[str, str], ...] = ()
+
+    def find_mismatch(self, other: KvFormat, what: str = "") -> KvferryError | None:
+        """Return an error that starts with ``what`` and lists the differences, or None if a hand-off can work."""
+        if self == other:
+            return None
+        if self.fingerprint and other.fingerprint and (found := fingerprint_differences(self.fingerprint, other.fingerprint)):
+            return FingerprintMismatchError(what, why=render_differences(found), hint="Serve the same model files with both.")
+        found = differences(self.layout, other.layout) if self.layout and other.layout else []
+        theirs = dict(other.settings)
+        found += [FieldDifference(name, ours, theirs[name]) for name, ours in self.settings if theirs.get(name, ours) != ours]
+        return (
+            LayoutMismatchError(what, why=render_differences(found), hint="Start both with the same settings.") if found else None
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Instance:
+    """An engine that takes requests.
+
+    Attributes:
+        name: Unique and safe to log: ``node@incarnation``, or a redacted URL.
+        models: Names of the models and adapters that it serves.
+        standalone: It can serve a request without a hand-off, and is health-checked on its own instead of in pairs.
+        max_tokens: Capacity of its KV pool.
+        node: Its daemon's announcement, if it was discovered through the directory.
+    """
+
+    name: str
+    role: Role
+    models: tuple[str, ...] = (ANY_MODEL,)
+    kv_format: KvFormat = KvFormat()
+    standalone: bool = False
+    max_tokens: float = math.inf
+    node: NodeInfo | None = None
+
+    @staticmethod
+    def from_announcement(node: NodeInfo) -> Instance:
+        """Describe the worker that is attached to a daemon."""
+        assert node.worker is not None  # noqa: S101 - callers filter the listing
+        worker, layout = node.worker, node.worker.layout
+        kv_format = KvFormat(worker.fingerprint, replace(layout, blocks=0))
+        max_tokens = layout.blocks * layout.block_tokens or math.inf
+        return Instance(str(node.address), worker.role, (worker.model,), kv_format, max_tokens=max_tokens, node=node)
+
+    @property
+    def worker(self) -> WorkerInfo:
+        """The announced worker. Only valid for instances that come from the directory."""
+        assert self.node is not None and self.node.worker is not None  # noqa: S101, PT018
+        return self.node.worker
+
+    @property
+    def label(self) -> str:
+        """The name without the incarnation, which is stable across restarts."""
+        return self.node.address.node if self.node else self.name
+
+
+@dataclass(frozen=True, slots=True)
+class Pair:
+    """The instances that serve one request. They may be the same instance."""
+
+    prefill: Instance
+    decode: Instance
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return self.prefill.name, self.decode.name
+
+    @property
+    def model(self) -> str:
+        return self.decode.models[0]
+
+    @property
+    def is_aggregated(self) -> bool:
+        """Whether this is one instance that works without a hand-off."""
+        return self.decode.standalone and self.prefill.name == self.decode.name
+
+    @property
+    def max_tokens(self) -> float:
+        """The longest sequence that fits into empty pools, including the first output token, which prefill does not store."""
+        layout = self.decode.kv_format.layout
+        if layout and self.prefill.name == self.decode.name and self.decode.max_tokens < math.inf:
+            return self.decode.max_tokens // (2 * layout.block_tokens) * layout.block_tokens  # It holds the prompt twice.
+        return min(self.decode.max_tokens, self.prefill.max_tokens + 1)
+
+    def __str__(self) -> str:
+        return self.decode.name if self.is_aggregated else f"{self.prefill.name} → {self.decode.name}"

@@ -1,0 +1,380 @@
+"""The request state machine for all backends: it runs attempts until one succeeds or no retry is allowed. Pure.
+
+Events come from the current attempt, the clock and the client. :mod:`kvferry.router.dispatch` executes the commands::
+
+    CHOOSING ─▶ GRANTING ─▶ PREFILLING ─▶ DECODING ─▶ CLOSING ─▶ ENDED
+        ▲
+        └──── WAITING ◀── a retryable failure
+
+A one-token request to the reference engine only prefills. An aggregated request goes from CHOOSING straight to DECODING.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from kvferry.errors import (
+    CancelledByCallerError,
+    ChecksumMismatchError,
+    DeadlineExceededError,
+    InternalError,
+    KvferryError,
+    ProtocolError,
+    Reason,
+    Stage,
+    Where,
+)
+from kvferry.router.steps import (
+    Blame,
+    CallerLeft,
+    Cancel,
+    Choose,
+    Chosen,
+    Closed,
+    Command,
+    DeadlinePassed,
+    Decoded,
+    DecodeReady,
+    Emit,
+    End,
+    Event,
+    Failed,
+    FirstToken,
+    Granted,
+    OpenGrant,
+    Part,
+    Reported,
+    Retry,
+    Revoke,
+    StartDecode,
+    StartPrefill,
+    StartTimer,
+    TimerFired,
+)
+
+__all__ = ["FULL_SECONDS", "MAX_ATTEMPTS", "Attempts", "Rules", "State"]
+
+
+class State(Enum):
+    CHOOSING = "choosing"
+    GRANTING = "granting"
+    PREFILLING = "prefilling"
+    DECODING = "decoding"
+    CLOSING = "closing"
+    WAITING = "waiting"
+    ENDED = "ended"
+
+
+# Failures after which a retry, elsewhere or slightly later, may succeed.
+_RETRIED = frozenset(
+    {
+        Reason.PEER_UNAVAILABLE,
+        Reason.STALE_GRANT,
+        Reason.OUT_OF_BLOCKS,
+        Reason.OVERLOADED,
+        Reason.CANCELLED,  # The peer is shutting down. Cancellation by the client arrives as CallerLeft.
+        Reason.WRONG_ROLE,
+        Reason.VERSION_MISMATCH,
+        Reason.LAYOUT_MISMATCH,
+        Reason.FINGERPRINT_MISMATCH,
+        Reason.CHECKSUM_MISMATCH,
+    }
+)
+# These indicate a bug, so they get a single retry.
+_RETRIED_ONCE = frozenset({Reason.INTERNAL, Reason.PROTOCOL})
+_FULL = frozenset({Reason.OUT_OF_BLOCKS, Reason.OVERLOADED})
+_BLAMED = frozenset(
+    {
+        Reason.PEER_UNAVAILABLE,
+        Reason.CANCELLED,
+        Reason.WRONG_ROLE,
+        Reason.VERSION_MISMATCH,
+        Reason.LAYOUT_MISMATCH,
+        Reason.FINGERPRINT_MISMATCH,
+        Reason.CHECKSUM_MISMATCH,
+        Reason.INTERNAL,
+        Reason.PROTOCOL,
+    }
+)
+
+
+MAX_ATTEMPTS = 20
+FULL_SECONDS = 15.0
+"""How long a request retries against a full pool or queue before it gets a 429."""
+
+_FIRST_WAIT_SECONDS = 0.1
+_MAX_WAIT_SECONDS = 1.0
+# How long a complete response waits for the hand-off report.
+_REPORT_SECONDS = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """The parameters of one request's state machine.
+
+    Attributes:
+        needs_decode: False if prefill alone produces the response.
+        streams: Output reaches the client immediately, which rules out a later retry. The exception is a corrupt KV transfer,
+            after which the client has only the first token.
+        deadline: Time by which the whole request must finish, on the clock that supplies ``now``. May be infinite.
+    """
+
+    needs_decode: bool
+    streams: bool
+    deadline: float
+    max_attempts: int = MAX_ATTEMPTS
+
+
+class Attempts:
+    """The state machine of one request. ``attempt`` counts from 1; the caller must drop events of earlier attempts."""
+
+    def __init__(self, rules: Rules) -> None:
+        self._rules = rules
+        self.state = State.CHOOSING
+        self.attempt = 1
+        self._running: set[Part] = set()
+        self._grant_open = False
+        self._has_token = False
+        self._has_decoded = False
+        self._seen: int | None = None  # The first token that the client received, from any attempt.
+        self._full_since: float | None = None
+        self._full = Part.GRANT  # The step that most recently hit a full pool or queue.
+        self._last_error: KvferryError | None = None
+        self._had_internal_error = False
+
+    def start(self) -> list[Command]:
+        """Return the initial commands."""
+        return [Choose()]
+
+    def handle(self, event: Event, now: float) -> list[Command]:
+        """Apply an event and return the commands to run. An invalid event raises InternalError and changes nothing."""
+        act = _TRANSITIONS.get((self.state, type(event)))
+        if act is None:
+            raise InternalError(f"event {event} is not valid in state {self.state.value}")
+        commands = act(self, event, now)
+        return [*commands]
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError if the state is inconsistent."""
+        idle = self.state in (State.CHOOSING, State.GRANTING, State.WAITING, State.ENDED)
+        if idle and (self._running or self._grant_open):
+            raise AssertionError(f"{self.state.value} with {self._running} running, grant open: {self._grant_open}")
+        if self._seen is not None and not self._rules.streams:
+            raise AssertionError("a non-streaming client has received a token")
+        if self.state is State.CLOSING and self._grant_open:
+            raise AssertionError("the response is complete but the grant is still open")
+
+    def _chosen(self, event: Event, now: float) -> Sequence[Command]:
+        if isinstance(event, Chosen) and event.aggregated:
+            return self._start_decode(event, now)
+        if self._rules.needs_decode:
+            self.state = State.GRANTING
+            return [OpenGrant()]
+        return self._start_prefill()
+
+    def _granted(self, _: Event, __: float) -> Sequence[Command]:
+        self._grant_open = True
+        if self._full is Part.GRANT:
+            self._full_since = None
+        return self._start_prefill()
+
+    def _start_prefill(self) -> Sequence[Command]:
+        self.state = State.PREFILLING
+        self._running.add(Part.PREFILL)
+        return [StartPrefill()]
+
+    def _start_decode(self, _: Event, __: float) -> Sequence[Command]:
+        self.state = State.DECODING
+        self._running.add(Part.DECODE)
+        return [StartDecode()]
+
+    def _first_token(self, event: Event, _: float) -> Sequence[Command]:
+        assert isinstance(event, FirstToken)  # noqa: S101 - guaranteed by the transition table
+        self._has_token = True
+        if self._seen is not None and (event.last or event.token != self._seen):
+            return [*self._stop("the retry produced a different first token"), *self._end(_diverged_error())]
+        if event.last or not self._rules.needs_decode:
+            return [Emit(), *self._stop("the first token was the last"), *self._end(None)]
+        self.state = State.DECODING
+        self._running.add(Part.DECODE)
+        if self._seen is not None:
+            return [StartDecode()]
+        if self._rules.streams:
+            self._seen = event.token
+        return [StartDecode(), Emit()]
+
+    def _decoded(self, event: Event, _: float) -> Sequence[Command]:
+        assert isinstance(event, Decoded)  # noqa: S101 - guaranteed by the transition table
+        self._has_token = self._has_decoded = True
+        self._grant_open = False  # decode holds the blocks now
+        if not event.last:
+            return [Emit()]
+        self._running.discard(Part.DECODE)
+        if Part.PREFILL not in self._running:
+            return [Emit(), Cancel(Part.DECODE), *self._end(None)]
+        self.state = State.CLOSING
+        return [Emit(), Cancel(Part.DECODE), StartTimer(_REPORT_SECONDS)]
+
+    def _stream_ended(self, event: Event, now: float) -> Sequence[Command]:
+        """Handle the end of prefill, or a premature end of the decode stream."""
+        if isinstance(event, Closed) and event.part is Part.DECODE:
+            return self._fail(Failed(Part.DECODE, _ended_early(Part.DECODE)), now)
+        self._running.discard(Part.PREFILL)
+        return []
+
+    def _closed_before_token(self, event: Event, now: float) -> Sequence[Command]:
+        assert isinstance(event, Closed)  # noqa: S101 - guaranteed by the transition table
+        return self._fail(Failed(event.part, _ended_early(event.part)), now)
+
+    def _close(self, event: Event, _: float) -> Sequence[Command]:
+        """Finish successfully on any prefill or timer event, because the response is already complete."""
+        if isinstance(event, Decoded) or (isinstance(event, (Closed, Failed)) and event.part is not Part.PREFILL):
+            return []
+        return [*self._stop("the response is complete"), *self._end(None)]
+
+    def _failed(self, event: Event, now: float) -> Sequence[Command]:
+        assert isinstance(event, Failed)  # noqa: S101 - guaranteed by the transition table
+        if event.part is Part.PREFILL and self._has_decoded:
+            self._running.discard(Part.PREFILL)
+            return []  # The KV has arrived, so decode continues without the hand-off report.
+        return self._fail(event, now)
+
+    def _fail(self, event: Failed, now: float) -> Sequence[Command]:
+        self._running.discard(event.part)
+        commands: list[Command] = []
+        if event.part is not Part.CHOICE and (event.error.reason in _BLAMED or _in_handoff(event.error)):
+            commands.append(Blame(event.part, event.error))
+        commands += self._stop(str(event.error))
+        if not self._may_retry(event, now):
+            return [*commands, *self._end(event.error)]
+        commands.append(Retry(event.part, event.error))
+        wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * 2.0 ** (self.attempt - 1))
+        self.attempt += 1
+        self._has_token = self._has_decoded = False
+        self._last_error = event.error
+        self.state = State.WAITING
+        return [*commands, StartTimer(wait)]
+
+    def _may_retry(self, event: Failed, now: float) -> bool:
+        reason = event.error.reason
+        if event.crashed:
+            return False  # Replaying the request could crash one engine after another.
+        if event.part is Part.CHOICE or (self._rules.streams and self._has_token and not self._is_corrupt_transfer(reason)):
+            return False
+        if now >= self._rules.deadline or self.attempt >= self._rules.max_attempts:
+            return False
+        if reason in _FULL:
+            self._full = event.part
+            self._full_since = now if self._full_since is None else self._full_since
+            return now - self._full_since < FULL_SECONDS
+        self._full_since = None
+        if reason in _RETRIED or (_in_handoff(event.error) and reason is not Reason.DEADLINE_EXCEEDED):
+            return True
+        first, self._had_internal_error = not self._had_internal_error, True
+        return reason in _RETRIED_ONCE and first
+
+    def _is_corrupt_transfer(self, reason: Reason) -> bool:
+        """Return whether the KV was corrupt before any decoding, so that a retry only repeats the first token."""
+        return reason is Reason.CHECKSUM_MISMATCH and not self._has_decoded
+
+    def _retry(self, _: Event, __: float) -> Sequence[Command]:
+        self.state = State.CHOOSING
+        return [Choose()]
+
+    def _expire(self, _: Event, __: float) -> Sequence[Command]:
+        if self._full_since is not None and self.state in (State.WAITING, State.CHOOSING, State.GRANTING):
+            return self._end(self._last_error)  # It never got capacity, so report overload instead of a timeout.
+        before = f"; the previous attempt failed: {self._last_error}" if self._last_error else ""
+        stage, awaited = _STAGE_OF_STATE[self.state], _AWAITED[self.state]
+        if self.state is State.DECODING and not self._has_token:
+            stage, awaited = Stage.PREFILL if Part.PREFILL in self._running else Stage.DECODE, "the first token"
+        elif self.state is State.DECODING and not self._has_decoded:
+            stage, awaited = Stage.HANDOFF, "the KV transfer"
+        error = DeadlineExceededError(
+            "the request timed out",
+            where=Where(stage=stage),
+            why=f"it was waiting for {awaited}{before}",
+            hint="Raise --request-timeout or --idle-timeout, request fewer tokens, or add instances.",
+        )
+        return [*self._stop("the request timed out"), *self._end(error)]
+
+    def _leave(self, _: Event, __: float) -> Sequence[Command]:
+        return [*self._stop("the client disconnected"), *self._end(CancelledByCallerError("the client disconnected"))]
+
+    def _stop(self, why: str) -> list[Command]:
+        commands: list[Command] = [Cancel(part) for part in (Part.PREFILL, Part.DECODE) if part in self._running]
+        if self._grant_open:
+            commands.append(Revoke(why))
+        self._running.clear()
+        self._grant_open = False
+        return commands
+
+    def _end(self, error: KvferryError | None) -> list[Command]:
+        self.state = State.ENDED
+        return [End(error)]
+
+
+def _in_handoff(error: KvferryError) -> bool:
+    return error.where.stage is Stage.HANDOFF
+
+
+def _ended_early(part: Part) -> KvferryError:
+    return ProtocolError(
+        f"{part.value} ended without its last token", where=Where(stage=part.stage), why="its stream was closed without an error"
+    )
+
+
+def _diverged_error() -> KvferryError:
+    return ChecksumMismatchError(
+        "the response stream cannot continue",
+        where=Where(stage=Stage.PREFILL),
+        why="the KV transfer was corrupt, and the repeated prefill produced a different first token",
+        hint="Retry the request.",
+    )
+
+
+_Act = Callable[[Attempts, Event, float], Sequence[Command]]
+
+_STAGE_OF_STATE = {
+    State.CHOOSING: Stage.ADMISSION,
+    State.GRANTING: Stage.GRANT,
+    State.PREFILLING: Stage.PREFILL,
+    State.DECODING: Stage.DECODE,
+    State.CLOSING: Stage.DECODE,
+    State.WAITING: Stage.ADMISSION,
+}
+
+# What a request is waiting for in each state, for the timeout error.
+_AWAITED = {
+    State.CHOOSING: "a ready prefill/decode pair",
+    State.GRANTING: "KV blocks on the decode instance",
+    State.PREFILLING: "the first token",
+    State.DECODING: "the next token",
+    State.WAITING: "its next attempt",
+}
+
+_TRANSITIONS: dict[tuple[State, type[Event]], _Act] = {
+    (State.CHOOSING, Chosen): Attempts._chosen,
+    (State.CHOOSING, Failed): Attempts._failed,
+    (State.GRANTING, Granted): Attempts._granted,
+    (State.GRANTING, Failed): Attempts._failed,
+    (State.PREFILLING, FirstToken): Attempts._first_token,
+    (State.PREFILLING, DecodeReady): Attempts._start_decode,
+    (State.PREFILLING, Closed): Attempts._closed_before_token,
+    (State.PREFILLING, Failed): Attempts._failed,
+    (State.DECODING, Decoded): Attempts._decoded,
+    (State.DECODING, Reported): Attempts._stream_ended,
+    (State.DECODING, Closed): Attempts._stream_ended,
+    (State.DECODING, Failed): Attempts._failed,
+    (State.CLOSING, Decoded): Attempts._close,
+    (State.CLOSING, Reported): Attempts._close,
+    (State.CLOSING, Closed): Attempts._close,
+    (State.CLOSING, Failed): Attempts._close,
+    (State.CLOSING, TimerFired): Attempts._close,
+    (State.WAITING, TimerFired): Attempts._retry,
+    **{(state, DeadlinePassed): Attempts._expire for state in _STAGE_OF_STATE if state is not State.CLOSING},
+    (State.CLOSING, DeadlinePassed): Attempts._close,
+    **{(state, CallerLeft): Attempts._leave for state in _STAGE_OF_STATE},
+}

@@ -1,0 +1,1 @@
+"""Instance selection by load and cached prefixes."""

@@ -1,0 +1,44 @@
+"""Estimates cached prefixes from where earlier prompts were routed, without a tokenizer or reports from engines. Pure."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable, Sequence
+
+__all__ = ["RoutingHistory", "hash_prefixes"]
+
+_MIN_STEP_BYTES = 64
+_MAX_INSTANCES_PER_PREFIX = 16
+
+_Prefix = tuple[int, float]
+
+
+def hash_prefixes(scope: Hashable, prompt: bytes) -> list[_Prefix]:
+    """Return (hash, fraction of the prompt) for prefixes of increasing length. Different scopes give unrelated hashes.
+
+    Each prefix is an eighth longer than the previous one, so their number is logarithmic in the prompt's length.
+    """
+    prefixes, key, start = [], hash(scope), 0
+    while (end := start + max(_MIN_STEP_BYTES, start // 8)) <= len(prompt):
+        key, start = hash((key, prompt[start:end])), end
+        prefixes.append((key, end / len(prompt)))
+    return prefixes
+
+
+class RoutingHistory:
+    """An LRU map from prefixes to the instances that last received them. A stale entry only costs a cache miss."""
+
+    def __init__(self, max_prefixes: int = 200_000) -> None:
+        self._max_prefixes = max_prefixes
+        self._instances: OrderedDict[int, tuple[str, ...]] = OrderedDict()
+
+    def match(self, prefixes: Sequence[_Prefix]) -> dict[str, float]:
+        """Return the fraction of the prompt that each instance has received before."""
+        return {name: ratio for key, ratio in prefixes for name in self._instances.get(key, ())}
+
+    def record(self, prefixes: Sequence[_Prefix], names: tuple[str, ...]) -> None:
+        for key, _ in prefixes:
+            known = self._instances.pop(key, names)
+            self._instances[key] = names if known == names else tuple(dict.fromkeys(names + known))[:_MAX_INSTANCES_PER_PREFIX]
+        while len(self._instances) > self._max_prefixes:
+            self._instances.popitem(last=False)

@@ -1,0 +1,538 @@
+"""``kvferry router --prefill … --decode …`` over real HTTP, between a client and servers that act as vLLMs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import socket
+import time
+from typing import Any
+
+import httpx
+import pytest
+
+from kvferry.config import Placement, SharePrompts
+from kvferry.router.backends.vllm import prediction
+from tests.fakes.cluster import eventually, serving, stream_events
+from tests.fakes.vllm import (
+    ANSWER,
+    REQUEST,
+    FakeVllm,
+    VllmCluster,
+    concurrent_cluster,
+    fake_connector,
+    listening,
+    router_process,
+    vllm_cluster,
+)
+
+
+def error_of(response: httpx.Response, status: int, code: str) -> str:
+    assert response.status_code == status, response.text
+    error = response.json()["error"]
+    assert set(error) == {"message", "type", "param", "code"}
+    assert error["code"] == code
+    message: str = error["message"]
+    return message
+
+
+async def test_a_request_is_split_between_prefill_and_decode() -> None:
+    async with vllm_cluster() as router:
+        headers = {"authorization": "Bearer x", "x-request-id": "mine"}
+        response = await router.http.post("/v1/completions", json=REQUEST, headers=headers)
+        assert response.json()["text"] == ANSWER
+        assert (response.headers["x-request-id"], response.headers["x-engine"]) == ("mine", "fake")
+        [first], [second] = router.prefill[0].asked, router.decode[0].asked
+        assert {name: first.headers[name] for name in headers} == {name: second.headers[name] for name in headers} == headers
+        nothing = dict.fromkeys(("remote_engine_id", "remote_block_ids", "remote_host", "remote_port"))
+        asked_for = {"do_remote_decode": True, "do_remote_prefill": False, **nothing}
+        alone = {"model": "m", "prompt": "the fox", "max_tokens": 1, "stream": False, "kv_transfer_params": asked_for}
+        assert first.body == alone
+        told = {"do_remote_prefill": True, "do_remote_decode": False, "remote_request_id": f"{router.prefill[0].url}#0"}
+        assert second.body == {**REQUEST, "kv_transfer_params": told | {"remote_prefill_cached_tokens": 0}}
+
+
+async def test_large_requests_and_repeated_headers_are_passed_on_whole() -> None:
+    async with vllm_cluster() as router:
+        prompt = "x" * (2 << 20)
+        repeated = [("baggage", "a=1"), ("baggage", "b=2"), ("content-type", "application/json")]
+        body = json.dumps(REQUEST | {"prompt": prompt}).encode()
+        response = await router.http.post("/v1/completions", content=body, headers=repeated)
+        assert response.json()["text"] == f'answer to "{prompt}"'
+        assert router.decode[0].asked[0].headers["baggage"] == "a=1, b=2"
+
+
+async def test_both_servers_trace_one_request() -> None:
+    """As the client names its trace, or as the router does."""
+    async with vllm_cluster() as router:
+        given = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+        for headers in ({}, {}, {"traceparent": given}):
+            await router.http.post("/v1/completions", json=REQUEST, headers=headers)
+        traces = [
+            {asked.headers["traceparent"] for server in servers for asked in server.asked}
+            for servers in (router.prefill, router.decode)
+        ]
+        assert traces[0] == traces[1]
+        assert len(traces[0]) == 3
+        assert given in traces[0]
+        assert all(re.fullmatch("00-[0-9a-f]{32}-[0-9a-f]{16}-01", trace) for trace in traces[0])
+
+
+async def test_chats_are_limited_by_both_names() -> None:
+    async with vllm_cluster() as router:
+        chat = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_completion_tokens": 7}
+        answer = await router.http.post("/v1/chat/completions", json=chat)
+        assert answer.json()["text"] == f"answer to {json.dumps(chat['messages'])}"
+        [asked] = router.prefill[0].asked
+        assert (asked.path, asked.body["max_tokens"], asked.body["max_completion_tokens"]) == ("/v1/chat/completions", 1, 1)
+
+
+async def test_streams_pass_byte_for_byte() -> None:
+    async with vllm_cluster() as router:
+        through = await router.ask(stream=True, stream_options={})
+        own = await router.http.post(f"{router.decode[1].url}/v1/completions", json={**REQUEST, "stream": True})
+        assert through.content == own.content
+        assert through.headers["content-type"] == own.headers["content-type"]
+        assert [event["text"] for event in stream_events(through)] == ANSWER.split(" ")
+        assert "stream_options" not in router.prefill[0].asked[0].body
+
+
+async def test_requests_take_turns_and_all_prompts_are_fetched() -> None:
+    async with vllm_cluster() as router:
+        answers = await asyncio.gather(*(router.ask(prompt=f"p{number}", stream=number % 2 == 0) for number in range(40)))
+        assert [f"p{number}" in answer.text for number, answer in enumerate(answers)] == [True] * 40
+        assert sum(server.computed for server in router.prefill) == sum(server.fetched for server in router.decode) == 40
+        assert all(len(server.asked) >= 10 for server in router.prefill + router.decode)
+
+
+@pytest.mark.parametrize("several", [{"n": 2}, {"prompt": ["a", "b"]}, {"prompt": [[1], [2]]}, {"use_beam_search": True}])
+async def test_requests_with_several_sequences_are_aggregated(several: dict[str, Any]) -> None:
+    async with vllm_cluster() as router:
+        assert (await router.ask(**several)).status_code == 200
+        assert [server.computed for server in router.prefill + router.decode] == [0, 0, 1, 0]
+        assert await router.counted('undivided_requests_total{why="several_prompts"}') == 1
+
+
+async def test_client_transfer_params_are_dropped() -> None:
+    async with vllm_cluster() as router:
+        router.decode[0].kept["other"] = "theirs"
+        stolen = {"do_remote_prefill": True, "remote_request_id": "other"}
+        assert (await router.ask(kv_transfer_params=stolen)).json()["text"] == ANSWER
+        assert (await router.ask(n=2, kv_transfer_params=stolen)).json()["text"] == ANSWER
+        assert router.decode[0].kept == {"other": "theirs"}
+
+
+async def test_prefill_fails_over_and_then_falls_back_to_decode(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("_MIN_COOLDOWN_SECONDS", "_MAX_COOLDOWN_SECONDS"):
+        monkeypatch.setattr(f"kvferry.router.registry.{name}", 60.0)
+    async with vllm_cluster() as router:
+        router.prefill[0].status = 500
+        assert (await router.ask()).json()["text"] == ANSWER
+        assert (len(router.prefill[0].asked), sum(server.fetched for server in router.decode)) == (1, 1)
+        assert (await router.ask()).json()["text"] == ANSWER
+        assert len(router.prefill[0].asked) == 1, "left alone for a while"
+        router.prefill[1].breaks = True
+        assert (await router.ask()).json()["text"] == ANSWER
+        assert sum(server.computed for server in router.decode) == 1
+        assert await router.counted('undivided_requests_total{why="no_prefill_server"}') == 1
+        assert await router.counted('request_retries_total{reason="peer_unavailable",stage="prefill"}') == 2
+
+
+@pytest.mark.parametrize(("failure", "stream"), [({"status": 503}, False), ({"status": 503}, True), ({"breaks": True}, False)])
+async def test_decode_failover_repeats_prefill(failure: dict[str, Any], stream: bool) -> None:
+    """What the first one was told may have been fetched, and its blocks may hold something else by now."""
+    async with vllm_cluster() as router:
+        vars(router.decode[0]).update(failure)
+        assert "fox" in (await router.ask(stream=stream)).text
+        assert (sum(server.computed for server in router.prefill), router.decode[1].fetched) == (2, 1)
+
+
+async def test_a_stream_that_breaks_off_ends_with_an_error() -> None:
+    async with vllm_cluster() as router:
+        router.decode[0].breaks = True
+        *events, last = stream_events(await router.ask(stream=True))
+        assert events == [{"text": "answer"}]
+        assert last["error"]["code"] == "peer_unavailable"
+        assert f"stage=decode peer={router.decode[0].url}" in last["error"]["message"]
+        assert last["error"]["message"].endswith(". Retry the request.")
+
+
+async def test_no_working_decode_instance_is_503() -> None:
+    async with vllm_cluster() as router:
+        for server in router.decode:
+            server.status = 500
+        response = await router.ask()
+        message = error_of(response, 503, "no_workers")
+        assert response.headers["retry-after"] == "5"
+        assert f"stage=decode peer={router.decode[1].url}" in message
+        assert f"says {router.decode[1].url}" in message
+        await router.until(lambda body: not body["ready"])
+        assert (await router.http.get("/ready")).status_code == 503
+        assert (await router.http.get("/v1/models")).status_code == 503
+        router.decode[1].status = 200
+        assert (await router.ask()).status_code == 200, "one that failed is better than none"
+
+
+@pytest.mark.parametrize("kind", ["prefill", "decode"])
+async def test_engine_refusals_are_passed_on(kind: str) -> None:
+    async with vllm_cluster() as router:
+        refusing = getattr(router, kind)[0]
+        refusing.status = 404
+        response = await router.ask(stream=True)
+        assert (response.status_code, response.json()["error"]["message"]) == (404, f"says {refusing.url}")
+        assert await router.counted('requests_total{endpoint="completions",outcome="refused"}') == 1
+        assert await router.counted('request_seconds_count{endpoint="completions",outcome="refused"}') == 1
+
+
+@pytest.mark.parametrize("kind", ["prefill", "decode"])
+async def test_a_client_that_leaves_ends_its_request_at_the_server(kind: str) -> None:
+    async with vllm_cluster() as router:
+        server = getattr(router, kind)[0]
+        server.hold = asyncio.Event()
+        asked = asyncio.create_task(router.ask(stream=True))
+        await eventually(lambda: server.asked, "it is there")
+        asked.cancel()
+        await eventually(lambda: server.aborted == 1, "it is ended")
+        assert await router.counted("requests_running") == 0
+        assert await router.counted('requests_total{endpoint="completions",outcome="cancelled"}') == 1
+
+
+@pytest.mark.parametrize("end", ["answered", "refused", "no server", "client leaves"])
+async def test_unfetched_kv_is_released(end: str) -> None:
+    declined: list[str] = []
+
+    async with fake_connector(declined) as address, vllm_cluster() as router:
+        for server in router.prefill:
+            server.connector = address
+        for server in router.decode:
+            server.status = {"refused": 400, "no server": 503}.get(end, 200)
+            server.hold = asyncio.Event() if end == "client leaves" else None
+        asked = asyncio.create_task(router.ask())
+        if end == "client leaves":
+            await eventually(lambda: router.decode[0].asked, "it is there")
+            asked.cancel()
+        await asyncio.wait({asked})
+        kept = set(router.prefill[0].kept)
+        await eventually(lambda: set(declined) == kept, "it is told")
+        assert len(kept) == {"answered": 0, "no server": 2}.get(end, 1)
+    assert set(declined) == kept, "when the router has ended, all is said"
+
+
+async def test_decode_is_dispatched_during_prefill() -> None:
+    async with concurrent_cluster() as router:
+        router.prefill[0].hold = asyncio.Event()
+        asked = asyncio.create_task(router.ask(stream=True))
+        await eventually(lambda: len(router.decode[0].asked) == 4, "both are asked")
+        assert router.prefill[0].computed == 3
+        router.prefill[0].hold.set()
+        assert [event["text"] for event in stream_events(await asked)] == ANSWER.split(" ")
+        assert (router.prefill[0].computed, router.decode[0].fetched) == (4, 4)
+
+
+async def shared(router: VllmCluster) -> list[bool]:
+    """Whether each server that is asked for the next prompt may leave a part to the other."""
+    before = {server.url: len(server.asked) for server in (*router.prefill, *router.decode)}
+    for server in router.prefill:
+        server.hold = asyncio.Event()
+    asked = asyncio.create_task(router.ask())
+
+    def servers() -> list[FakeVllm]:
+        return [server for server in (*router.prefill, *router.decode) if len(server.asked) > before[server.url]]
+
+    await eventually(lambda: len(servers()) == 2, "both are asked")
+    told = [server.asked[-1].body["kv_transfer_params"] for server in servers()]
+    for server in router.prefill:
+        assert server.hold is not None
+        server.hold.set()
+    assert (await asked).json()["text"] == ANSWER
+    assert told[0]["transfer_id"] == told[1]["transfer_id"]
+    return [params.get("may_share", False) for params in told]
+
+
+async def test_split_prefill_is_opt_in_and_needs_an_idle_decode_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with concurrent_cluster(share_prompts=SharePrompts.IDLE) as router:
+        assert await shared(router) == [False, False], "they take no time"
+        monkeypatch.setattr(prediction, "_MIN_SPLIT_SECONDS", 0.0)
+        assert await shared(router) == [True, True]
+        for server in router.decode:
+            server.hold = asyncio.Event()
+        busy = [asyncio.create_task(router.ask()) for _ in router.decode]
+        await eventually(lambda: all(len(server.asked) > 4 for server in router.decode), "both are busy")
+        waiting = asyncio.create_task(shared(router))
+        await eventually(lambda: waiting.done() or sum(len(server.asked) for server in router.decode) == 11, "asked")
+        for server in router.decode:
+            assert server.hold is not None
+            server.hold.set()
+        assert await waiting == [False, False], "they have answers to give"
+        await asyncio.gather(*busy)
+    async with concurrent_cluster() as router:
+        assert await shared(router) == [False, False]
+
+
+@pytest.mark.parametrize("end", ["refused", "fails", "breaks", "moved", "not kept"])
+async def test_prefill_failure_under_concurrent_dispatch(end: str) -> None:
+    """The waiting decode request is aborted, and the request is retried unless it was refused."""
+    async with fake_connector([]) as moved, concurrent_cluster() as router:
+        first, second = router.prefill
+        first.hold, router.decode[0].hold = asyncio.Event(), asyncio.Event()
+        asked = asyncio.create_task(router.ask())
+        await eventually(lambda: len(router.decode[0].asked) == 4, "both are asked")
+        first.status = {"refused": 400, "fails": 500}.get(end, 200)
+        first.breaks = end == "breaks"
+        first.connector = {"moved": moved, "not kept": ""}.get(end, first.connector)
+        first.hold.set()
+        response = await asked
+        await eventually(lambda: router.decode[0].aborted == 1, "it waits no more")
+        if end == "refused":
+            assert (response.status_code, response.json()["error"]["message"]) == (400, f"says {first.url}")
+            return
+        assert response.json()["text"] == ANSWER
+        assert second.computed == 4
+        first.kept.clear()  # where the connection broke, its prompt waits for its time to end
+
+
+async def test_queued_prefills_are_not_dispatched_concurrently() -> None:
+    """It would hold blocks there that others need."""
+    async with concurrent_cluster() as router:
+        for server in router.prefill:
+            server.hold = asyncio.Event()
+        asked = [asyncio.create_task(router.ask()) for _ in range(8)]
+        await eventually(lambda: sum(len(server.asked) for server in router.prefill) == 6 + 8, "all prompts are asked for")
+        await eventually(lambda: sum(len(server.asked) for server in router.decode) == 6 + 2, "the first of each waits")
+        await asyncio.sleep(0.2)  # for what should not happen
+        assert sum(len(server.asked) for server in router.decode) == 6 + 2
+        for server in router.prefill:
+            assert server.hold is not None
+            server.hold.set()
+        assert {answer.json()["text"] for answer in await asyncio.gather(*asked)} == {ANSWER}
+        assert sum(server.fetched for server in router.decode) == 6 + 8
+
+
+@pytest.mark.parametrize("end", ["client leaves", "deadline"])
+async def test_abort_reaches_both_instances(end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvferry.router.api.exchange._GRACE_SECONDS", 60.0)
+    async with concurrent_cluster(request_timeout=20.0 if end == "client leaves" else 8.0) as router:
+        router.prefill[0].hold = asyncio.Event()
+        asked = asyncio.create_task(router.ask())
+        await eventually(lambda: len(router.decode[0].asked) == 4, "both are asked")
+        if end == "client leaves":
+            asked.cancel()
+        else:
+            assert f"stage=prefill peer={router.prefill[0].url}" in error_of(await asked, 504, "deadline_exceeded")
+        await eventually(lambda: router.prefill[0].aborted == router.decode[0].aborted == 1, "they are ended")
+
+
+@pytest.mark.parametrize("kind", ["prefill", "decode"])
+async def test_a_timeout_names_the_slow_instance(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvferry.router.api.exchange._GRACE_SECONDS", 60.0)
+    async with vllm_cluster(request_timeout=3.0) as router:
+        server = getattr(router, kind)[0]
+        server.hold = asyncio.Event()
+        assert f"stage={kind} peer={server.url} elapsed=" in error_of(await router.ask(), 504, "deadline_exceeded")
+        await eventually(lambda: server.aborted == 1, "it is ended")
+
+
+async def test_bounds_and_bad_bodies() -> None:
+    async with vllm_cluster(max_requests=1, max_body_bytes=1000) as router:
+        error_of(await router.ask(prompt="x" * 1000), 413, "request_too_large")
+        for raw in (b"", b"[]", b"{", b"[" * 900, b'{"prompt": NaN}', b'{"prompt": "\\ud800"}', b"\xff"):
+            error_of(await router.http.post("/v1/completions", content=raw), 400, "invalid_request")
+        error_of(await router.http.get("/v1/nothing"), 404, "not_found")
+        router.prefill[0].hold = asyncio.Event()
+        first = asyncio.create_task(router.ask())
+        await eventually(lambda: router.prefill[0].asked, "one is served")
+        refused = await router.ask()
+        error_of(refused, 429, "overloaded")
+        assert refused.headers["retry-after"] == "1"
+        router.prefill[0].hold.set()
+        assert (await first).json()["text"] == ANSWER
+
+
+async def test_health_models_and_readiness() -> None:
+    async with vllm_cluster() as router:
+        router.prefill[0].status = 500
+        assert (await router.http.get("/health")).json() == {"status": "ok"}
+        assert (await router.http.get("/v1/models")).json()["data"] == [{"id": "m"}]
+        ready = await router.until(lambda body: not body["whole"])
+        assert ready["prefill"] == {router.prefill[0].url: False, router.prefill[1].url: True}
+        assert (ready["ready"], set(ready["decode"].values())) == (True, {True})
+
+
+async def test_the_command_serves_and_ends() -> None:
+    kept: dict[str, Any] = {}
+    async with (
+        listening(FakeVllm(kept)) as prefill,
+        listening(FakeVllm(kept)) as decode,
+        router_process([f"{prefill}/v1"], [decode]) as http,
+    ):
+        assert (await http.post("/v1/completions", json=REQUEST)).json()["text"] == ANSWER
+
+
+async def test_sigterm_lets_requests_finish() -> None:
+    kept: dict[str, Any] = {}
+    server, stop = FakeVllm(kept, hold=asyncio.Event()), asyncio.Event()
+    assert server.hold is not None
+    async with (
+        listening(FakeVllm(kept)) as prefill,
+        listening(server) as decode,
+        router_process([prefill], [decode], stop) as http,
+    ):
+        running = asyncio.create_task(http.post("/v1/completions", json=REQUEST))
+        await eventually(lambda: bool(server.asked), "it is being answered")
+        stop.set()
+
+        async with httpx.AsyncClient(base_url=http.base_url, trust_env=False) as other, asyncio.timeout(30):
+            while await _takes_connections(other):  # noqa: ASYNC110 - another process ends
+                await asyncio.sleep(0.02)
+        await asyncio.sleep(2)  # longer than it gave them once
+        server.hold.set()
+        assert (await running).json()["text"] == ANSWER
+
+
+async def _takes_connections(http: httpx.AsyncClient) -> bool:
+    try:
+        await http.get("/health", headers={"connection": "close"})
+    except httpx.ConnectError:
+        return False
+    except httpx.TransportError:  # it ends while this one waits to be taken
+        return True
+    return True
+
+
+async def test_a_silent_instance_does_not_block_readiness(monkeypatch):
+    async with vllm_cluster() as router:
+        monkeypatch.setattr("kvferry.router.backends.vllm.monitor._CHECK_SECONDS", 1.0)
+        with socket.create_server(("127.0.0.1", 0)) as silent:  # The kernel accepts connections, but nothing responds.
+            urls = (router.decode[0].url, f"http://127.0.0.1:{silent.getsockname()[1]}")
+            async with serving([], wait_ready=False, prefill=(router.prefill[0].url,), decode=urls) as other:
+                ready = await VllmCluster(other.http, [], [], other).until(lambda body: body["ready"])
+    assert ready["decode"] == dict(zip(urls, (True, False), strict=True))
+
+
+async def test_url_passwords_are_never_shown(caplog):
+    caplog.set_level("INFO", "kvferry")
+    async with vllm_cluster() as router:
+        prefill, decode = (servers[0].url.replace("//", "//:hunter2@") for servers in (router.prefill, router.decode))
+        async with serving([], prefill=(prefill,), decode=(decode,)) as other:
+            responses = [await other.complete(model="m")]
+            router.decode[0].status = 500
+            responses += [
+                await other.complete(model="m"),
+                await other.http.get("/ready"),
+                await other.http.get("/admin/state.json"),
+            ]
+    for text in (*(response.text for response in responses), caplog.text):
+        assert "***@127.0.0.1" in text
+        assert "hunter2" not in text
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_shared_prefix_stays_cached_and_is_reported_under_concurrent_dispatch(stream):
+    options = {"stream": True, "stream_options": {"include_usage": True}} if stream else {}
+    async with concurrent_cluster() as router:
+        for server in router.prefill:
+            server.token_seconds = 0.02
+        cached = []
+        for number in range(10):
+            response = await router.ask(prompt=f"{'x' * 320}{number} and more", **options)
+            body = stream_events(response)[-1] if stream else response.json()
+            cached.append(body["usage"]["prompt_tokens_details"]["cached_tokens"])
+        assert cached == [0] + [320] * 9
+        assert any("transfer_id" in asked.body["kv_transfer_params"] for asked in router.decode[0].asked[-9:])
+
+
+@pytest.mark.parametrize(("placement", "num_instances"), [(Placement.PREFIX, 1), (Placement.LOAD, 4)])
+async def test_chat_turns_return_to_their_prefill_instance(placement, num_instances):
+    async with vllm_cluster([{}] * 4, placement=placement) as router:
+        chats, used = {name: [] for name in "abcde"}, {name: set() for name in "abcde"}
+        for turn in range(4):
+            for name, messages in chats.items():
+                messages.append({"role": "user", "content": f"{name}{turn} " * 80})
+                response = await router.http.post("/v1/chat/completions", json={"model": "m", "messages": messages})
+                used[name].add(response.json()["kvferry"]["prefill"])
+    assert {len(names) for names in used.values()} == {num_instances}
+    assert len(set.union(*used.values())) == 4
+
+
+async def test_inference_endpoints_are_proxied_and_admin_routes_are_not():
+    async with vllm_cluster([{}], [{}]) as router:
+        [prefill], [decode], tenant = router.prefill, router.decode, {"x-kvferry-namespace": "acme"}
+        for path in ("/v1/responses", "/v1/messages", "/tokenize", "/v1/embeddings", "/score"):
+            response = await router.http.post(path, json={"model": "m", "input": "the fox"}, headers=tenant)
+            assert (response.json()["text"], decode.asked[-1].path) == (ANSWER, path)
+            assert decode.asked[-1].body.get("cache_salt") == (None if path == "/tokenize" else "acme")
+        assert [asked.path for asked in prefill.asked] == ["/v1/responses", "/v1/messages"]
+        assert (prefill.asked[0].body["max_output_tokens"], decode.fetched) == (1, 2)
+        error_of(await router.http.post("/cohere/v2/chat", json=REQUEST, headers=tenant), 400, "invalid_request")
+        for path in ("/reset_prefix_cache", "/sleep", "/collective_rpc", "/v1/load_lora_adapter", "/invocations"):
+            error_of(await router.http.post(path, json={}), 404, "not_found")
+        sampling = {"max_tokens": 2, "extra_args": {"kv_transfer_params": {"do_remote_prefill": True}, "a": 1}}
+        await router.http.post("/inference/v1/generate", json={"sampling_params": sampling})
+        assert decode.asked[-1].body["sampling_params"] == {"max_tokens": 2, "extra_args": {"a": 1}}
+
+
+@pytest.mark.parametrize("api_key", ["", "secret"])
+async def test_requests_are_routed_by_model_and_adapter(api_key):
+    servers = [{"models": models, "api_key": api_key} for models in (("m",), ("other", "adapter"))]
+    async with vllm_cluster(servers, servers[::-1]) as router:
+        assert (await router.http.get("/v1/models")).status_code == (401 if api_key else 200)
+        router.http.headers["authorization"] = "Bearer secret"
+        for model in ("m", "m", "other", "other", "adapter", "adapter", None, None):
+            assert (await router.ask(model=model)).json()["text"] == ANSWER
+        assert [server.computed for server in router.prefill] == [server.fetched for server in router.decode[::-1]] == [2, 6]
+        assert {card["id"] for card in (await router.http.get("/v1/models")).json()["data"]} == {"m", "other", "adapter"}
+        for _ in range(2):
+            assert (await router.http.post("/v1/audio/transcriptions", files={"model": (None, "other")})).status_code == 200
+
+
+async def test_a_new_adapter_is_routed_without_a_restart():
+    async with vllm_cluster() as router:
+        router.prefill[1].models = router.decode[1].models = ("m", "new")
+        await router.until(lambda body: sum("new" in each["models"] for each in body["instances"]) == 2)
+        assert [(await router.ask(model="new")).status_code for _ in range(2)] == [200, 200]
+        assert router.decode[1].fetched == 2
+
+
+async def test_differing_block_sizes_are_reported_and_waste_no_prefill():
+    async with vllm_cluster([{"block_size": 32}], [{"block_size": 64}]) as router:
+        ready = (await router.http.get("/ready")).json()
+        assert (ready["ready"], ready["whole"]) == (True, False)
+        assert re.search(r"degraded: .*block_size: 32 .* 64", ready["why"])
+        assert (await router.ask()).json()["text"] == ANSWER
+        assert not router.prefill[0].asked
+
+
+async def test_a_pair_whose_handoffs_all_fail_is_degraded_until_it_is_retried():
+    async with vllm_cluster([{}], [{"loses": True}]) as router:
+        for _ in range(8):
+            await router.ask()
+        assert "all recent hand-offs failed" in (await router.until(lambda body: not body["whole"]))["why"]
+        assert (await router.ask()).json()["text"] == ANSWER
+        assert router.prefill[0].computed == 8
+        router.decode[0].loses = False
+        router.cluster.router.cluster.clock.now = lambda: time.monotonic() + 31
+        await router.until(lambda body: body["whole"])
+        await router.ask()
+        assert router.decode[0].fetched == 1
+
+
+@pytest.mark.parametrize("kind", ["prefill", "decode"])
+async def test_a_request_that_crashes_an_engine_is_not_replayed(kind):
+    async with vllm_cluster() as router:
+        victim, other = getattr(router, kind)
+        victim.status, victim.message = 500, "EngineCore encountered an issue. See stack trace (above) for the root cause."
+        response = await router.ask(seed=5, temperature=1)
+        assert f"stage={kind} peer={victim.url}" in error_of(response, 500, "internal")
+        assert response.headers["x-should-retry"] == "false"
+        assert not other.asked
+        assert len(router.decode[0].asked) == (kind == "decode")
+        assert "seed" not in router.prefill[0].asked[0].body
+
+
+@pytest.mark.parametrize("fields", [{"prompt_logprobs": 0}, {"echo": True, "logprobs": 1}])
+async def test_prompt_logprobs_go_to_one_instance(fields):
+    async with vllm_cluster() as router:
+        await router.ask(**fields)
+        assert [len(server.asked) for server in router.prefill + router.decode] == [0, 0, 1, 0]
+        assert await router.counted('undivided_requests_total{why="prompt_logprobs"}') == 1

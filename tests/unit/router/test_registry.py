@@ -1,0 +1,303 @@
+"""The registry under listings, probes and failures, and the policy's choice among its instances."""
+
+import random
+from dataclasses import replace
+from itertools import product
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvferry.clock import ManualClock
+from kvferry.errors import NoWorkersError, PeerUnavailableError
+from kvferry.handoff import DataEndpoint, HandoffReport
+from kvferry.keys import Fingerprint
+from kvferry.layout import DType, Layout
+from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.router.admin.views import readiness
+from kvferry.router.backends.reference.backend import ReferenceBackend
+from kvferry.router.cluster import Cluster
+from kvferry.router.instances import Instance, Pair
+from kvferry.router.registry import PairState, Registry
+from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
+from kvferry.router.scheduling.policy import Demand, Failures, choose_pair
+from kvferry.types import NodeAddress, Path, Role
+
+ERROR = PeerUnavailableError("gone")
+LAYOUT = Layout(2, 2, 1, 8, DType.FLOAT32, 16)
+ROLES = {"p": Role.PREFILL, "d": Role.DECODE, "b": Role.BOTH}
+
+
+def node(name, incarnation=1, *, revision="r", context=64, **layout):
+    """Build an announcement. The first letter of the name selects the role."""
+    fingerprint = Fingerprint("M", revision, "float32")
+    worker = WorkerInfo(ROLES[name[0]], f"{name}:1", "m", "/m", context, replace(LAYOUT, **layout), fingerprint)
+    return NodeInfo(NodeAddress(name, str(incarnation)), f"{name}:0", DataEndpoint("h", "u", "t"), worker)
+
+
+P, D = node("p"), node("d")
+REPORT = HandoffReport("probe", P.address, D.address, Path.SHM, 33, 1000, 4, 0.1, 0.1)
+
+
+def many(count):
+    return [node(f"{role}{number}") for role in "pd" for number in range(count)]
+
+
+def label(pair):
+    return pair and f"{pair.prefill.label}-{pair.decode.label}"
+
+
+class Fleet:
+    """A registry that is fed as in a router, with manual time and probe results."""
+
+    def __init__(self, *nodes, probe=True):
+        self.clock = ManualClock()
+        self.cluster = Cluster(None, None, self.clock, None)
+        self.backend, self.registry = ReferenceBackend(self.cluster), self.cluster.registry
+        self.announce(*nodes)
+        if probe:
+            self.probe()
+
+    def announce(self, *nodes, after=0):
+        self.clock.advance(after)
+        self.cluster.apply_listing(nodes, self.backend)
+        self.registry.expire(self.clock.now())
+        self.registry.check_invariants()
+
+    def probe(self, failing=()):
+        """Run all due probes and return their number. Those with an instance in ``failing`` fail."""
+        count = 0
+        while due := self.registry.take_due(self.clock.now(), 10_000):
+            for pair in due:
+                fails = pair.prefill.label in failing or pair.decode.label in failing
+                self.registry.record_probe(pair, ERROR if fails else REPORT, self.clock.now())
+            count += len(due)
+        self.registry.check_invariants()
+        return count
+
+    def usable(self):
+        pairs = [Pair(one.instance, other.instance) for sides in self.registry.find_ready("m") for one, other in product(*sides)]
+        return {label(pair): pair for pair in pairs if not self.registry.is_blocked(pair)}
+
+    def health(self):
+        body = readiness(self.registry, None)
+        return body["ready"], body["whole"]
+
+
+def test_a_pair_serves_only_after_a_successful_probe():
+    fleet = Fleet(P, D, probe=False)
+    [pair] = fleet.registry.take_due(0, 4)
+    assert not fleet.registry.take_due(0, 4)
+    assert not fleet.usable()
+    fleet.registry.record_probe(pair, ERROR, 0)
+    assert (fleet.probe(), fleet.usable(), fleet.health()) == (0, {}, (False, False))
+    fleet.clock.advance(1)
+    assert (fleet.probe(), set(fleet.usable()), fleet.health()) == (1, {"p-d"}, (True, True))
+
+
+def test_roles_determine_pairs_and_block_sizes_may_differ():
+    assert set(Fleet(P, D, node("b", block_tokens=32)).usable()) == {"p-d", "p-b", "b-d", "b-b"}
+    assert not Fleet(P).registry.statuses()
+
+
+@pytest.mark.parametrize("size", [2, 12])
+def test_a_failure_excludes_the_instance_or_pair_until_it_is_probed(size):
+    fleet = Fleet(*many(size))
+    pairs = fleet.usable()
+    assert len(pairs) == size * size
+    fleet.registry.instance_failed("p0@1", ERROR, 0)
+    assert set(fleet.usable()) == {name for name in pairs if not name.startswith("p0-")}
+    fleet.probe()
+    for name, pair in pairs.items():
+        fleet.registry.pair_failed(pair, ERROR, 0)
+        assert pairs.keys() - fleet.usable() == {name}
+        assert fleet.probe() == 1
+    assert len(fleet.registry.statuses()) <= 4 * 2 * size
+
+
+def test_probes_and_state_are_linear_in_instances(monkeypatch):
+    nodes = many(500)
+    fleet = Fleet(*nodes, probe=False)
+    assert fleet.probe() <= 4 * len(nodes)
+    assert all(record.is_ready for record in fleet.registry.records.values())
+    fleet.announce(*nodes, node("d-new"))
+    assert fleet.probe() == 4
+    considered = []
+    monkeypatch.setattr(fleet.registry, "is_blocked", considered.append)
+    assert [choose_pair(fleet.registry, Demand("m"), Failures(), 0)] == considered
+
+
+def test_dead_probe_partners_do_not_keep_an_instance_out():
+    fleet = Fleet(*many(12), probe=False)
+    fleet.probe(failing={f"d{number}" for number in range(11)})
+    fleet.clock.advance(5)
+    fleet.probe(failing={f"d{number}" for number in range(11)})
+    assert set(fleet.usable()) == {f"p{number}-d11" for number in range(12)}
+
+
+def test_capacity_is_remembered_while_the_largest_pair_is_away():
+    small, large = node("bs", blocks=5), node("bl", blocks=9)
+    fleet = Fleet(small, large)
+    assert {name: pair.max_tokens for name, pair in fleet.usable().items()} == {
+        "bs-bs": 32,
+        "bs-bl": 81,
+        "bl-bs": 80,
+        "bl-bl": 64,
+    }
+    fleet.announce(small, replace(large, worker=None), after=50)
+    assert fleet.registry.max_tokens("m") == 81
+    fleet.announce(small, node("b-unprobed", blocks=99), after=150)
+    assert fleet.registry.max_tokens("m") == 32
+
+
+def test_a_new_incarnation_or_worker_is_probed_again():
+    fleet, newer = Fleet(P, D), node("d", 2)
+    for listing in ((P, D, newer), (P, newer, D)):
+        fleet.announce(*listing)
+        assert [(each.pair.decode.name, each.state) for each in fleet.registry.statuses()] == [("d@2", PairState.NEW)]
+    [outdated] = fleet.registry.take_due(0, 4)
+    fleet.announce(P, replace(newer, worker=replace(D.worker, target="d:2")))
+    fleet.registry.record_probe(outdated, REPORT, 0)
+    assert not fleet.usable()
+
+
+@pytest.mark.parametrize(
+    ("between", "seconds", "survives"),
+    [((), 1, True), ((), 1000, False), ((replace(D, worker=None),), 1, False), ((replace(D, draining=True),), 1, False)],
+)
+def test_readiness_survives_only_a_brief_gap_in_the_directory(between, seconds, survives):
+    fleet = Fleet(P, D)
+    fleet.announce(*between)
+    fleet.announce(P)
+    assert not fleet.usable()
+    fleet.announce(P, D, after=seconds)
+    assert bool(fleet.usable()) is survives
+
+
+def test_a_draining_node_gets_no_requests_or_probes():
+    fleet = Fleet(P, D, node("d2"))
+    fleet.registry.records["d@1"].load = 1
+    fleet.announce(P, replace(D, draining=True), node("d2"))
+    assert (set(fleet.usable()), fleet.probe(), fleet.registry.get_load("d@1")) == ({"p-d2"}, 0, 1)
+
+
+def test_startup_waits_for_every_node_but_not_forever():
+    loading = replace(node("d2"), worker=None)
+    fleet = Fleet(P, D, loading)
+    fleet.announce(P, D, node("d2"))
+    assert fleet.health() == (False, False)
+    fleet.probe(failing={"d2"})
+    assert fleet.health() == (True, False)
+    fleet = Fleet(P, D, loading)
+    fleet.announce(P, D, loading, after=59)
+    assert fleet.health() == (False, False)
+    fleet.announce(P, D, loading, after=1)
+    assert fleet.health() == (True, True)
+    fleet.announce(P, D, node("d2"))
+    assert fleet.health() == (True, False)
+    fleet.registry.instance_failed("p@1", ERROR, 60)
+    assert fleet.health() == (False, False)
+
+
+def test_unprobed_instances_go_first_and_a_hung_one_cannot_take_every_slot():
+    assert len({name for pair in Fleet(*many(9), probe=False).registry.take_due(0, 6) for name in pair.key}) == 12
+    decodes = many(8)[8:]
+    fleet = Fleet(P, *decodes, probe=False)
+    assert len(fleet.registry.take_due(0, 4)) == 3
+    fleet.announce(P, node("p2"), *decodes)
+    assert [pair.prefill.label for pair in fleet.registry.take_due(0, 4)] == ["p2"]
+
+
+@pytest.mark.parametrize(("other", "difference"), [(node("d", revision="s"), "revision: r"), (node("d", heads=4), "heads: 1")])
+def test_incompatible_instances_are_reported_and_not_paired(other, difference):
+    registry = Fleet(P, other).registry
+    [entry] = registry.incompatible()
+    assert all(part in str(entry.error) for part in (difference, "p@1", "d@1"))
+    assert not registry.statuses()
+
+
+def test_models_are_remembered_for_a_restart():
+    fleet = Fleet(P, node("d", context=32))
+    fleet.announce(after=500)
+    fleet.announce(after=60)
+    assert fleet.backend.find_worker("m").context == 32
+    assert fleet.registry.max_tokens("m")
+    fleet.announce(after=100)
+    assert fleet.registry.max_tokens("m") is None
+    with pytest.raises(NoWorkersError):
+        fleet.backend.find_worker("m")
+
+
+@given(st.integers())
+def test_only_probed_instances_serve_after_any_history(seed):
+    rng, fleet, pending, proven = random.Random(seed), Fleet(), [], set()
+    world = [*many(6), node("b"), node("b", 2), node("p0", 2), node("dx", revision="other"), replace(node("d0"), worker=None)]
+    for _ in range(40):
+        action, now = rng.randrange(5), fleet.clock.now()
+        if action == 0:
+            fleet.announce(*rng.sample(world, rng.randrange(len(world) + 1)), after=rng.choice((1, 100)))
+        elif action == 1:
+            fleet.registry.instance_failed(str(rng.choice(world).address), ERROR, now)
+        elif action == 2 and fleet.usable():
+            fleet.registry.pair_failed(rng.choice(list(fleet.usable().values())), ERROR, now)
+        elif pending := pending + fleet.registry.take_due(now, 3):
+            pair, result = pending.pop(rng.randrange(len(pending))), rng.choice((REPORT, REPORT, ERROR))
+            fleet.registry.record_probe(pair, result, now)
+            proven.update(pair.key if result is REPORT else ())
+        fleet.registry.check_invariants()
+        assert all(proven.issuperset(pair.key) for pair in fleet.usable().values())
+
+
+@given(st.data())
+def test_the_policy_matches_a_search_over_all_pairs(data):
+    shapes = data.draw(st.lists(st.tuples(st.sampled_from("pdb"), st.integers(1, 4), st.sampled_from((8, 16))), max_size=7))
+    fleet = Fleet(
+        *(node(f"{role}{number}", blocks=blocks, block_tokens=size) for number, (role, blocks, size) in enumerate(shapes))
+    )
+    for pair in fleet.usable().values():
+        if data.draw(st.booleans()):
+            fleet.registry.pair_failed(pair, ERROR, 0)
+    records, tokens = fleet.registry.records, data.draw(st.integers(1, 64))
+    for record in records.values():
+        record.load = data.draw(st.integers(0, 3))
+    hits = {name: data.draw(st.sampled_from([0, 0.25, 0.5, 1])) for name in records}
+    fitting = [pair.key for pair in fleet.usable().values() if tokens <= pair.max_tokens]
+    failed = {key for key in fitting if data.draw(st.booleans())}
+    counted = {name: hit if hit >= 0.3 else 0 for name, hit in hits.items()}
+    costs = {(p, d): (records[p].load + records[d].load - counted[p], -counted[d]) for p, d in set(fitting) - failed or fitting}
+    chosen = choose_pair(fleet.registry, Demand("m", tokens, hits), Failures(failed), 0)
+    assert (chosen and costs[chosen.key]) == min(costs.values(), default=None)
+
+
+async def test_equally_loaded_instances_take_turns():
+    fleet, used = Fleet(*many(3), node("d3", block_tokens=8)), []
+    for _ in range(12):
+        for record in await fleet.cluster.acquire(Demand("m"), Failures(), 1):
+            record.load -= 1
+            used.append(record.instance.label)
+    assert (used[::2], used[1::2]) == (["p0", "p1", "p2"] * 4, ["d0", "d1", "d2", "d3"] * 3)
+
+
+def test_the_cooldown_of_a_standalone_instance_doubles_and_resets():
+    registry, now = Registry(), 0
+    registry.set_instances([Instance(name, ROLES[name], standalone=True) for name in "pd"], now)
+    for pair in registry.take_due(now, 1):
+        registry.record_probe(pair, None, now)
+    for pause, seconds in [(0, each) for each in (0.25, 0.5, 1, 2, 4, 8, 8)] + [(60, 0.25)]:
+        now += pause
+        for name, delay in product("pd", (0, seconds / 2)):
+            registry.instance_failed(name, ERROR, now + delay)
+        assert label(choose_pair(registry, Demand("m"), Failures(), now + 0.99 * seconds)) == "d-d"
+        assert registry.is_ready()
+        now += seconds
+        assert label(choose_pair(registry, Demand("m"), Failures(), now)) == "p-d"
+
+
+def test_routing_history_is_scoped_approximate_and_bounded():
+    history, prompt = RoutingHistory(max_prefixes=100), random.Random(0).randbytes(100_000)
+    history.record(hash_prefixes("tenant", prompt), ("p",))
+    assert 0.44 <= history.match(hash_prefixes("tenant", prompt[:50_000] + bytes(50_000)))["p"] <= 0.5
+    assert not history.match(hash_prefixes("other", prompt))
+    for scope in range(2):
+        history.record(hash_prefixes(scope, prompt), ("q",))
+    assert not history.match(hash_prefixes("tenant", prompt))

@@ -1,0 +1,33 @@
+"""What a prefill server is asked for."""
+
+from __future__ import annotations
+
+import json
+
+from kvferry.router.backends.vllm.bodies import for_prefill
+
+
+def test_a_prefill_server_gets_what_may_change_the_prompt_and_not_what_costs_time_for_the_answer() -> None:
+    prompt = {
+        "model": "m",
+        "messages": [{"role": "user", "content": "hi"}],
+        "tools": [{"type": "function", "function": {"name": "f"}}],
+        "tool_choice": "auto",
+        "response_format": {"type": "json_object"},
+        "chat_template_kwargs": {"enable_thinking": False},
+        "truncate_prompt_tokens": 9,
+        "cache_salt": "s",
+    }
+    answer = {
+        "structured_outputs": {"regex": "a+"},
+        "logprobs": True,
+        "top_logprobs": 20,
+        "logprob_token_ids": [1],
+        "prompt_logprobs": 5,
+        "min_tokens": 3,
+        "stream_options": {"include_usage": True},
+    }
+    own = {"max_tokens", "max_completion_tokens", "stream", "kv_transfer_params"}
+    asked = json.loads(for_prefill({**prompt, **answer, "stream": True, "max_tokens": 50}))
+    assert {name: value for name, value in asked.items() if name not in own} == prompt
+    assert (asked["max_tokens"], asked["stream"]) == (1, False)
