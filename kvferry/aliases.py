@@ -76,6 +76,10 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.router.tokenizer": "kvferry.router.backends.reference.tokenizer",
     "kvferry.router.watch": "kvferry.router.admin.watch",
     # kvferry.transfer
+    "kvferry.transfer.grant_steps": "kvferry.transfer.grant_states",
+    "kvferry.transfer.shares": "kvferry.transfer.fair_queue",
+    "kvferry.transfer.transports.mended_link": "kvferry.transfer.transports.reconnecting_link",
+    "kvferry.transfer.turns": "kvferry.transfer.scheduler",
     "kvferry.transfer.native.twin": "kvferry.transfer.native.fallback",
     "kvferry.transfer.native.twin.served": "kvferry.transfer.native.fallback.target_link",
     "kvferry.transfer.native.twin.served_shm": "kvferry.transfer.native.fallback.target_shm",
@@ -171,6 +175,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "kvferry.router.replies": {"usage": "kvferry.router.backends.reference.endpoints:usage"},
     # kvferry.transfer
+    "kvferry.transfer.checksummer": {"Told": "kvferry.transfer.checksummer:ChecksumCallback"},
+    "kvferry.transfer.inbound": {"Greeting": "kvferry.transfer.inbound:InboundHandshake"},
+    "kvferry.transfer.shares": {"Shares": "kvferry.transfer.fair_queue:FairQueue"},
+    "kvferry.transfer.transports.mended_link": {"MendedLink": "kvferry.transfer.transports.reconnecting_link:ReconnectingLink"},
+    "kvferry.transfer.turns": {"Turns": "kvferry.transfer.scheduler:TrafficScheduler"},
     "kvferry.transfer.native.twin.frames": {
         "MOST_NOTE_BYTES": "kvferry.transfer.native.fallback.frames:MAX_NOTE_BYTES",
         "MOST_SLICES": "kvferry.transfer.native.fallback.frames:MAX_SLICES",

@@ -15,18 +15,18 @@ from kvferry.transfer.checksums import checksummed
 from kvferry.transfer.plan import Blocks
 from kvferry.transfer.regions import Regions
 
-__all__ = ["Checks", "Checksummer", "Told"]
+__all__ = ["Checks", "ChecksumCallback", "Checksummer"]
 
 log = logging.getLogger(__name__)
 
-Told = Callable[[Sequence[int]], None]
+ChecksumCallback = Callable[[Sequence[int]], None]
 """Callback that receives checksums in the order of the grant's checked blocks."""
 
 
 class Checks(Protocol):
     """Interface for asynchronous checksum computation, used by both the sender and the receiver of a hand-off."""
 
-    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: Told) -> None:
+    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback) -> None:
         """Start computing the checksums that ``grant`` requires.
 
         Args:
@@ -53,7 +53,7 @@ class Checksummer:
         self._region = region
         self._executor = ThreadPoolExecutor(1, "kvferry-checksums")
 
-    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: Told) -> None:
+    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback) -> None:
         def run() -> None:
             try:
                 ranges = checksummed(self._layout, blocks, target, grant)

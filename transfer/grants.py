@@ -32,7 +32,7 @@ from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import Layout
 from kvferry.transfer.checksums import MAX_CHECKSUMS, checked_blocks, differing
 from kvferry.transfer.coverage import Coverage
-from kvferry.transfer.grant_steps import (
+from kvferry.transfer.grant_states import (
     TRANSITIONS,
     CheckPages,
     CloseWindow,

@@ -48,7 +48,7 @@ from kvferry.transfer.verbs.served import ServedRail
 from kvferry.transfer.wire import MAX_REGIONS, Hello, Identity, RailInfo, Refuse, Welcome, encode
 from kvferry.types import Path, Verify
 
-__all__ = ["Greeting", "Peer", "Peers"]
+__all__ = ["InboundHandshake", "Peer", "Peers"]
 
 log = logging.getLogger(__name__)
 
@@ -201,7 +201,7 @@ class Peers:
             self._endpoint.drop(link)
 
 
-class Greeting:
+class InboundHandshake:
     """Server-side handshake for one accepted socket, which this object owns.
 
     Call :meth:`run` on a dedicated thread and :meth:`stop` from any other. ``verify`` determines whether the peer must support

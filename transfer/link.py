@@ -26,15 +26,15 @@ from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.logs import shown
-from kvferry.transfer.checksummer import Told
+from kvferry.transfer.checksummer import ChecksumCallback
 from kvferry.transfer.checksums import MAX_CHECKSUMS
 from kvferry.transfer.connect import placed
 from kvferry.transfer.credit import Credit
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans
+from kvferry.transfer.scheduler import TrafficScheduler, frame_bytes
 from kvferry.transfer.session import Session, SessionState
 from kvferry.transfer.transport import Batch, Completion, Op, Scope, TrafficClass, TransportLink, error_of
-from kvferry.transfer.turns import Turns, frame_bytes
 from kvferry.transfer.wire import Checksums, Fail, encode
 from kvferry.types import NodeAddress, Path
 
@@ -52,7 +52,7 @@ _IDLE_POLL_SECONDS = 5.0
 _RETRY_SECONDS = 0.02
 _FATAL_STATUSES = (Status.PEER_LOST, Status.MALFORMED)
 
-StartChecksums = Callable[[Told], None]
+StartChecksums = Callable[[ChecksumCallback], None]
 """Starts computing the checksums that a hand-off's ticket requires, and passes them to the given callback."""
 
 
@@ -180,7 +180,7 @@ class Link:
         self._fallback_reason = missed
         self._lock = threading.Condition()
         self._handoffs: dict[Handoff, None] = {}  # ordered set, oldest first
-        self._scheduler: Turns[Handoff] = Turns(weights)
+        self._scheduler: TrafficScheduler[Handoff] = TrafficScheduler(weights)
         self._control_messages: deque[bytes] = deque()
         self._deferred: Batch | None = None  # waits for space in the transport's queue
         self._in_flight: dict[int, tuple[Handoff, int]] = {}
@@ -314,7 +314,7 @@ class Link:
             if self._error is not None or (unless_used and self._handoffs):
                 return
             self._error = error
-            self._scheduler = Turns()
+            self._scheduler = TrafficScheduler()
             self._control_messages.clear()
             self._lock.notify_all()
         self.carrier.end()  # Must precede the end of any hand-off, whose source blocks may then be reused.

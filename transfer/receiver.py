@@ -27,7 +27,7 @@ from kvferry.layout import Layout
 from kvferry.logs import shown
 from kvferry.node import Port, Refusal
 from kvferry.refusals import Refusals
-from kvferry.transfer.inbound import Greeting, Peers
+from kvferry.transfer.inbound import InboundHandshake, Peers
 from kvferry.transfer.native.status import Event, EventKind, Status
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.sockets import parse_host_port
@@ -114,7 +114,7 @@ class Receiver:
         self._count_refusal = refusals.at(Port.DATA)
         self._counted = dict.fromkeys(_REFUSAL_REASONS, 0)
         self._lock = threading.Lock()
-        self._handshakes: dict[Greeting, threading.Thread] = {}
+        self._handshakes: dict[InboundHandshake, threading.Thread] = {}
         self._ending: set[int] = set()  # links being dropped, whose control messages are ignored
         self._closed = threading.Event()
         self._dropped = threading.Event()
@@ -194,7 +194,7 @@ class Receiver:
             self._closed.wait(_ACCEPT_RETRY_SECONDS)
             return
         sock.setblocking(True)
-        handshake = Greeting(sock, self._identity, self._regions, self._peers, self._count_refusal, self._verify)
+        handshake = InboundHandshake(sock, self._identity, self._regions, self._peers, self._count_refusal, self._verify)
         with self._lock:
             if len(self._handshakes) + len(self._peers) >= _MAX_CONNECTIONS:
                 log.warning("connection rejected %s", shown(why=f"the limit of {_MAX_CONNECTIONS} connections was reached"))
@@ -211,7 +211,7 @@ class Receiver:
             with self._lock:
                 del self._handshakes[handshake]
 
-    def _run_handshake(self, handshake: Greeting) -> None:
+    def _run_handshake(self, handshake: InboundHandshake) -> None:
         try:
             handshake.run()
         finally:

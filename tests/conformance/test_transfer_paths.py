@@ -47,7 +47,7 @@ from kvferry.transfer.link import Handoff
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.regions import Bytes
 from kvferry.transfer.session import FRAME_BYTES, MAX_WAITING_FRAMES
-from kvferry.transfer.transports.mended_link import RESUME_SECONDS
+from kvferry.transfer.transports.reconnecting_link import RESUME_SECONDS
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.transfer.verbs.device import IPAddress, Port

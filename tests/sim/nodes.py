@@ -60,8 +60,8 @@ from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.cluster import Cluster
 from kvferry.router.main import DirectoryService
 from kvferry.transfer import engine as engine_module
-from kvferry.transfer import native, turns
-from kvferry.transfer.checksummer import Told
+from kvferry.transfer import native, scheduler
+from kvferry.transfer.checksummer import ChecksumCallback
 from kvferry.transfer.checksums import checksummed
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.link import Link
@@ -119,7 +119,7 @@ class _Checks:
         self._layout = layout
         self._memory = memory
 
-    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: Told) -> None:
+    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback) -> None:
         def compute() -> None:
             told(native.checksums(self._memory, *checksummed(self._layout, blocks, target, grant)))
 
@@ -350,7 +350,7 @@ def seams(control: ControlNet, hosts: dict[str, Host], chance: Random) -> Iterat
             (demand, "_ENOUGH", 1),  # and few
             (idle, "IDLE_SECONDS", 1.0),  # so that copies find something to take the place of
             (engine_module, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_ON_WAY),
-            (turns, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_OF_LINK),
+            (scheduler, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_OF_LINK),
         ):
             stack.enter_context(mock.patch.object(target, name, replacement))
         stack.enter_context(mock.patch("secrets.token_hex", lambda size: f"{chance.getrandbits(8 * size):0{2 * size}x}"))

@@ -20,7 +20,7 @@ from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.layout import HND, DType, Layout
 from kvferry.transfer import native
-from kvferry.transfer.checksummer import Told
+from kvferry.transfer.checksummer import ChecksumCallback
 from kvferry.transfer.checksums import checksummed
 from kvferry.transfer.credit import Credit
 from kvferry.transfer.grants import (
@@ -79,7 +79,7 @@ class World:
         handoff.finish()
         return handoff, grant
 
-    def _sum(self, ours: list[int], grant: Grant, told: Told) -> None:
+    def _sum(self, ours: list[int], grant: Grant, told: ChecksumCallback) -> None:
         """As a thread would: told at the next step."""
         found = native.checksums(self.ours, *checksummed(OURS, np.array(ours), THEIRS, grant))
         self._telling.append(partial(told, found))

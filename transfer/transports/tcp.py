@@ -11,8 +11,8 @@ from kvferry.handoff import DataEndpoint
 from kvferry.transfer.connect import dial, greet, reached
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.sockets import close_all
-from kvferry.transfer.transports.mended_link import MendedLink
 from kvferry.transfer.transports.native_link import NativeTransport
+from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
 from kvferry.transfer.wire import Hello, Identity
 from kvferry.types import NodeAddress, Path
 
@@ -51,7 +51,7 @@ class TcpTransport(NativeTransport):
         self._options = options
         self._clock = clock
 
-    def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> MendedLink:
+    def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> ReconnectingLink:
         token = secrets.token_hex(8)
         native_link = self._regions.endpoint.connect_tcp()
         sources = self._options.sources or ("",)
@@ -66,7 +66,7 @@ class TcpTransport(NativeTransport):
                 resolved[source] = reached(endpoint, sock)
                 native_link.add_stream(sock.fileno())
 
-        link = MendedLink(native_link, target, Path.TCP, connect_stream, self._clock)
+        link = ReconnectingLink(native_link, target, Path.TCP, connect_stream, self._clock)
         link.connect(self._options.streams, seconds)
         self._links.add(link)
         return link

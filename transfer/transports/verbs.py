@@ -33,8 +33,8 @@ from kvferry.transfer.native.verbs import VerbsLink, connect_verbs, try_pair
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.sockets import close_all
 from kvferry.transfer.transport import Completion
-from kvferry.transfer.transports.mended_link import MendedLink
 from kvferry.transfer.transports.native_link import NativeTransport
+from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
 from kvferry.transfer.verbs.adapters import Way, Ways
 from kvferry.transfer.verbs.connection import Queue, sending_queue
 from kvferry.transfer.verbs.device import Gid, Port
@@ -109,7 +109,7 @@ class RdmaTransport(NativeTransport):
         return link
 
 
-class RdmaLink(MendedLink):
+class RdmaLink(ReconnectingLink):
     """An outgoing RDMA link. It owns its rails' queue pairs and closes each once the native link has released it.
 
     A failed rail reconnects on the best available port. A port whose backoff has ended gets a new rail, in addition to those
@@ -161,7 +161,7 @@ class RdmaLink(MendedLink):
     def poll(self, seconds: float) -> list[Completion]:
         done = super().poll(seconds)
         if self._is_port_back():
-            self._mend()
+            self._start_reconnect()
         return done
 
     def broke(self) -> int:
@@ -184,13 +184,13 @@ class RdmaLink(MendedLink):
         super().end()
         self.broke()
 
-    def _is_made_later(self, error: PeerUnavailableError) -> bool:
+    def _defer_stream(self, error: PeerUnavailableError) -> bool:
         if not self.left() or not unreached(error):
             return False
         log.warning(
             "RDMA link starts with fewer rails than requested %s", shown(peer=self._target, rails=self.left(), error=error)
         )
-        self._mend()
+        self._start_reconnect()
         return True
 
     def _is_port_back(self) -> bool:

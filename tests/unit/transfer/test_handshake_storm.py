@@ -18,7 +18,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.transports.fake import FakeLink, FakePeer, FakeTransport
-from kvferry.transfer.transports.mended_link import redial_pause
+from kvferry.transfer.transports.reconnecting_link import redial_pause
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
 
 NODES = [NodeAddress(NodeId(f"node-{number}"), Incarnation("0" * 16)) for number in range(12)]

@@ -12,7 +12,7 @@ import pytest
 from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, OverloadedError, PeerUnavailableError
 from kvferry.transfer import native
-from kvferry.transfer.transports.mended_link import MendedLink, redial_pause
+from kvferry.transfer.transports.reconnecting_link import ReconnectingLink, redial_pause
 from kvferry.transfer.transports.tcp import MAX_STREAMS, TcpOptions
 from kvferry.types import Incarnation, NodeAddress, NodeId, Path
 
@@ -66,9 +66,9 @@ class Device:
             raise PeerUnavailableError("RDMA does not lead to the peer") from self._refusal
         self.link.streams += 1
 
-    def connect(self, streams: int) -> MendedLink:
+    def connect(self, streams: int) -> ReconnectingLink:
         peer = NodeAddress(NodeId("peer"), Incarnation("0" * 16))
-        made = MendedLink(cast("native.Link", self.link), peer, Path.RDMA, self.join, ManualClock())
+        made = ReconnectingLink(cast("native.Link", self.link), peer, Path.RDMA, self.join, ManualClock())
         made.connect(streams, 1.0)
         return made
 
@@ -114,7 +114,7 @@ def test_a_first_stream_that_fails_takes_another_way_as_often_as_there_is_one(fa
         assert stream == native.streams
         native.streams += 1
 
-    link = MendedLink(native, NodeAddress(NodeId("n"), Incarnation("1")), Path.TCP, join, ManualClock())
+    link = ReconnectingLink(native, NodeAddress(NodeId("n"), Incarnation("1")), Path.TCP, join, ManualClock())
     if failures > spare:
         with pytest.raises(PeerUnavailableError, match="no way"):
             link.connect(2, 1.0, spare)

@@ -20,7 +20,7 @@ from kvferry.transfer.transport import Completion
 from kvferry.transfer.transports.native_link import NativeLink, slowness
 from kvferry.types import NodeAddress, Path
 
-__all__ = ["RESUME_SECONDS", "MendedLink", "redial_pause"]
+__all__ = ["RESUME_SECONDS", "ReconnectingLink", "redial_pause"]
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ _INITIAL_BACKOFF_SECONDS = 0.02
 _MAX_BACKOFF_SECONDS = 5.0
 
 
-class MendedLink(NativeLink):
+class ReconnectingLink(NativeLink):
     """A native link that reconnects failed streams on a single background thread.
 
     ``join(stream, seconds)`` must connect one more stream or raise. Subclasses can override :meth:`left`, :meth:`broke` and
@@ -103,7 +103,7 @@ class MendedLink(NativeLink):
                     if spare and unreached(error) and self._clock.now() < deadline - seconds / 2:
                         log.warning("retrying stream on another route %s", shown(peer=self._target, error=error))
                         spare -= 1
-                    elif self._accept_fewer_streams(error) or self._is_made_later(error):
+                    elif self._accept_fewer_streams(error) or self._defer_stream(error):
                         return
                     else:
                         raise
@@ -131,7 +131,7 @@ class MendedLink(NativeLink):
                 self._resend_queue.extend(data for _, data in self._recent_notes)
                 self._recent_notes.clear()
             log.warning("streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
-            self._mend()
+            self._start_reconnect()
         for _ in range(min(len(self._resend_queue), _MAX_RESENDS_PER_POLL)):
             if not self.note(self._resend_queue[0]):
                 break
@@ -142,7 +142,7 @@ class MendedLink(NativeLink):
         self._stopped.set()
         super().end()
 
-    def _mend(self) -> None:
+    def _start_reconnect(self) -> None:
         """Start the reconnect thread unless it is already running."""
         with self._lock:
             if self._redialing:
@@ -190,7 +190,7 @@ class MendedLink(NativeLink):
         log.warning("link has fewer streams than configured %s", shown(peer=self._target, streams=num_streams, error=error))
         return True
 
-    def _is_made_later(self, error: PeerUnavailableError) -> bool:
+    def _defer_stream(self, error: PeerUnavailableError) -> bool:
         """Return whether the link may start without the failed stream. An override that returns True must retry it later."""
         return False
 

@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 from kvferry.keys import Namespace
 
-__all__ = ["Shares"]
+__all__ = ["FairQueue"]
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class _Queue(Generic[T]):
     waiting: deque[T] = field(default_factory=deque)
 
 
-class Shares(Generic[T]):
+class FairQueue(Generic[T]):
     """Weighted fair queue of senders, whose frames are at most ``frame_bytes`` long. The default namespace weight is 1.
 
     A continuously backlogged namespace lags its fair share by at most one frame, or two if the set of backlogged namespaces

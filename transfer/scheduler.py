@@ -16,11 +16,11 @@ from types import MappingProxyType
 from typing import Generic, TypeVar
 
 from kvferry.keys import Namespace
+from kvferry.transfer.fair_queue import FairQueue
 from kvferry.transfer.session import BACKGROUND_FRAME_BYTES, FRAME_BYTES
-from kvferry.transfer.shares import Shares
 from kvferry.transfer.transport import TrafficClass
 
-__all__ = ["Turns", "frame_bytes"]
+__all__ = ["TrafficScheduler", "frame_bytes"]
 
 T = TypeVar("T")
 
@@ -40,14 +40,16 @@ def frame_bytes(traffic: TrafficClass) -> int:
     return BACKGROUND_FRAME_BYTES if traffic is TrafficClass.BACKGROUND else FRAME_BYTES
 
 
-class Turns(Generic[T]):
+class TrafficScheduler(Generic[T]):
     """Traffic-class scheduler that queues senders and accounts for in-flight frames.
 
     ``weights`` sets the relative bandwidth of namespaces. Unlisted namespaces have weight 1.
     """
 
     def __init__(self, weights: Mapping[Namespace, float] = MappingProxyType({})) -> None:
-        self._queues: dict[TrafficClass, Shares[T]] = {traffic: Shares(weights, frame_bytes(traffic)) for traffic in TrafficClass}
+        self._queues: dict[TrafficClass, FairQueue[T]] = {
+            traffic: FairQueue(weights, frame_bytes(traffic)) for traffic in TrafficClass
+        }
         self._bytes: Counter[TrafficClass] = Counter()
         self._frames: Counter[TrafficClass] = Counter()
         self._num_sent = 0

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from kvferry.keys import NO_NAMESPACE
+from kvferry.transfer.scheduler import TrafficScheduler, frame_bytes
 from kvferry.transfer.transport import TrafficClass
-from kvferry.transfer.turns import Turns, frame_bytes
 
 HANDOFF, STORE, BACKGROUND = TrafficClass
 
@@ -24,7 +24,7 @@ HANDOFF, STORE, BACKGROUND = TrafficClass
     ],
 )
 def test_the_more_urgent_go_first_and_nobody_is_starved(waiting: tuple[TrafficClass, ...], frames: tuple[int, int, int]) -> None:
-    turns, sent = Turns[TrafficClass](), Counter[TrafficClass]()
+    turns, sent = TrafficScheduler[TrafficClass](), Counter[TrafficClass]()
     for who in waiting:
         turns.wait(who, NO_NAMESPACE, who)
     for _ in range(640):
@@ -48,7 +48,7 @@ def test_beside_what_keeps_the_link_busy_there_is_one_frame_of_each_lower_class(
             order.append(traffic)
         return order
 
-    turns = Turns[TrafficClass]()
+    turns = TrafficScheduler[TrafficClass]()
     turns.wait(STORE, NO_NAMESPACE, STORE)
     turns.wait(BACKGROUND, NO_NAMESPACE, BACKGROUND)
     assert send_all() == [STORE] * 4 + [BACKGROUND]

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvferry.keys import Namespace
-from kvferry.transfer.shares import Shares
+from kvferry.transfer.fair_queue import FairQueue
 
 MOST = 1 << 20
 NAMES = [Namespace(letter) for letter in "abcdefgh"]
@@ -23,7 +23,7 @@ class Senders:
     """Namespaces with frames of known sizes; and how many bytes of each went."""
 
     def __init__(self, weights: dict[Namespace, float]) -> None:
-        self.shares: Shares[Namespace] = Shares(weights, MOST)
+        self.shares: FairQueue[Namespace] = FairQueue(weights, MOST)
         self.frames: dict[Namespace, deque[int]] = defaultdict(deque)
         self.sent: Counter[Namespace] = Counter()
 
@@ -120,7 +120,7 @@ def test_ever_new_namespaces_starve_nobody() -> None:
 
 
 def test_who_leaves_sends_nothing_and_delays_nobody() -> None:
-    shares: Shares[str] = Shares({A: 10}, MOST)
+    shares: FairQueue[str] = FairQueue({A: 10}, MOST)
     shares.leave(A, "nobody")
     for name, who in ((A, "a1"), (A, "a2"), (B, "b1")):
         shares.wait(name, who)
