@@ -10,6 +10,9 @@ import sys
 
 import pytest
 
+from kvferry.cli import main
+from tests.e2e.cluster_process import wait_until
+
 COMMAND = [sys.executable, "-m", "kvferry.cli", "bench", "directory", "--json"]
 
 
@@ -63,8 +66,15 @@ def test_redis_password_is_not_printed(tmp_path_factory):
     command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", "", "--requirepass", "hunter2"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
         try:
+            wait_until(socket.exists, 30, "Redis listens")
             done = run("--blocks=512", "--nodes=1", f"--against=unix://:hunter2@{socket}?socket_timeout=60")
         finally:
             server.kill()
     assert done.returncode == 0, done.stderr
     assert "hunter2" not in done.stdout + done.stderr
+
+
+@pytest.mark.timeout(45)
+def test_unreachable_redis_fails_without_the_startup_wait(tmp_path, capsys):
+    assert main(["bench", "directory", f"--against=unix://{tmp_path}/absent"]) == 1
+    assert "absent" in capsys.readouterr().err

@@ -23,6 +23,7 @@ from kvferry.types import Path
         ("eviction", "--blocks=1k", "blocks", (1024,)),
         ("directory", "--blocks=1e6", "blocks", 1_000_000),
         ("directory", "--against=gRPC, redis://Host", "against", ("grpc", "redis://Host")),
+        ("directory", "--against=redis+sentinel://:p,w@a:1,b:2/m,grpc", "against", ("redis+sentinel://:p,w@a:1,b:2/m", "grpc")),
         ("reuse", "--tokens=128, 2K", "tokens", (128, 2048)),
         ("vllm", "--vary=50%", "vary", 0.5),
         ("vllm", "--warm-cache", "known", True),

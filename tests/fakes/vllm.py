@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 from aiohttp import web
 
-from kvferry.cli import cluster
 from kvferry.control import Empty
+from kvferry.launch import cluster
 from kvferry.proto.codec import api, rpc
 from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.integration.daemons import ROOT

@@ -188,7 +188,7 @@ async def _open_backend(against: str) -> AsyncIterator[_Backend]:
         directory = GrpcDirectory(target, _CALL_SECONDS) if against == "grpc" else open_directory(target)
         process = _spawn(command) if command else None
         try:
-            await _wait_until_ready(directory)
+            await _wait_until_ready(directory, _START_SECONDS if command else 0)
             yield _Backend(directory, process.pid if process is not None and against == "grpc" else None, target)
         finally:
             await directory.close()
@@ -201,8 +201,8 @@ def _spawn(command: list[str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
-async def _wait_until_ready(directory: Directory) -> None:
-    deadline = time.monotonic() + _START_SECONDS
+async def _wait_until_ready(directory: Directory, seconds: float) -> None:
+    deadline = time.monotonic() + seconds
     while True:
         try:
             await directory.nodes()

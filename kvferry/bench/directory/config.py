@@ -20,14 +20,20 @@ BACKENDS = ("embedded", "grpc", "redis")
 _workload = partial(option, group="workload")
 
 
-def _parse_backend(text: str) -> str:
-    """Parse a backend name or a Redis URL, which the Redis client validates later."""
-    if "://" in text:
-        return text
-    try:
-        return parse_choice(text, BACKENDS)
-    except ValueError as error:
-        raise ValueError(f"{error}, or a redis:// URL") from None
+def _parse_backends(text: str) -> tuple[str, ...]:
+    """Parse a list of backend names and Redis URLs.
+
+    A URL may contain commas, in its host list or password, so it extends to the next backend name or URL.
+    """
+    backends: list[str] = []
+    for item in name_list(text):
+        try:
+            backends.append(item if "://" in item else parse_choice(item, BACKENDS))
+        except ValueError as error:
+            if not backends or backends[-1] in BACKENDS:
+                raise ValueError(f"{error}, or a redis:// URL") from None
+            backends[-1] += f",{item}"
+    return tuple(backends)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -38,7 +44,7 @@ class BenchDirectoryConfig(Common):
         BACKENDS,
         "Backends to measure. embedded: in this process. grpc: in a temporary router. redis: in a temporary redis-server. "
         "A redis:// URL selects an existing server, which must have no other users.",
-        list_of(_parse_backend),
+        _parse_backends,
         group="comparison",
         metavar="BACKEND",
     )
