@@ -7,10 +7,7 @@ from functools import partial
 
 from kvferry.config import Common
 from kvferry.options import option
-from kvferry.values import (
-    list_of,
-    parse_choice,
-)
+from kvferry.values import name_list, parse_choice
 
 __all__ = ["BACKENDS", "BenchDirectoryConfig"]
 

@@ -8,9 +8,7 @@ from pathlib import Path
 
 from kvferry.config import Common
 from kvferry.options import option
-from kvferry.values import (
-    parse_size,
-)
+from kvferry.values import parse_size
 
 __all__ = ["BenchDiskConfig"]
 

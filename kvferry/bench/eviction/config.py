@@ -8,10 +8,7 @@ from pathlib import Path
 
 from kvferry.config import Common
 from kvferry.options import option
-from kvferry.values import (
-    parse_duration,
-    size_list,
-)
+from kvferry.values import parse_duration, size_list
 
 __all__ = ["BenchEvictionConfig"]
 

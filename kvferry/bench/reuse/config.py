@@ -7,11 +7,7 @@ from functools import partial
 
 from kvferry.config import UpConfig
 from kvferry.options import option
-from kvferry.values import (
-    list_of,
-    parse_count,
-    parse_port,
-)
+from kvferry.values import list_of, parse_count, parse_port
 
 __all__ = ["BenchReuseConfig"]
 

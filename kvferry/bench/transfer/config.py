@@ -11,12 +11,7 @@ from pathlib import Path
 from kvferry.config import Common
 from kvferry.options import option, some_of
 from kvferry.types import Path as DataPath
-from kvferry.values import (
-    name_list,
-    parse_duration,
-    parse_size,
-    size_list,
-)
+from kvferry.values import name_list, parse_duration, parse_size, size_list
 
 __all__ = ["BenchConfig", "BenchPattern", "BenchPeer"]
 

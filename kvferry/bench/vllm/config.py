@@ -9,9 +9,7 @@ from functools import partial
 
 from kvferry.config import UpConfig
 from kvferry.options import option, some_of
-from kvferry.values import (
-    parse_number,
-)
+from kvferry.values import parse_number
 
 __all__ = ["BenchVllmConfig", "VllmSetup"]
 
