@@ -470,7 +470,7 @@ class RouterConfig(Common):
     share_prompts: SharePrompts = _routing(
         SharePrompts.NEVER,
         "Split long prefills between the prefill and decode instances. idle: split when the decode instance has no requests in "
-        "flight. never: disable splitting. Requires --prefill.",
+        "flight. never: disable splitting. Applies to vLLM only.",
         aliases=("--split-prefill",),
     )
     stall_timeout: float = _routing(
@@ -482,8 +482,6 @@ class RouterConfig(Common):
     )
 
     def warnings(self) -> Iterator[str]:
-        if not self.prefill:
-            yield from self._ignored("without --prefill", "share_prompts", "stall_timeout")
         if "://" in self.directory:
             yield from self._ignored("with a Redis directory", "directory_listen")
         elif self.prefill:

@@ -20,14 +20,8 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import views
 from kvferry.router.admin.watch import Watch
 from kvferry.router.api.errors import handle_errors, json_response
-from kvferry.router.api.exchange import Admission, Endpoint
-from kvferry.router.backends.base import Backend
-from kvferry.router.backends.reference import endpoints as reference_endpoints
-from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.backends.reference.tokenizer import Tokenizers
-from kvferry.router.backends.vllm import endpoints as vllm_endpoints
-from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.client import open_session
+from kvferry.router.api.exchange import Admission
+from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.cluster import Cluster
 
 __all__ = ["Router"]
@@ -59,7 +53,7 @@ class Router:
         clock, metrics = SystemClock(), Metrics()
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
         self.cluster = Cluster(directory, channels, clock, metrics)
-        self.backend, endpoints = _create_backend(config, self.cluster)
+        self.backend = CombinedBackend(self.cluster, config)
         self._admission = Admission(config, self.cluster)
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
         self._stop_seconds = config.stop_seconds
@@ -67,7 +61,7 @@ class Router:
         self.application = web.Application(middlewares=[handle_errors])
         self.application.add_routes(
             [
-                *(web.post(endpoint.path, partial(self._admission.serve, endpoint)) for endpoint in endpoints),
+                *(web.post(endpoint.path, partial(self._admission.serve, endpoint)) for endpoint in self.backend.endpoints),
                 web.get("/v1/models", self._get_models),
                 web.get("/v1/models/{name:.*}", self._get_models),
                 web.get("/health", self._get_health),
@@ -144,15 +138,6 @@ class Router:
         statuses = await self._watch.answers()
         body = views.state(self.cluster.registry, statuses, len(self._admission.running), self.cluster.directory_error)
         return json_response(body, headers={"cache-control": "no-store"})
-
-
-def _create_backend(config: RouterConfig, cluster: Cluster) -> tuple[Backend, list[Endpoint]]:
-    if config.prefill:
-        vllm = VllmBackend(cluster, config, open_session())
-        return vllm, vllm_endpoints.create(vllm)
-    tokenizers = Tokenizers()
-    reference = ReferenceBackend(cluster, config.placement, tokenizers)
-    return reference, reference_endpoints.create(reference, tokenizers)
 
 
 async def _get_page(name: str, content_type: str, _: web.Request) -> web.Response:

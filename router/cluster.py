@@ -77,10 +77,9 @@ class Cluster:
         self.num_decode_instances = sum(instance.role.decodes for instance in instances)
         for node in registry.nodes():
             if before.pop(node.address.node, None) != node:
-                role = node.worker.role.value if node.worker else "no worker"
-                log.info(
-                    "%s", shown(node=node.address, state=node.state.value, role=role, model=node.worker and node.worker.model)
-                )
+                worker = node.engine.worker if node.engine else node.worker
+                role = worker.role.value if worker else "no worker"
+                log.info("%s", shown(node=node.address, state=node.state.value, role=role, model=worker and worker.model))
         for node in before.values():
             log.info("node left: %s", shown(node=node.address))
         self._notify()
@@ -101,7 +100,8 @@ class Cluster:
                     hint="Shorten the prompt, or start daemons with a larger --pool-bytes.",
                     field="prompt",
                 )
-            if max_tokens is None or self.clock.now() >= deadline:
+            may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes
+            if not may_return or self.clock.now() >= deadline:
                 raise self._explain_unavailable(demand, failures)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(deadline - self.clock.now(), 0.001)):
@@ -150,6 +150,8 @@ class Cluster:
         hint = "See /ready for the state of each instance, and retry."
         if last := next(reversed(failures.decodes.values()), None):
             return NoWorkersError("no decode instance is available", where=last.where, why=last.why, hint=hint)
+        if not demand.num_tokens:
+            return NoWorkersError("no decode instance is registered", where=Where(stage=Stage.ADMISSION), hint=hint)
         statuses = [status for status in self.registry.statuses() if status.pair.model == demand.model]
         why = (
             "the workers with enough capacity are unavailable" if statuses else "no compatible prefill/decode pair is registered"

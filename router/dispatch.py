@@ -232,7 +232,7 @@ class Run(Generic[T]):
         if part is None or self._has_left_stalled or self.first_token_at is not None:
             return
         excluded = {name, *self._failures.decodes}
-        others = self._cluster.registry.find_standalone(self._demand.model)
+        others = self._cluster.registry.find_standalone(self._demand.model, self._demand.engine)
         if any(record.is_ready and record.instance.name not in excluded for record in others):
             self._has_left_stalled = True
             self._handle(steps.Failed(part, self._locate(error, part)))

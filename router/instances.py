@@ -11,7 +11,9 @@ from kvferry.layout import FieldDifference, Layout, differences, render_differen
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.types import Role
 
-__all__ = ["ANY_MODEL", "Instance", "KvFormat", "Pair"]
+__all__ = ["ANY_MODEL", "REFERENCE", "VLLM", "Instance", "KvFormat", "Pair"]
+
+REFERENCE, VLLM = "reference", "vllm"
 
 ANY_MODEL = ""
 """The model name of an instance whose models are unknown. Such an instance is a candidate for every request."""
@@ -24,6 +26,7 @@ class KvFormat:
     fingerprint: Fingerprint | None = None
     layout: Layout | None = None
     settings: tuple[tuple[str, str], ...] = ()
+    engine: str = REFERENCE
 
     def find_mismatch(self, other: KvFormat, what: str = "") -> KvferryError | None:
         """Return an error that starts with ``what`` and lists the differences, or None if a hand-off can work."""
@@ -70,7 +73,7 @@ class Instance:
 
     @property
     def worker(self) -> WorkerInfo:
-        """The announced worker. Only valid for instances that come from the directory."""
+        """The announced worker. Only valid for reference workers."""
         assert self.node is not None and self.node.worker is not None  # noqa: S101, PT018
         return self.node.worker
 

@@ -75,7 +75,7 @@ def run(config: RouterConfig) -> int:
         die_with_parent()
     if bool(config.prefill) != bool(config.decode):
         given, missing = ("--prefill", "--decode") if config.prefill else ("--decode", "--prefill")
-        raise ConfigError(f"{given} needs {missing}", hint="Pass both flags for vLLM, or neither for reference workers.")
+        raise ConfigError(f"{given} needs {missing}", hint="Pass both flags, or neither if daemons announce the instances.")
     asyncio.run(_serve(config))
     return 0
 

@@ -16,8 +16,8 @@ from itertools import product
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
-from kvferry.node import NodeInfo
-from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.node import NodeInfo, NodeState
+from kvferry.router.instances import ANY_MODEL, REFERENCE, Instance, KvFormat, Pair
 from kvferry.types import NodeId, Role
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]
@@ -106,15 +106,15 @@ class Record:
 
 
 class _Index:
-    """Records grouped by model, side and KV format."""
+    """Records grouped by engine, model, side and KV format."""
 
     def __init__(self) -> None:
-        self.groups: dict[tuple[str, int], dict[KvFormat, dict[str, Record]]] = {}
+        self.groups: dict[tuple[str, str, int], dict[KvFormat, dict[str, Record]]] = {}
 
     def update(self, record: Record, side: int, *, include: bool) -> None:
         instance = record.instance
         for model in instance.models:
-            formats = self.groups.setdefault((model, side), {})
+            formats = self.groups.setdefault((instance.kv_format.engine, model, side), {})
             group = formats.setdefault(instance.kv_format, {})
             if include:
                 group[instance.name] = record
@@ -123,13 +123,13 @@ class _Index:
             if not group:
                 del formats[instance.kv_format]
             if not formats:
-                del self.groups[model, side]
+                del self.groups[instance.kv_format.engine, model, side]
 
-    def find(self, model: str, side: int) -> list[tuple[KvFormat, dict[str, Record]]]:
-        return [item for name in dict.fromkeys((model, ANY_MODEL)) for item in self.groups.get((name, side), {}).items()]
+    def find(self, engine: str, model: str, side: int) -> list[tuple[KvFormat, dict[str, Record]]]:
+        return [item for name in dict.fromkeys((model, ANY_MODEL)) for item in self.groups.get((engine, name, side), {}).items()]
 
     def find_partners(self, instance: Instance, side: int) -> list[Record]:
-        groups = self.find(instance.models[0], 1 - side)
+        groups = self.find(instance.kv_format.engine, instance.models[0], 1 - side)
         return [each for other, group in groups if not instance.kv_format.find_mismatch(other) for each in group.values()]
 
 
@@ -169,7 +169,11 @@ class Registry:
         """
         current = {instance.name: instance for instance in instances}
         for name, record in list(self.records.items()):
-            if current.get(name) is not record.instance and current.get(name) != record.instance:
+            if current.get(name) is record.instance:
+                continue
+            if name in current and record.instance.standalone:
+                self.update_instance(current[name])
+            elif current.get(name) != record.instance:
                 self._unlisted[name] = self.records.pop(name), now
                 self._reindex_with_partners(record)
         announced = {node.address.node for node in self._nodes}
@@ -280,26 +284,33 @@ class Registry:
                 status.error, status.next_probe = error, now
             self._transition(status, _Event.CALL_FAILED)
 
-    def find_ready(self, model: str) -> Iterator[tuple[Iterable[Record], Iterable[Record]]]:
+    def find_ready(self, model: str, engine: str = REFERENCE) -> Iterator[tuple[Iterable[Record], Iterable[Record]]]:
         """Yield the ready prefill and decode instances of a model for each compatible combination of KV formats."""
-        for (ours, prefills), (theirs, decodes) in product(*(self._ready.find(model, side) for side in _SIDES)):
+        for (ours, prefills), (theirs, decodes) in product(*(self._ready.find(engine, model, side) for side in _SIDES)):
             if not ours.find_mismatch(theirs):
                 yield prefills.values(), decodes.values()
 
-    def sample_formats(self, model: str) -> Iterator[Instance]:
+    def sample_formats(self, model: str, engine: str = REFERENCE) -> Iterator[Instance]:
         """Yield one ready instance per KV format, for each side that has more than one instance to choose from."""
-        for groups in (self._ready.find(model, side) for side in _SIDES):
+        for groups in (self._ready.find(engine, model, side) for side in _SIDES):
             if sum(len(group) for _, group in groups) > 1:
                 yield from (next(iter(group.values())).instance for _, group in groups)
 
-    def find_standalone(self, model: str) -> list[Record]:
+    def find_standalone(self, model: str, engine: str) -> list[Record]:
         """Return the standalone decode instances of a model, ready or not. For an unknown model, return all of them."""
-        groups = [group for _, group in self._listed.find(model, _DECODE)] if model and self.serves(model) else [self.records]
-        return [each for group in groups for each in group.values() if each.instance.standalone and each.instance.role.decodes]
+        is_known = (model and self.serves(model, engine)) or self.is_away(model)
+        groups = [group for _, group in self._listed.find(engine, model, _DECODE)] if is_known else [self.records]
+        records = (each for group in groups for each in group.values() if each.instance.kv_format.engine == engine)
+        return [each for each in records if each.instance.standalone and each.instance.role.decodes]
 
-    def serves(self, model: str) -> bool:
+    def is_away(self, model: str) -> bool:
+        """Return whether a standalone decode instance of the model has vanished from the directory and may return."""
+        instances = (record.instance for record, _ in self._unlisted.values())
+        return any(each.standalone and each.role.decodes and model in each.models for each in instances)
+
+    def serves(self, model: str, engine: str) -> bool:
         """Return whether a decode instance lists this exact model name."""
-        return (model, _DECODE) in self._listed.groups
+        return (engine, model, _DECODE) in self._listed.groups
 
     def get_load(self, name: str) -> int:
         """Return this router's requests in flight at an instance, which may be draining."""
@@ -321,8 +332,8 @@ class Registry:
     def incompatible(self) -> list[Incompatible]:
         """Return one example pair for each instance and each KV format of its model that it cannot work with."""
         found: dict[tuple[str, str], Incompatible] = {}
-        for model in [model for model, side in self._listed.groups if side == _DECODE]:
-            for (ours, prefills), (theirs, decodes) in product(*(self._listed.find(model, side) for side in _SIDES)):
+        for engine, model in [(engine, model) for engine, model, side in self._listed.groups if side == _DECODE]:
+            for (ours, prefills), (theirs, decodes) in product(*(self._listed.find(engine, model, side) for side in _SIDES)):
                 if ours.find_mismatch(theirs):
                     for one, other in (*product(prefills, list(decodes)[:1]), *product(list(prefills)[:1], decodes)):
                         what = f"prefill instance {one} and decode instance {other} are incompatible"
@@ -332,17 +343,17 @@ class Registry:
 
     def is_ready(self) -> bool:
         """Return whether start-up is over and some request can be served."""
-        return self._has_started and any(side == _DECODE for _, side in self._ready.groups)
+        return self._has_started and any(side == _DECODE for *_, side in self._ready.groups)
 
     def is_directory_only(self) -> bool:
         """Return whether only KV stores are registered, whose engines are behind another router."""
         return not self.records and {node.worker.role for node in self._nodes if node.worker} == {Role.STORE}
 
     def find_starting_nodes(self) -> list[NodeInfo]:
-        """Return the daemons whose worker has yet to attach. The daemons of standalone instances never announce one."""
-        if any(record.instance.standalone for record in self.records.values()):
+        """Return the daemons whose worker has yet to attach. Those of statically configured instances may never report one."""
+        if any(record.instance.node is None for record in self.records.values()):
             return []
-        return [node for node in self._nodes if node.worker is None and not node.draining]
+        return [node for node in self._nodes if node.state is NodeState.STARTING and not node.sidecar]
 
     def max_tokens(self, model: str) -> float | None:
         """Return the largest capacity among current and recent pairs that completed a hand-off probe, or None if none did."""
@@ -366,7 +377,7 @@ class Registry:
         return status.pair.prefill.name in self.records and status.pair.decode.name in self.records
 
     def _add_probe_pairs(self) -> None:
-        for (_, side), formats in self._listed.groups.items():
+        for (*_, side), formats in self._listed.groups.items():
             for group in formats.values():
                 partners = self._listed.find_partners(next(iter(group.values())).instance, side)
                 num_wanted = min(_NUM_PROBE_PARTNERS, len(partners))

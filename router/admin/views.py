@@ -50,7 +50,7 @@ def state(
     mismatched, paired = ({row[side] for row in body[key] for side in ("prefill", "decode")} for key in ("incompatible", "pairs"))
     unpaired, nodes = mismatched - paired, []
     for answer in sorted(answers, key=_sort_key):
-        name = str(answer.node.address)
+        name = _get_instance_name(answer.node)
         health = "ready" if _is_ready(registry, answer.node) else "incompatible" if name in unpaired else "not ready"
         nodes.append(_node(answer, health, registry.get_load(name)))
     return {"requests_running": requests_running, "nodes": nodes, "handoffs": _handoffs(each.status for each in answers), **body}
@@ -58,15 +58,25 @@ def state(
 
 def count_nodes(registry: Registry, metrics: Metrics) -> None:
     """Set the gauge that counts daemons and statically configured instances by role and readiness."""
-    rows = [(node.worker.role.value if node.worker else "none", _is_ready(registry, node)) for node in registry.nodes()]
+    rows = [
+        (worker.role.value if (worker := _get_worker(node)) else "none", _is_ready(registry, node)) for node in registry.nodes()
+    ]
     rows += [(each.instance.role.value, each.is_ready) for each in registry.records.values() if each.instance.node is None]
     metrics.gauge("nodes").clear()
     for role, is_ready in rows:
         metrics.gauge("nodes").labels(role, "ready" if is_ready else "not_ready").inc()
 
 
+def _get_worker(node: NodeInfo) -> WorkerInfo | None:
+    return node.engine.worker if node.engine else node.worker
+
+
+def _get_instance_name(node: NodeInfo) -> str:
+    return redact(node.engine.url) if node.engine else str(node.address)
+
+
 def _is_ready(registry: Registry, node: NodeInfo) -> bool:
-    record = registry.records.get(str(node.address))
+    record = registry.records.get(_get_instance_name(node))
     return record.is_ready if record else node.worker is not None and node.worker.role is Role.STORE
 
 
@@ -92,6 +102,7 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
 def _instance(record: Record, error: KvferryError | None) -> dict[str, Any]:
     return {
         "name": record.instance.name,
+        "node": record.instance.label if record.instance.node else None,
         "role": record.instance.role.value,
         "models": [model for model in record.instance.models if model],
         "state": "ready" if record.is_ready else "not ready",
@@ -102,7 +113,7 @@ def _instance(record: Record, error: KvferryError | None) -> dict[str, Any]:
 
 def _sort_key(answer: Answer) -> tuple[int, str]:
     """Order nodes in the direction of the KV flow, prefill first."""
-    role = answer.node.worker.role if answer.node.worker else None
+    role = worker.role if (worker := _get_worker(answer.node)) else None
     return ((Role.PREFILL, Role.BOTH, Role.DECODE, Role.STORE, None).index(role), answer.node.address.node)
 
 
@@ -110,11 +121,12 @@ def _node(answer: Answer, health: str, load: int) -> dict[str, Any]:
     node = answer.node
     status = answer.status if isinstance(answer.status, NodeStatus) else None
     # A newly attached worker appears in the daemon's status before it appears in the directory.
-    worker = (status.info.worker if status else None) or node.worker
+    worker = (status.info.worker if status else None) or _get_worker(node)
     return {
         "node": node.address.node,
         "incarnation": node.address.incarnation,
         "control": node.control,
+        "sidecar": node.sidecar or node.address.node,
         "state": _state(answer, worker, health),
         "error": None if status else _text(answer.status),
         "requests": load,

@@ -28,8 +28,6 @@ class Backend(Protocol):
     def resolve_model(self, name: str) -> str:
         """Return the ID under which ``/v1/models`` lists the model that a client calls ``name``."""
 
-    async def close(self) -> None: ...
-
 
 class Request(Protocol):
     """A client request in a backend's own representation."""

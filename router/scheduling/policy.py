@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 
 from kvferry.errors import KvferryError
-from kvferry.router.instances import Pair
+from kvferry.router.instances import REFERENCE, Pair
 from kvferry.router.registry import Record, Registry
 
 __all__ = ["Demand", "Failures", "choose_pair"]
@@ -35,6 +35,7 @@ class Demand:
     hit_ratios: Mapping[str, float] = field(default_factory=dict)
     hit_weight: float = 1.0
     aggregated: bool = False
+    engine: str = REFERENCE
 
 
 @dataclass(slots=True)
@@ -60,7 +61,9 @@ def choose_pair(registry: Registry, demand: Demand, failures: Failures, now: flo
             if pair := _find_cheapest(registry, demand, hits, failures, avoided, now):
                 return pair
     # An unhealthy instance may have recovered since its last check, so it is better than none.
-    ranked = _rank(registry.find_standalone(demand.model), demand.num_tokens, hits, demand.hit_weight, failures.decodes, now)
+    ranked = _rank(
+        registry.find_standalone(demand.model, demand.engine), demand.num_tokens, hits, demand.hit_weight, failures.decodes, now
+    )
     best = min((record for *_, record in ranked), key=lambda record: not record.is_ready, default=None)
     return Pair(best.instance, best.instance) if best else None
 
@@ -74,7 +77,7 @@ def _find_cheapest(
     now: float,
 ) -> Pair | None:
     best, best_cost = None, (float("inf"), 0.0, 0, 0)
-    for prefills, decodes in registry.find_ready(demand.model):
+    for prefills, decodes in registry.find_ready(demand.model, demand.engine):
         ranked = _rank(decodes, demand.num_tokens, hits, 0, failures.decodes, now)
         for prefill_cost, _, turn, prefill in _rank(
             prefills, demand.num_tokens - 1, hits, demand.hit_weight, failures.prefills, now

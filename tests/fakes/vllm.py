@@ -58,6 +58,7 @@ class FakeVllm:
     api_key: str = ""
     block_size: int = 32
     loses: bool = False
+    events_endpoint: str = ""
     token_seconds: float = 0.0
     asked: list[Asked] = field(default_factory=list)
     fetched: int = 0
@@ -75,6 +76,10 @@ class FakeVllm:
             return web.json_response({"error": "Unauthorized"}, status=401)
         if request.path == "/metrics":
             return web.Response(text=format_metrics(self.steps, self.block_size, self.fetched, self.lost))
+        if request.path == "/kv_event_sources":
+            return web.json_response({"0": {"endpoint": self.events_endpoint}} if self.events_endpoint else {})
+        if request.path == "/tokenize" and "prompt" in (body := await request.json()):
+            return web.json_response({"tokens": list(body["prompt"].encode())})
         if request.method == "GET":
             return web.json_response({"object": "list", "data": [{"id": name} for name in self.models]}, status=self.status)
         self.running += 1

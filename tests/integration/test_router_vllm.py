@@ -503,7 +503,8 @@ async def test_differing_block_sizes_are_reported_and_waste_no_prefill():
         assert not router.prefill[0].asked
 
 
-async def test_a_pair_whose_handoffs_all_fail_is_degraded_until_it_is_retried():
+async def test_a_pair_whose_handoffs_all_fail_is_degraded_until_it_is_retried(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.backend._SUSPENSION_SECONDS", (30.0,))
     async with vllm_cluster([{}], [{"loses": True}]) as router:
         for _ in range(8):
             await router.ask()

@@ -99,7 +99,7 @@ class ReferenceBackend:
 
     def find_worker(self, model: str) -> WorkerInfo:
         """Return the model's worker with the smallest context. Raises UnknownModelError, or NoWorkersError if there are none."""
-        workers = self._list_workers()
+        workers = self.list_workers()
         if not workers:
             raise NoWorkersError("no worker has been announced yet", where=Where(stage=Stage.ADMISSION), hint="See /ready.")
         matches = [each for each in workers if each.model == model] or [
@@ -115,13 +115,11 @@ class ReferenceBackend:
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
         common = {"object": "model", "created": 0, "owned_by": "kvferry"}
-        cards = [{"id": worker.model, **common, "max_model_len": worker.context} for worker in self._list_workers()]
+        cards = [{"id": worker.model, **common, "max_model_len": worker.context} for worker in self.list_workers()]
         return 200, {"object": "list", "data": cards}
 
-    async def close(self) -> None:
-        """Do nothing, because the cluster owns the gRPC channels."""
-
-    def _list_workers(self) -> list[WorkerInfo]:
+    def list_workers(self) -> list[WorkerInfo]:
+        """Return one worker for each current or recent model."""
         return [worker for _, (worker, end) in sorted(self._models.items()) if end > self.cluster.clock.now()]
 
     async def _load_tokenizer(self, worker: WorkerInfo) -> None:

@@ -18,9 +18,11 @@ from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.client import Client, filter_headers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.prediction import Ahead
+from kvferry.router.backends.vllm.prefixes import refine_hits
 from kvferry.router.cluster import Cluster
-from kvferry.router.instances import ANY_MODEL, Instance, Pair
+from kvferry.router.instances import ANY_MODEL, VLLM, Instance, Pair
 from kvferry.router.scheduling.history import RoutingHistory
+from kvferry.router.scheduling.index import Index
 from kvferry.types import RequestId, Role
 
 __all__ = ["VllmBackend"]
@@ -28,14 +30,15 @@ __all__ = ["VllmBackend"]
 log = logging.getLogger(__name__)
 
 _CALL_SECONDS = 2.0
-# How long a pair whose hand-offs all failed stays out of service before requests try it again.
-_DEGRADED_SECONDS = 30.0
+# A pair whose hand-offs all fail is suspended for these times in turn. They are short because a weight update has this effect.
+_SUSPENSION_SECONDS = (3.0, 7.0, 12.0)
+_RETENTION_SECONDS = 120.0
 # Minimum time between model listings that a request triggers, if its model is unknown and if it is known.
 _UNKNOWN_REFRESH_SECONDS, _KNOWN_REFRESH_SECONDS = 1.0, 10.0
 
 
 class VllmBackend:
-    """The backend for the instances that ``--prefill`` and ``--decode`` name. It takes ownership of ``session``."""
+    """The backend for the instances that sidecars announce or ``--prefill`` and ``--decode`` name. It owns ``session``."""
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: aiohttp.ClientSession) -> None:
         self.cluster = cluster
@@ -43,18 +46,61 @@ class VllmBackend:
         self.predictor = Ahead()
         self.history = RoutingHistory() if config.placement is Placement.PREFIX else None
         self.monitors: dict[str, Monitor] = {}
-        for url in (*config.decode, *config.prefill):
-            role = Role.PREFILL if url not in config.decode else Role.BOTH if url in config.prefill else Role.DECODE
-            client = Client(session, url)
-            self.monitors[client.name] = Monitor(client, role, cluster, config.stall_timeout)
+        self._names: dict[str, str] = {}  # By URL.
+        self._static: dict[str, Role] = {}
+        self._absent_since: dict[str, float] = {}
+        self._drained: set[str] = set()
+        self._index = Index(cluster.directory, cluster.clock)
+        self._exact: dict[str, Monitor] = {}  # Prefill instances that have a KV store or publish KV events.
+        self._stall_seconds = config.stall_timeout
         self._session = session
         self._degraded: dict[tuple[str, str], tuple[float, KvferryError]] = {}
         self._refreshed_at = -math.inf
         self._refresh: asyncio.Future[None] | None = None
+        for url in (*config.decode, *config.prefill):
+            role = Role.PREFILL if url not in config.decode else Role.BOTH if url in config.prefill else Role.DECODE
+            self._static[self._ensure_monitor(url, role).client.name] = role
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
-        """Return the configured instances. Daemons do not announce the URL of their engine."""
-        return [monitor.instance for monitor in self.monitors.values()]
+        """Return the configured and the announced instances, except those that were drained.
+
+        An instance stays while its sidecar is listed without an engine, as happens briefly during a weight update.
+        """
+        sidecars = {node.address.node: node for node in nodes}
+        stores = {
+            node.sidecar: node
+            for node in nodes
+            if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
+        }
+        for node in sorted((each for each in nodes if each.engine), key=lambda each: not each.draining):
+            if (engine := node.engine) and engine.kind == VLLM:
+                monitor = self._ensure_monitor(engine.url, engine.worker.role)
+                monitor.apply_announcement(node, engine.worker, self._static.get(monitor.client.name, engine.worker.role))
+                self._drained.discard(monitor.client.name)
+        instances, now = [], self.cluster.clock.now()
+        for name, monitor in list(self.monitors.items()):
+            known = monitor.instance.node
+            sidecar = sidecars.get(known.address.node) if known else None
+            monitor.store = stores.get(monitor.instance.label)
+            if sidecar and sidecar.draining:
+                self._drained.add(name)
+            if name not in self._drained and (name in self._static or (sidecar and (not sidecar.engine or sidecar == known))):
+                self._absent_since.pop(name, None)
+                instances.append(monitor.instance)
+            elif name not in self._static and now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS:
+                self._forget(name)
+        return instances
+
+    async def refine_hits(self, hits: dict[str, float], model: str, body: Mapping[str, Any], headers: Mapping[str, str]) -> None:
+        """Replace estimated hit ratios with exact ones, if any are available and there is a choice of prefill instances."""
+        if not self._exact:
+            return
+        ready = {
+            each.instance.name: each.load for prefills, _ in self.cluster.registry.find_ready(model, VLLM) for each in prefills
+        }
+        monitors = [self._exact[name] for name in sorted(ready, key=ready.__getitem__) if name in self._exact]
+        if monitors and len(ready) > 1:
+            await refine_hits(hits, monitors, None if self.cluster.directory_error else self._index, body, headers)
 
     async def probe(self, pair: Pair) -> None:
         """Check one instance's health, or whether a degraded pair may be tried again."""
@@ -65,19 +111,22 @@ class VllmBackend:
             self._degraded.pop(pair.key, None)
             return
         monitor = self.monitors[pair.decode.name]
-        await monitor.check()
-        for source in monitor.take_failing_sources():
+        await monitor.check(follows_events=self.history is not None)
+        self._exact.pop(pair.decode.name, None)
+        if self.history is not None and monitor.instance.role.prefills and (monitor.store or monitor.mirror):
+            self._exact[pair.decode.name] = monitor
+        for source in filter(self.monitors.__contains__, monitor.take_failing_sources()):
             failing = Pair(self.monitors[source].instance, monitor.instance)
             hint = "The decode instance's log names the cause."
             error = PeerUnavailableError("all recent hand-offs failed", where=Where(Stage.HANDOFF, str(failing)), hint=hint)
-            self._degraded[failing.key] = self.cluster.clock.now() + _DEGRADED_SECONDS, error
+            self._degraded[failing.key] = self.cluster.clock.now() + _SUSPENSION_SECONDS[: monitor.num_suspensions][-1], error
             self.cluster.report_failure(failing, error)
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
         """Merge the decode instances' lists, asking one instance per distinct set of models so that vLLM checks the API key."""
         groups: dict[object, list[Monitor]] = {}
         for record in sorted(self.cluster.registry.records.values(), key=lambda record: not record.is_ready):
-            if (instance := record.instance).role.decodes:
+            if (instance := record.instance).role.decodes and instance.name in self.monitors:
                 key = instance.name if ANY_MODEL in instance.models else instance.models
                 groups.setdefault(key, []).append(self.monitors[instance.name])
         results = await asyncio.gather(*(_list_first(group, filter_headers(headers)) for group in groups.values()))
@@ -89,13 +138,14 @@ class VllmBackend:
 
     def resolve_model(self, name: str) -> str:
         """Return ``name``, or the first decode instance's base model if the request names none."""
-        return name or next((model for each in self.monitors.values() for model in each.instance.models if model), ANY_MODEL)
+        decodes = () if name else self.cluster.registry.find_standalone(ANY_MODEL, VLLM)
+        return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
 
     async def refresh_models(self, model: str, headers: Mapping[str, str]) -> None:
         """List the models of key-protected instances with a request's credentials. Waits if ``model`` is unknown."""
         if "authorization" not in headers:
             return
-        now, is_known = self.cluster.clock.now(), self.cluster.registry.serves(model)
+        now, is_known = self.cluster.clock.now(), self.cluster.registry.serves(model, VLLM)
         if self._refresh is None or now - self._refreshed_at >= (
             _KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS
         ):
@@ -110,7 +160,25 @@ class VllmBackend:
             _ = self.cluster.spawn(_decline(name, address))
 
     async def close(self) -> None:
+        for monitor in self.monitors.values():
+            monitor.close()
         await self._session.close()
+
+    def _ensure_monitor(self, url: str, role: Role) -> Monitor:
+        if url not in self._names:
+            client = Client(self._session, url)
+            self._names[url] = client.name
+            self.monitors[client.name] = Monitor(client, role, self.cluster, self._stall_seconds)
+        return self.monitors[self._names[url]]
+
+    def _forget(self, name: str) -> None:
+        self.monitors.pop(name).close()
+        self.predictor.failed(name)
+        self._names = {url: each for url, each in self._names.items() if each != name}
+        self._degraded = {key: value for key, value in self._degraded.items() if name not in key}
+        self._drained.discard(name)
+        self._exact.pop(name, None)
+        del self._absent_since[name]
 
     async def _list_protected(self, key: str) -> None:
         await asyncio.gather(

@@ -90,7 +90,7 @@ def params_in(answer: bytes) -> dict[str, Any] | None:
         params = from_json(answer)["kv_transfer_params"]
     except (ValueError, KeyError, TypeError):
         return None
-    return params if isinstance(params, dict) else None
+    return params if isinstance(params, dict) and params.get("do_remote_prefill") is not False else None
 
 
 def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:

@@ -14,13 +14,16 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
+from urllib.parse import urlsplit
 
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import PeerUnavailableError, Where
+from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.vllm.client import Client
+from kvferry.router.backends.vllm.kv_events import CacheMirror
 from kvferry.router.cluster import Cluster
-from kvferry.router.instances import ANY_MODEL, Instance, KvFormat
+from kvferry.router.instances import ANY_MODEL, VLLM, Instance, KvFormat
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -40,13 +43,20 @@ class Monitor:
     """The router's knowledge of one instance.
 
     Attributes:
+        store: The KV store of its first rank.
+        mirror: Its prefix cache, if it publishes KV events.
+        num_suspensions: How often its pairs were suspended since its last successful hand-off.
         requires_key: The instance lists its models only to authenticated clients.
         progressed_at: When a check last saw the engine make progress.
     """
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         self.client = client
-        self.instance = Instance(client.name, role, standalone=True)
+        self.instance = Instance(client.name, role, kv_format=KvFormat(engine=VLLM), standalone=True)
+        self.adapters: list[str] = []
+        self.store: NodeInfo | None = None
+        self.mirror: CacheMirror | None = None
+        self.num_suspensions = 0
         self.requires_key = False
         self.progressed_at = -math.inf
         self._cluster = cluster
@@ -57,6 +67,18 @@ class Monitor:
         self._num_received, self._num_lost, self._num_lost_before = math.nan, 0.0, 0.0
         self._sources: dict[str, None] = {}  # The prefill instances used since the last successful hand-off.
 
+    def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
+        """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
+        if node != self.instance.node:
+            kv_format = replace(self.instance.kv_format, fingerprint=worker.fingerprint, layout=replace(worker.layout, blocks=0))
+            models = (worker.model,) if ANY_MODEL in self.instance.models else self.instance.models
+            self._update(node=node, role=role, kv_format=kv_format, models=models)
+
+    def close(self) -> None:
+        if self.mirror is not None:
+            self.mirror.close()
+            self.mirror = None
+
     def note_request(self, source: str | None = None) -> None:
         """Record that a request is being sent, whose KV comes from the prefill instance ``source``."""
         self._pending_since = min(self._pending_since, self._cluster.clock.now())
@@ -65,12 +87,13 @@ class Monitor:
 
     def take_failing_sources(self) -> list[str]:
         """Return the prefill instances involved if all recent hand-offs to this instance failed, and start counting again."""
-        if self._num_lost - self._num_lost_before < _MAX_CONSECUTIVE_LOSSES:
+        if self._num_lost - self._num_lost_before < (1 if self.num_suspensions else _MAX_CONSECUTIVE_LOSSES):
             return []
         sources, self._sources, self._num_lost_before = list(self._sources), {}, self._num_lost
+        self.num_suspensions += bool(sources)
         return sources
 
-    async def check(self) -> None:
+    async def check(self, *, follows_events: bool) -> None:
         """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
         where, now = Where(peer=self.client.name), self._cluster.clock.now
         next_scrape, self._next_scrape = self._next_scrape, -math.inf  # After a failure it may restart with other settings.
@@ -78,6 +101,9 @@ class Monitor:
             async with asyncio.timeout(_CHECK_SECONDS):
                 await self.client.fetch("/health")
                 self.requires_key = (await self.list_models({}))[0] in (401, 403)
+                if next_scrape == -math.inf and follows_events and self.instance.role.prefills:
+                    with contextlib.suppress(PeerUnavailableError):
+                        self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
                 if self._pending_since < math.inf or now() >= next_scrape:
                     self._read_metrics((await self.client.fetch("/metrics"))[1])
                     next_scrape = now() + _IDLE_SCRAPE_SECONDS
@@ -104,6 +130,7 @@ class Monitor:
             body = dict(from_json(raw))
             if status == 200:
                 self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
+                self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
         except (ValueError, KeyError, TypeError):
             return 502 if status == 200 else status, {}
         return status, body
@@ -112,16 +139,29 @@ class Monitor:
         self.instance = replace(self.instance, **changes)
         self._cluster.registry.update_instance(self.instance)
 
+    def _subscribe(self, sources: bytes) -> None:
+        """Follow the instance's KV events if it has one TCP publisher. Its host is used, because vLLM reports a wildcard."""
+        try:
+            [source] = from_json(sources).values()
+            host, port = urlsplit(self.client.name).hostname or "", urlsplit(source["endpoint"]).port
+        except (ValueError, AttributeError, LookupError, TypeError):
+            host, port = "", None
+        endpoint = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+        if self.mirror is None or self.mirror.endpoint != endpoint:
+            self.close()
+            self.mirror = CacheMirror(endpoint) if port else None
+
     def _read_metrics(self, text: bytes) -> None:
         if (progress := _PROGRESS.findall(text)) != self._progress:
             self._progress = progress
             self._note_progress()
         handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
-        self._update(kv_format=KvFormat(settings=(("block_size", block_size[1].decode()),) if handoffs and block_size else ()))
+        settings = (("block_size", block_size[1].decode()),) if handoffs and block_size else ()
+        self._update(kv_format=replace(self.instance.kv_format, settings=settings))
         received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
         if received != self._num_received or lost < self._num_lost:
-            self._sources, self._num_lost_before = {}, lost
+            self._sources, self._num_lost_before, self.num_suspensions = {}, lost, 0
         self._num_received, self._num_lost = received, lost
 
     def _note_progress(self) -> None:

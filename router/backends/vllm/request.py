@@ -19,7 +19,7 @@ from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.client import EngineCrashedError, filter_headers
 from kvferry.router.backends.vllm.prediction import is_at
 from kvferry.router.dispatch import Run
-from kvferry.router.instances import Pair
+from kvferry.router.instances import VLLM, Pair
 from kvferry.router.lifecycle import Rules
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.policy import Demand
@@ -74,12 +74,17 @@ class VllmRequest:
     async def prepare(self) -> Demand:
         await self._backend.refresh_models(self._model, self.call.headers)
         hits = self._backend.history.match(self._prefixes) if self._backend.history else {}
-        return Demand(self._model, hit_ratios=hits, hit_weight=_HIT_WEIGHT, aggregated=self._unsplittable is not None)
+        if self._unsplittable is None and self.call.path in COMPLETION_PATHS:
+            await self._backend.refine_hits(hits, self._model, self.call.body, self.call.headers)
+        return Demand(
+            self._model, hit_ratios=hits, hit_weight=_HIT_WEIGHT, aggregated=self._unsplittable is not None, engine=VLLM
+        )
 
     def start(self, pair: Pair) -> _Attempt:
         if self._backend.history:
             self._backend.history.record(self._prefixes, pair.key)
-        self.aggregation_reason = self._unsplittable or ("no_prefill_server" if pair.is_aggregated else None)
+        reason = "same_instance" if pair.decode.role.prefills else "no_prefill_server"
+        self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
         return _Attempt(self, self._backend, pair)
 
 
@@ -88,6 +93,7 @@ class _Attempt:
         self._request, self._call, self._run = request, request.call, request.run
         self._backend = backend
         self._prefill, self._decode = pair.key
+        self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
         self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
         self._is_prefilling = self._is_decoding = False
@@ -120,7 +126,7 @@ class _Attempt:
 
     async def decode(self) -> None:
         request, rest, self._is_decoding = self._request, b"", True
-        self._backend.monitors[self._decode].note_request(self._prefill if self._params else None)
+        self._monitors[self._decode].note_request(self._prefill if self._params else None)
         body = self._call.form or bodies.for_decode(self._call.body, self._params)
         async with self._report_crash(Part.DECODE), self._open(self._decode, body) as response:
             request.status, request.headers = response.status, filter_headers(response.headers)
@@ -142,7 +148,7 @@ class _Attempt:
     def progressed_at(self) -> float:
         """A non-streaming response has no output until it is complete, so the engine's progress counts instead."""
         is_silent = self._is_decoding and not self._call.body.get("stream")
-        return self._backend.monitors[self._decode].progressed_at if is_silent else -math.inf
+        return self._monitors[self._decode].progressed_at if is_silent else -math.inf
 
     def _plan_concurrent_dispatch(self) -> tuple[dict[str, Any] | None, float]:
         """Return the predicted transfer parameters and the delay of the decode request, or None to wait for prefill.
@@ -159,7 +165,7 @@ class _Attempt:
     async def _send_prefill(self, predicted: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         predictor, now = self._backend.predictor, self._backend.cluster.clock.now
-        self._backend.monitors[self._prefill].note_request()
+        self._monitors[self._prefill].note_request()
         started = now()
         try:
             async with self._open(self._prefill, bodies.for_prefill(self._call.body, predicted)) as response:
@@ -184,7 +190,7 @@ class _Attempt:
 
     @contextlib.asynccontextmanager
     async def _open(self, name: str, body: bytes) -> AsyncIterator[aiohttp.ClientResponse]:
-        async with self._backend.monitors[name].client.open(self._call.path, self._call.headers, body) as response:
+        async with self._monitors[name].client.open(self._call.path, self._call.headers, body) as response:
             if response.status >= 400:
                 request, refusal = self._request, await response.read()
                 if self._run.first_token_at is None:

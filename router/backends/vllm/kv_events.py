@@ -1,0 +1,92 @@
+"""Mirrors a vLLM instance's prefix cache from the KV events that it publishes over ZeroMQ."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+__all__ = ["CacheMirror", "hash_blocks"]
+
+log = logging.getLogger(__name__)
+
+_MAX_SOCKETS = 1 << 14
+
+
+def hash_blocks(parent: Hashable, tokens: Sequence[int], block_size: int) -> list[int]:
+    """Return a hash chain over the full blocks. vLLM's own hashes depend on its configuration and may be randomly seeded."""
+    ends = range(block_size, len(tokens) + 1, block_size)
+    return [parent := hash((parent, *tokens[end - block_size : end])) for end in ends]
+
+
+class CacheMirror:
+    """A subscription to one publisher.
+
+    Attributes:
+        block_size: Tokens per block, or 0 until the first block is stored.
+        is_complete: No event was missed since the cache was last empty, so a block that is absent here is not cached.
+    """
+
+    def __init__(self, endpoint: str) -> None:
+        self.endpoint = endpoint
+        self.block_size = 0
+        self.is_complete = False
+        self._by_engine_hash: dict[Hashable, int] = {}
+        self._cached: set[int] = set()
+        self._task = asyncio.create_task(self._subscribe())
+
+    def count_cached(self, hashes: Sequence[int]) -> int:
+        """Return the number of leading blocks that are cached. vLLM evicts a sequence from its end."""
+        return bisect_left(hashes, True, key=lambda each: each not in self._cached)
+
+    def close(self) -> None:
+        self._task.cancel()
+
+    async def _subscribe(self) -> None:
+        import msgspec  # Most routers never need these two.
+        import zmq.asyncio
+
+        context, expected = zmq.asyncio.Context.instance(), 0
+        context.set(zmq.MAX_SOCKETS, _MAX_SOCKETS)
+        try:
+            with context.socket(zmq.SUB) as socket:
+                socket.linger, socket.ipv6 = 0, "[" in self.endpoint
+                socket.subscribe(b"")
+                socket.connect(self.endpoint)
+                while True:
+                    _, raw_sequence, payload = await socket.recv_multipart()
+                    sequence = int.from_bytes(raw_sequence)
+                    if sequence == 0 or sequence != expected:  # The engine restarted, or evictions may have been missed.
+                        self._clear(is_complete=sequence == 0)
+                    expected = sequence + 1
+                    for event in msgspec.msgpack.decode(payload)[1]:
+                        self._apply(event)
+                    await asyncio.sleep(0)  # Receiving does not yield while there is a backlog.
+        except (zmq.ZMQError, msgspec.DecodeError, ValueError, LookupError, TypeError) as error:
+            log.warning("cannot read the KV events at %s; using routing history instead: %r", self.endpoint, error)
+            self._clear(is_complete=False)
+            self.block_size = 0
+
+    def _clear(self, *, is_complete: bool) -> None:
+        self._by_engine_hash, self._cached, self.is_complete = {}, set(), is_complete
+
+    def _apply(self, event: dict[str, Any]) -> None:
+        if event["type"] == "AllBlocksCleared":
+            self._clear(is_complete=True)
+        elif event.get("medium") not in ("GPU", None) or event.get("group_idx"):
+            return  # vLLM calls its own cache "GPU" on every device. The directory covers KV stores.
+        elif event["type"] == "BlockRemoved":
+            self._cached.difference_update(self._by_engine_hash.pop(each, None) for each in event["block_hashes"])
+        elif event["type"] == "BlockStored":
+            self.block_size, previous = event["block_size"], event["parent_block_hash"]
+            # The extra keys of a prompt's first block are its adapter name and its cache salt.
+            scope = tuple(map(str, (event.get("extra_keys") or [None])[0] or ()))
+            parent = scope if previous is None else self._by_engine_hash.get(previous)
+            hashes = hash_blocks(parent, event["token_ids"], self.block_size)
+            if parent is None or len(hashes) != len(event["block_hashes"]):  # Sliding-window layers skip blocks.
+                self.is_complete = False
+            else:
+                self._by_engine_hash.update(zip(event["block_hashes"], hashes, strict=True))
+                self._cached.update(hashes)

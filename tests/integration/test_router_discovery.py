@@ -1,0 +1,168 @@
+"""vLLM instances that sidecars announce, and exact prefix routing from KV stores and KV events."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+
+import pytest
+
+from kvferry.clock import SystemClock
+from kvferry.keys import block_keys
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.placements import InventoryReport
+from kvferry.node import EngineInfo
+from kvferry.types import Role
+from tests.fakes.cluster import eventually, serving
+from tests.fakes.node import FINGERPRINT, FakeNode
+from tests.fakes.vllm import ANSWER, FakeVllm, VllmCluster, listening, vllm_cluster
+
+PROMPT = "0123456789abcdef" * 16
+
+
+class Fleet(VllmCluster):
+    """A router without flags. The first letter of a node's name selects its role."""
+
+    def __init__(self, cluster, stack, model_dir, hub):
+        super().__init__(cluster.http, [], [], cluster)
+        self.stack, self.model_dir, self.hub = stack, model_dir, hub
+        self.kept, self.servers, self.nodes = {}, {}, {}
+
+    async def start_node(self, name, directory=None):
+        role = {"p": Role.PREFILL, "d": Role.DECODE, "s": Role.STORE, "b": Role.BOTH}[name[0]]
+        node = FakeNode(name, role, self.model_dir, self.hub)
+        await node.start(directory or EmbeddedDirectory(SystemClock()))
+        self.stack.push_async_callback(node.die)
+        self.nodes[name] = node.info
+        return node.info
+
+    async def add(self, *names):
+        for name in names:
+            self.servers[name] = FakeVllm(self.kept)
+            url, info = await self.stack.enter_async_context(listening(self.servers[name])), await self.start_node(name)
+            self.nodes[name] = replace(info, worker=None, engine=EngineInfo("vllm", url, 1, replace(info.worker, model="m")))
+            await self.cluster.directory.announce(self.nodes[name], 600)
+        await self.until(lambda body: {each["node"] for each in body["instances"] if each["state"] == "ready"} >= set(names))
+
+    async def announce(self, name, **changes):
+        info = replace(self.nodes[name], **changes)
+        await self.cluster.directory.announce(info, 600)
+        await eventually(lambda: info in self.cluster.router.cluster.registry.nodes(), "the router has the announcement")
+
+
+async def route(router, count=4, side="prefill", **fields):
+    return {(await router.ask(**fields)).json()["kvferry"][side] for _ in range(count)}
+
+
+@pytest.fixture(autouse=True)
+def _generous_lookups(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
+
+
+@pytest.fixture
+async def fleet(model_dir, hub):
+    async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False) as cluster:
+        yield Fleet(cluster, stack, model_dir, hub)
+
+
+async def test_announced_instances_join_and_drain(fleet):
+    assert (await fleet.ask("responses")).status_code == 503
+    await fleet.add("p", "d1")
+    hold = fleet.servers["d1"].hold = asyncio.Event()
+    running = asyncio.create_task(fleet.ask())
+    await eventually(lambda: fleet.servers["d1"].asked, "the request is decoding")
+    await fleet.add("d2")
+    await fleet.announce("d1", draining=True)
+    nodes = (await fleet.http.get("/admin/state.json")).json()["nodes"]
+    assert [(each["node"], each["state"], each["requests"]) for each in nodes] == [
+        ("p", "ready", 0),
+        ("d1", "draining", 1),
+        ("d2", "ready", 0),
+    ]
+    hold.set()
+    assert (await running).json()["text"] == ANSWER
+    assert await route(fleet, side="decode") == {"d2"}
+    await fleet.announce("d1")
+    await fleet.until(lambda body: body["whole"])
+    assert await route(fleet, side="decode") == {"d1", "d2"}
+    assert fleet.servers["p"].computed == 9
+
+
+async def test_handoffs_pause_only_while_announced_weights_differ(fleet):
+    await fleet.add("p", "d")
+    for name, prefill in (("d", "d"), ("p", "p")):
+        await fleet.announce(name, engine=None)
+        assert (await fleet.ask()).json()["text"] == ANSWER
+        engine = fleet.nodes[name].engine
+        await fleet.announce(
+            name, engine=replace(engine, worker=replace(engine.worker, fingerprint=replace(FINGERPRINT, revision="r2")))
+        )
+        assert await route(fleet) == {prefill}
+        assert ("revision: r1" in str((await fleet.http.get("/ready")).json()["why"])) == (prefill == "d")
+
+
+async def test_requests_wait_out_a_directory_restart(fleet):
+    await fleet.add("p", "d")
+    for info in fleet.nodes.values():
+        await fleet.cluster.directory.withdraw(info.address)
+    await fleet.until(lambda body: not body["instances"])
+    waiting = asyncio.create_task(route(fleet, 1))
+    await fleet.announce("p")
+    await fleet.announce("d")
+    assert await waiting == {"p"}
+
+
+async def test_one_router_serves_both_engines(fleet):
+    await fleet.start_node("b", fleet.cluster.directory)
+    await fleet.cluster.ready()
+    assert (await fleet.ask("responses")).status_code == 404
+    await fleet.add("p", "d")
+    assert [card["id"] for card in (await fleet.http.get("/v1/models")).json()["data"]] == ["tiny", "m"]
+    assert await route(fleet) == {"p"}
+    assert await route(fleet, model="tiny", min_tokens=0) == {"b"}
+    assert (await fleet.ask(model="other")).status_code == 404
+
+
+async def test_a_prompt_goes_to_the_instance_whose_store_has_it(fleet):
+    store = await fleet.start_node("s")
+    await fleet.announce("s", sidecar="p2")
+    await fleet.add("p1", "p2", "d")
+    for salt, prompt in (("a", PROMPT), ("b", PROMPT), ("c", list(PROMPT.encode()))):
+        keys = block_keys(salt, FINGERPRINT, store.worker.layout.block_tokens, PROMPT.encode())
+        await fleet.cluster.directory.report(InventoryReport(store.address, tuple(keys)))
+        assert await route(fleet, prompt=prompt, cache_salt=salt) == {"p2"}
+    assert await route(fleet, prompt=PROMPT, cache_salt="other") == {"p1"}
+    for fields in ({"prompt": [-1] * 8}, {"prompt": [1, "a"]}, {"prompt": []}, {"messages": 5}, {"messages": [{"content": [1]}]}):
+        assert (await fleet.ask(**fields)).status_code == 200, "validation is left to vLLM"
+
+
+async def test_kv_events_override_routing_history():
+    import msgspec
+    import zmq.asyncio
+
+    with zmq.asyncio.Context() as context, context.socket(zmq.XPUB) as publisher:
+        publisher.linger = 0
+        port = publisher.bind_to_random_port("tcp://127.0.0.1")
+        async with vllm_cluster([{}, {"events_endpoint": f"tcp://*:{port}"}]) as router:
+            await publisher.recv()  # The subscription.
+            first, second = (server.url for server in router.prefill)
+            mirror = router.cluster.router.backend.vllm.monitors[second].mirror
+
+            async def publish(sequence, *events, num_cached):
+                await publisher.send_multipart([b"", sequence.to_bytes(8), msgspec.msgpack.encode([0.0, events, 0])])
+                await eventually(lambda: len(mirror._cached) == num_cached, "the events are applied")
+
+            def stored(parent, hashes):
+                tokens = {"token_ids": list(PROMPT[:64].encode()) * len(hashes), "block_size": 64, "medium": "GPU"}
+                salt = {"extra_keys": [["acme"]]} if parent is None else {}
+                return {"type": "BlockStored", "parent_block_hash": parent, "block_hashes": hashes, **tokens, **salt}
+
+            await publish(0, stored(None, [1]), stored(1, [2, 3, 4]), num_cached=4)
+            assert await route(router, prompt=PROMPT, cache_salt="acme") == {second}
+            await publish(1, {"type": "BlockRemoved", "block_hashes": [4, 3, 2], "medium": "GPU"}, num_cached=1)
+            assert await route(router, prompt=PROMPT, cache_salt="acme") == {first}
+            await publish(5, num_cached=0)
+            assert await route(router, prompt=PROMPT, cache_salt="acme") == {first, second}, "after a gap, history counts again"
+            await publisher.send_multipart([b"malformed"])
+            await eventually(lambda: not mirror.block_size, "the subscription has ended")
+            assert (await router.ask()).json()["text"] == ANSWER
