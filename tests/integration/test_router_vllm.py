@@ -486,12 +486,16 @@ async def test_requests_are_routed_by_model_and_adapter(api_key):
             assert (await router.http.post("/v1/audio/transcriptions", files={"model": (None, "other")})).status_code == 200
 
 
-async def test_a_new_adapter_is_routed_without_a_restart():
+async def test_a_new_adapter_is_routed_at_once():
     async with vllm_cluster() as router:
         router.prefill[1].models = router.decode[1].models = ("m", "new")
-        await router.until(lambda body: sum("new" in each["models"] for each in body["instances"]) == 2)
         assert [(await router.ask(model="new")).status_code for _ in range(2)] == [200, 200]
         assert router.decode[1].fetched == 2
+
+
+async def test_a_url_that_is_not_vllm_is_not_ready():
+    async with vllm_cluster([{"status": 404}]) as router:
+        assert "/health returned HTTP 404" in (await router.http.get("/ready")).json()["why"]
 
 
 async def test_differing_block_sizes_are_reported_and_waste_no_prefill():

@@ -55,7 +55,7 @@ class VllmBackend:
         self._stall_seconds = config.stall_timeout
         self._session = session
         self._degraded: dict[tuple[str, str], tuple[float, KvferryError]] = {}
-        self._refreshed_at = -math.inf
+        self._next_refresh = {True: -math.inf, False: -math.inf}  # By whether the requested model is known.
         self._refresh: asyncio.Future[None] | None = None
         for url in (*config.decode, *config.prefill):
             role = Role.PREFILL if url not in config.decode else Role.BOTH if url in config.prefill else Role.DECODE
@@ -142,15 +142,16 @@ class VllmBackend:
         return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
 
     async def refresh_models(self, model: str, headers: Mapping[str, str]) -> None:
-        """List the models of key-protected instances with a request's credentials. Waits if ``model`` is unknown."""
-        if "authorization" not in headers:
-            return
+        """List models with a request's credentials: on key-protected instances, or everywhere if ``model`` is unknown.
+
+        In the second case this waits for the result, so that an adapter can be used as soon as it is loaded.
+        """
         now, is_known = self.cluster.clock.now(), self.cluster.registry.serves(model, VLLM)
-        if self._refresh is None or now - self._refreshed_at >= (
-            _KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS
-        ):
-            self._refreshed_at, self._refresh = now, self.cluster.spawn(self._list_protected(headers["authorization"]))
-        if not is_known:
+        key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
+        if (key or not is_known) and now >= self._next_refresh[is_known]:
+            self._next_refresh[is_known] = now + (_KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS)
+            self._refresh = self.cluster.spawn(self._list_each(key, only_protected=is_known))
+        if not is_known and self._refresh is not None:
             await asyncio.shield(self._refresh)
 
     def release(self, params: Mapping[str, Any]) -> None:
@@ -180,10 +181,10 @@ class VllmBackend:
         self._exact.pop(name, None)
         del self._absent_since[name]
 
-    async def _list_protected(self, key: str) -> None:
-        await asyncio.gather(
-            *(_list_first([each], {"authorization": key}) for each in self.monitors.values() if each.requires_key)
-        )
+    async def _list_each(self, headers: Mapping[str, str], *, only_protected: bool) -> None:
+        records = self.cluster.registry.records
+        ready = [each for name, each in self.monitors.items() if name in records and records[name].is_ready]
+        await asyncio.gather(*(_list_first([each], headers) for each in ready if each.requires_key or not only_protected))
 
 
 async def _list_first(monitors: Sequence[Monitor], headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:

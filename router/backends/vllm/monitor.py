@@ -99,8 +99,10 @@ class Monitor:
         next_scrape, self._next_scrape = self._next_scrape, -math.inf  # After a failure it may restart with other settings.
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
-                await self.client.fetch("/health")
-                self.requires_key = (await self.list_models({}))[0] in (401, 403)
+                (health, _), (listing, _) = await self.client.fetch("/health"), await self.list_models({})
+                self.requires_key = listing in (401, 403)
+                if health >= 300 and listing != 200 and not self.requires_key:  # A proxy may expose only /v1.
+                    raise PeerUnavailableError("the URL is not a vLLM server", where=where, why=f"/health returned HTTP {health}")
                 if next_scrape == -math.inf and follows_events and self.instance.role.prefills:
                     with contextlib.suppress(PeerUnavailableError):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
