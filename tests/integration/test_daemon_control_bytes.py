@@ -85,12 +85,14 @@ async def test_megabytes_of_kv_move_and_kilobytes_of_control(tmp_path: FilePath,
         router = await through_proxy("d-router", daemons[1].info.control)
         ticket = await daemons[1].open_grant("r", TOKENS, target=router)
         source = (await prefill.acquire(OwnerId("s"), BIG.blocks_for(TOKENS))).blocks
-        prefill.fill(source, seed=3)
-        marks = [prefill.tokens(source, TOKENS)[layer, 1, 7].tobytes()[:64] for layer in range(BIG.layers)]
+        # The proxies run on this event loop, so blocking it would time out gRPC's keepalive pings.
+        await asyncio.to_thread(prefill.fill, source, seed=3)
+        sent = await asyncio.to_thread(prefill.tokens, source, TOKENS)
+        marks = [sent[layer, 1, 7].tobytes()[:64] for layer in range(BIG.layers)]
         waiting = asyncio.create_task(decode.await_grant(ticket))
         report = await prefill.push(OwnerId("s"), ticket, prefill.layer_by_layer(TOKENS, chunk=128))
         blocks = await waiting
-        assert np.array_equal(decode.tokens(blocks, TOKENS), prefill.tokens(source, TOKENS))
+        assert np.array_equal(await asyncio.to_thread(decode.tokens, blocks, TOKENS), sent)
         assert (report.bytes, report.path.value) == (KV_BYTES, policy)
         assert KV_BYTES >= 32 << 20
         assert b"tiny" in seen, "the proxies did see the control channels"
