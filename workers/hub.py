@@ -1,6 +1,6 @@
-"""Models by their names on the Hugging Face Hub, in the cache that other programs use too.
+"""Finds and downloads models by name on the Hugging Face Hub, using the standard shared cache.
 
-The library's variables hold here: HF_HOME says where the cache is, HF_ENDPOINT which hub is asked, HF_TOKEN who asks.
+The huggingface_hub environment variables apply, including HF_HOME, HF_ENDPOINT and HF_TOKEN.
 """
 
 from __future__ import annotations
@@ -14,52 +14,53 @@ from kvferry.errors import ModelFilesError
 __all__ = ["WEIGHTS", "cached", "download", "is_name", "name_of"]
 
 WEIGHTS = ("config.json", "*.safetensors", "*.safetensors.index.json")
-"""What other programs have downloaded too that run a model."""
+"""Patterns for the configuration and weight files, which any engine that runs a model has downloaded."""
 
-# What is read of a model: not its weights in other forms, of which some repositories have several.
-_WANTED = ("*.json", "*.jinja", "*.safetensors", "tokenizer.model")
-_UNWANTED = ["*/*", "consolidated*"]
+# Some repositories hold the weights in several formats. Download only the files that kvferry reads.
+_ALLOW_PATTERNS = ("*.json", "*.jinja", "*.safetensors", "tokenizer.model")
+_IGNORE_PATTERNS = ["*/*", "consolidated*"]
 _HUB_SECONDS = 20.0
-_HINT = "Pass a model's directory, or OWNER/NAME as the hub has it"
+_HINT = "Pass a model directory or a Hugging Face Hub name (OWNER/NAME). Private models need HF_TOKEN."
 
 
 def is_name(text: str) -> bool:
-    """Whether it could be a model's name there: OWNER/NAME."""
+    """Return whether ``text`` has the form of a Hub model name, OWNER/NAME."""
     return re.fullmatch(r"[\w-][\w.-]*/[\w-][\w.-]*", text, re.ASCII) is not None
 
 
-def cached(name: str, revision: str | None = None, files: Sequence[str] = _WANTED) -> Path | None:
-    """The directory of a model that was downloaded with these ``files``, perhaps not whole; no network is used."""
+def cached(name: str, revision: str | None = None, files: Sequence[str] = _ALLOW_PATTERNS) -> Path | None:
+    """Return the cached snapshot of a model's ``files``, or None. Uses no network, so the snapshot may be incomplete."""
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import HFValidationError, LocalEntryNotFoundError
 
     try:
         found = snapshot_download(
-            name, revision=revision, local_files_only=True, allow_patterns=list(files), ignore_patterns=_UNWANTED
+            name, revision=revision, local_files_only=True, allow_patterns=list(files), ignore_patterns=_IGNORE_PATTERNS
         )
-    except (LocalEntryNotFoundError, HFValidationError):  # the second: it could be no model's name, but a path
+    except (LocalEntryNotFoundError, HFValidationError):  # HFValidationError means that the name is invalid, such as a path.
         return None
     return Path(found)
 
 
 def download(name: str) -> Path:
-    """Bring what is missing of a model, with a progress bar on standard error; its directory. Raises ModelFilesError."""
+    """Download a model's missing files, with progress on stderr, and return its directory. Raises ModelFilesError on failure."""
     from huggingface_hub import model_info, snapshot_download
     from huggingface_hub.errors import RepositoryNotFoundError
 
     try:
-        model_info(name, timeout=_HUB_SECONDS)  # fails where no hub is in reach; what follows would do with what there is then
-        return Path(snapshot_download(name, allow_patterns=list(_WANTED), ignore_patterns=_UNWANTED))
+        # Fail here if the Hub is unreachable. snapshot_download would fall back to an incomplete cached snapshot.
+        model_info(name, timeout=_HUB_SECONDS)
+        return Path(snapshot_download(name, allow_patterns=list(_ALLOW_PATTERNS), ignore_patterns=_IGNORE_PATTERNS))
     except RepositoryNotFoundError as error:
-        why = "there is neither such a directory nor such a model on the hub, or it is not for everybody"
+        why = "no such directory, and the Hub repository does not exist or is private"
         raise ModelFilesError(f"cannot use the model {name}", why=why, hint=_HINT) from error
-    except Exception as error:  # the edge to a library that meets networks, disks and tokens with any kind of exception
-        said = str(error).strip().partition("\n")[0]
-        why = f"there is no such directory, and the hub does not give it: {type(error).__name__}: {said}"
+    except Exception as error:  # Network, disk and authentication failures have no common exception type.
+        detail = str(error).strip().partition("\n")[0]
+        why = f"no such directory, and the Hub download failed: {type(error).__name__}: {detail}"
         raise ModelFilesError(f"cannot use the model {name}", why=why, hint=_HINT) from error
 
 
 def name_of(path: Path) -> str:
-    """What clients call the model in a directory: its last part, or that of the model's name where the hub's cache has it."""
-    folder = path.parent.parent.name  # of models--OWNER--NAME/snapshots/REVISION
+    """Return the model name that clients use: the directory name, or NAME for a cached Hub snapshot of OWNER/NAME."""
+    folder = path.parent.parent.name  # Hub cache paths end in models--OWNER--NAME/snapshots/REVISION.
     return folder.rpartition("--")[2] if path.parent.name == "snapshots" and folder.startswith("models--") else path.name

@@ -1,7 +1,6 @@
-"""Which model to run: from the name a user gives to a directory, from a directory to a loaded model and its fingerprint.
+"""Resolves a model name to a validated directory and fingerprints its files.
 
-Everything works by plain path, once a model that was named has been downloaded. Torch and transformers, seconds to import, are
-needed by :func:`load_model` alone, so a supervisor can resolve a model without them.
+This module avoids importing torch and transformers, which takes several seconds, so launchers can validate a model quickly.
 """
 
 from __future__ import annotations
@@ -21,68 +20,71 @@ from kvferry.workers import hub
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["config_fingerprint", "fingerprint", "resolve_model", "rope_of", "weight_files"]
+__all__ = ["config_fingerprint", "fingerprint", "read_json", "resolve_model", "rope_of", "weight_files"]
 
-_DIRECTORY_HINT = "Pass a Hugging Face model directory, or a model's name on the hub"
-_WHOLE_HINT = "Copy the model directory again, whole"
+_DIRECTORY_HINT = "Pass a Hugging Face model directory or a Hub name (OWNER/NAME)."
+_COPY_HINT = "Copy or download the complete model directory again."
 
-# Keys of config.json that leave the KV of a prompt as it is. Any key not named here counts as one that changes it.
-_NOT_SEMANTIC = frozenset(
+# Keys of config.json that do not affect KV values. All other keys enter the fingerprint.
+_IGNORED_CONFIG_KEYS = frozenset(
     {"_name_or_path", "bos_token_id", "dtype", "eos_token_id", "pad_token_id", "torch_dtype", "transformers_version", "use_cache"}
 )
-_SAMPLES = 8
+_NUM_SAMPLES = 8
 _SAMPLE_BYTES = 512
 
 
 def resolve_model(name_or_dir: str) -> Path:
-    """The Hugging Face directory that ``--model`` means, checked to be whole; one that is named is downloaded if need be.
+    """Return the validated directory for a ``--model`` value, downloading it from the Hub if necessary.
 
-    Raises ModelFilesError where it is missing, incomplete, or not a causal LM in safetensors.
+    Raises:
+        ModelFilesError: The model is missing, incomplete, or not a causal language model in safetensors format.
     """
     path = Path(name_or_dir).expanduser()
     if not path.exists() and hub.is_name(name_or_dir):
-        return _from_hub(name_or_dir)
-    # Its last part is the model's name for requests, which "." and ".." lack.
-    return _checked(path.resolve() if path.name in ("", "..") else path.absolute(), name_or_dir)
+        return _resolve_hub_name(name_or_dir)
+    # The last path component becomes the served model name, so "." and ".." must be resolved.
+    return _validate_directory(path.resolve() if path.name in ("", "..") else path.absolute(), name_or_dir)
 
 
-def _from_hub(name: str) -> Path:
+def _resolve_hub_name(name: str) -> Path:
     found = hub.cached(name)
     try:
         if found is not None:
-            return _checked(found, name)
-    except ModelFilesError:  # a download that was broken off
+            return _validate_directory(found, name)
+    except ModelFilesError:  # Resume an interrupted download.
         pass
-    return _checked(hub.download(name), name)
+    return _validate_directory(hub.download(name), name)
 
 
-def _checked(path: Path, name_or_dir: str) -> Path:
+def _validate_directory(path: Path, name_or_dir: str) -> Path:
     if not path.is_dir():
-        why = "it is a file" if path.exists() else "no such directory"
+        why = "it is a file, not a directory" if path.exists() else "no such directory"
         raise ModelFilesError(f"cannot use the model {name_or_dir}", why=why, hint=_DIRECTORY_HINT)
     architecture = _architecture(_read_config(path))
     if not architecture.endswith("ForCausalLM"):
         raise ModelFilesError(
-            f"cannot use the model in {path}", why=f"it is a {architecture}", hint="kvferry serves causal language models"
+            f"cannot use the model in {path}",
+            why=f"config.json describes a {architecture}",
+            hint='kvferry serves causal language models: "architectures" must list a *ForCausalLM class.',
         )
     for shard in weight_files(path):
         _check_shard(shard)
     if not (path / "tokenizer.json").is_file():
-        hint = "Routers read no other. transformers can write it: AutoTokenizer.from_pretrained(DIR).save_pretrained(DIR)."
+        hint = "The router needs this file. Create it with AutoTokenizer.from_pretrained(DIR).save_pretrained(DIR)."
         raise ModelFilesError(f"cannot use the model in {path}", why="tokenizer.json is missing", hint=hint)
     return path
 
 
 def fingerprint(path: Path, dtype: torch.dtype) -> Fingerprint:
-    """What must agree for KV computed with the model in ``path`` to be reusable.
+    """Return the fingerprint of the model in ``path``. KV is reusable only between equal fingerprints.
 
-    ``revision`` digests config.json (keys that do not change KV left out; sliding windows and layer kinds are in) and
-    the weights. A full hash would read every byte, so the weights count by each shard's length and safetensors header
-    (names, shapes, dtypes) and, for every tensor, eight evenly spaced samples of 512 bytes, first and last bytes among
-    them. Training changes nearly every weight, so two trainings differ; an edit between the samples would go unseen. The
-    same weights cut into other shards differ too, which costs reuse, never correctness.
+    ``revision`` hashes the keys of config.json that can affect KV, and a sample of the weights to avoid reading every byte: each
+    shard's size and safetensors header, plus eight evenly spaced 512-byte ranges per tensor, including its first and last bytes.
+    This detects training, which changes nearly every weight, but misses an edit that falls between samples. Resharding the same
+    weights changes the fingerprint, which costs only cache hits.
 
-    Raises ModelFilesError as :func:`resolve_model` does.
+    Raises:
+        ModelFilesError: The configuration or the weight files are missing or invalid.
     """
     return _fingerprint(_read_config(path), dtype, weight_files(path))
 
@@ -93,11 +95,11 @@ def config_fingerprint(path: Path, dtype: torch.dtype) -> Fingerprint:
 
 
 def _fingerprint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[Path]) -> Fingerprint:
-    semantic = {key: value for key, value in config.items() if key not in _NOT_SEMANTIC}
+    semantic = {key: value for key, value in config.items() if key not in _IGNORED_CONFIG_KEYS}
     state = hashlib.blake2b(_canonical(semantic).encode(), digest_size=16)
     for shard in shards:
         _check_shard(shard)
-        state.update(_sampled(shard))
+        state.update(_hash_shard(shard))
     quantization = config.get("quantization_config")
     return Fingerprint(
         model=_architecture(config),
@@ -112,58 +114,65 @@ def _fingerprint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[Pat
 
 
 def _read_config(path: Path) -> dict[str, Any]:
-    return _read_json(path, "config.json")
+    return read_json(path, "config.json")
 
 
-def _read_json(path: Path, name: str) -> dict[str, Any]:
+def read_json(path: Path, name: str) -> dict[str, Any]:
+    """Parse the file ``name`` in the model directory ``path``. Accepts UTF-8, UTF-16 and UTF-32, with or without a BOM.
+
+    Raises:
+        ModelFilesError: The file is unreadable or does not contain a JSON object.
+    """
+    what, hint = f"cannot use the model in {path}", "Correct the file, or restore it from the original model."
     try:
-        value = json.loads((path / name).read_text(encoding="utf-8"))
+        value = json.loads((path / name).read_bytes())
     except OSError as error:
-        raise ModelFilesError(f"cannot use the model in {path}", why=f"{name}: {error.strerror}", hint=_DIRECTORY_HINT) from error
-    except ValueError as error:
-        raise ModelFilesError(f"cannot use the model in {path}", why=f"{name} is not JSON: {error}", hint=_WHOLE_HINT) from error
+        raise ModelFilesError(what, why=f"{name}: {error.strerror}", hint=_DIRECTORY_HINT) from error
+    except (ValueError, RecursionError) as error:
+        raise ModelFilesError(what, why=f"{name} is not JSON: {error}", hint=hint) from error
     if not isinstance(value, dict):
-        raise ModelFilesError(f"cannot use the model in {path}", why=f"{name} is not a JSON object", hint=_WHOLE_HINT)
+        raise ModelFilesError(what, why=f"{name} is not a JSON object", hint=hint)
     return value
 
 
 def _architecture(config: Mapping[str, Any]) -> str:
+    """Return the model's class name. The fallback text enters fingerprints too, so it must not change."""
     architectures = config.get("architectures")
     return str(architectures[0]) if isinstance(architectures, list) and architectures else "model of no named architecture"
 
 
 def weight_files(path: Path) -> list[Path]:
-    """The safetensors files that hold the weights, as transformers chooses them: the whole file, else those of the index."""
-    whole = path / "model.safetensors"
-    if whole.is_file():
-        return [whole]
+    """Return the weight files that transformers would load: model.safetensors if it exists, otherwise the indexed shards."""
+    unsharded = path / "model.safetensors"
+    if unsharded.is_file():
+        return [unsharded]
     if not (path / "model.safetensors.index.json").is_file():
         raise ModelFilesError(
             f"cannot use the model in {path}", why="it has no model.safetensors", hint="kvferry reads weights in safetensors only"
         )
-    index = _read_json(path, "model.safetensors.index.json").get("weight_map")
+    index = read_json(path, "model.safetensors.index.json").get("weight_map")
     names = sorted({str(name) for name in index.values()}) if isinstance(index, dict) else []
     if not names or any(Path(name).name != name for name in names):
         raise ModelFilesError(
-            f"cannot use the model in {path}", why="model.safetensors.index.json names no shards", hint=_WHOLE_HINT
+            f"cannot use the model in {path}", why="model.safetensors.index.json names no shards", hint=_COPY_HINT
         )
     return [path / name for name in names]
 
 
 def _check_shard(shard: Path) -> None:
-    """Raises ModelFilesError unless the header is sound and the file as long as it says."""
+    """Raise ModelFilesError unless the shard has a valid safetensors header that matches its file size."""
     try:
         with safe_open(shard, framework="numpy"):
             pass
     except (OSError, SafetensorError) as error:
         why = f"{shard.name} is missing" if isinstance(error, FileNotFoundError) else f"{shard.name}: {error}"
-        raise ModelFilesError(f"cannot use the model in {shard.parent}", why=why, hint=_WHOLE_HINT) from error
+        raise ModelFilesError(f"cannot use the model in {shard.parent}", why=why, hint=_COPY_HINT) from error
 
 
-def _sampled(shard: Path) -> bytes:
-    """Digest of a checked shard: length, header, and samples of every tensor.
+def _hash_shard(shard: Path) -> bytes:
+    """Hash a validated shard's size, header and samples of each tensor.
 
-    Format: 8 bytes little-endian header length, JSON header, then the data that its ``data_offsets`` count into.
+    A safetensors file holds a little-endian uint64 header length, a JSON header, and the data that ``data_offsets`` refers to.
     """
     state = hashlib.blake2b(shard.stat().st_size.to_bytes(8, "little"), digest_size=32)
     with shard.open("rb") as file:
@@ -179,15 +188,25 @@ def _sampled(shard: Path) -> bytes:
 
 
 def _sample_offsets(length: int) -> list[int]:
-    """Offsets of the samples in a tensor of ``length`` bytes, from its first byte to the last ``_SAMPLE_BYTES``."""
+    """Return evenly spaced sample offsets that cover both ends of a tensor of ``length`` bytes."""
     last = max(0, length - _SAMPLE_BYTES)
-    return sorted({last * i // (_SAMPLES - 1) for i in range(_SAMPLES)})
+    return sorted({last * i // (_NUM_SAMPLES - 1) for i in range(_NUM_SAMPLES)})
 
 
 def rope_of(config: Mapping[str, Any]) -> str:
-    """Rotary parameters as a fingerprint has them, whether a model's configuration has ``rope_parameters`` or, older, theta and
-    scaling apart."""
-    rope: dict[str, Any] = dict(config.get("rope_parameters") or config.get("rope_scaling") or {})
+    """Return a model's RoPE parameters as canonical JSON for its fingerprint.
+
+    ``rope_parameters`` and the older ``rope_theta`` with ``rope_scaling`` give the same result.
+
+    Raises:
+        ModelFilesError: The parameters are not a mapping.
+    """
+    field = "rope_parameters" if config.get("rope_parameters") else "rope_scaling"
+    try:
+        rope: dict[str, Any] = dict(config.get(field) or {})
+    except (TypeError, ValueError) as error:
+        why = f"{field} must be a JSON object, got {config[field]!r}"
+        raise ModelFilesError("invalid model configuration", why=why, hint="Correct config.json.") from error
     if "type" in rope:
         rope.setdefault("rope_type", rope.pop("type"))
     for key in ("rope_theta", "partial_rotary_factor"):

@@ -1,4 +1,4 @@
-"""What the engine asks of the pool that its cache's blocks are of."""
+"""The interface through which the engine allocates KV blocks."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ __all__ = ["BlockSource"]
 
 
 class BlockSource(Protocol):
-    """Each method may raise PeerUnavailableError."""
+    """Allocates and releases blocks in a daemon's pool. Every method may raise PeerUnavailableError."""
 
     def acquire(self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int) -> Future[Acquired]:
-        """Hold ``blocks`` blocks, the longest known prefix of ``keys``, made for ``namespace``, among them.
+        """Allocate ``blocks`` blocks in total, reusing the longest cached prefix of ``keys``, which belong to ``namespace``.
 
-        Done on return, unless what is known has to be brought in first. It may raise OutOfBlocksError, PeerUnavailableError.
+        The future is already complete unless cached blocks must be fetched from another tier or peer. It may fail with
+        OutOfBlocksError or PeerUnavailableError.
         """
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
-        """Hold that many more. Raises OutOfBlocksError."""
+        """Allocate ``blocks`` more blocks for ``owner``. Raises OutOfBlocksError if the pool is full."""
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey]) -> None:
-        """These blocks are written and may be found by their keys. Sealing a block again changes nothing."""
+        """Publish fully written blocks to the prefix cache under ``keys``. Idempotent."""
 
     def release(self, owner: OwnerId) -> None:
-        """Let go of all that ``owner`` holds, also where that is nothing."""
+        """Release all blocks that ``owner`` holds, if any."""

@@ -1,7 +1,6 @@
-"""The paged KV cache: torch views of the daemon's shared memory. No byte is copied between the two.
+"""The paged KV cache, as zero-copy torch views of the daemon's shared memory.
 
-The arena is read and written here and by the daemon (to send and receive pages); who may touch a block at a given time is
-settled by who holds it.
+The daemon accesses the same arena to send and receive pages. Block ownership determines which process may access a block.
 """
 
 from __future__ import annotations
@@ -26,54 +25,58 @@ __all__ = ["KvCache", "layout_of"]
 
 
 class KvCache:
-    """Pages of one pool, by layer.
+    """Reads and writes the KV pages of one pool.
 
-    layout: of the pool, sized; arena: at least ``layout.pool_bytes`` writable bytes, the pool at their start.
+    Args:
+        layout: The pool's layout, including its block count.
+        arena: Writable memory whose first ``layout.pool_bytes`` bytes hold the pool.
 
-    Raises ValueError where the arena is too small or read-only, LayoutMismatchError where the pool's axes lie in another order.
+    Raises:
+        ValueError: The arena is too small or read-only.
+        LayoutMismatchError: The pool's axis order is not NHD.
     """
 
     def __init__(self, layout: Layout, arena: memoryview | NDArray[np.uint8]) -> None:
         if layout.order != NHD:
             raise LayoutMismatchError(
-                "the torch engine cannot use this pool",
+                "the reference engine cannot use this pool",
                 where=Where(stage=Stage.ATTACH),
-                why=f"its axes are {shown_order(layout.order)}; the engine's are {shown_order(NHD)}",
+                why=f"its axis order is {shown_order(layout.order)}, but the engine requires {shown_order(NHD)}",
             )
         pool = np.frombuffer(arena, np.uint8)
         if pool.nbytes < layout.pool_bytes or layout.blocks < 1:
-            raise ValueError(f"an arena of {pool.nbytes} bytes does not hold a pool of {layout.pool_bytes}")
+            raise ValueError(f"an arena of {pool.nbytes} bytes does not hold a pool of {layout.pool_bytes} bytes")
         if not pool.flags.writeable:
             raise ValueError("the arena is read-only")
         self.layout = layout
         self._pages = torch.from_numpy(pool[: layout.pool_bytes]).view(torch_dtype(layout.dtype)).view(layout.pool_shape)
 
     def close(self) -> None:
-        """Let go of the arena; there are no pages any more."""
+        """Drop the view of the arena so that it can be unmapped. The cache is unusable afterwards."""
         self._pages = torch.empty(0)
 
     def pages(self, layer: int) -> torch.Tensor:
-        """Pages of a layer, ``[tensors, blocks, block_tokens, heads, head_dim]``; tensor 0 is K, 1 is V."""
+        """Return a layer's pages as ``[tensors, blocks, block_tokens, heads, head_dim]``. Tensor 0 is K and tensor 1 is V."""
         return self._pages[layer]
 
     def write(self, layer: int, slots: torch.Tensor, key: torch.Tensor, value: torch.Tensor) -> None:
-        """Put tokens into their slots.
+        """Write one layer's ``key`` and ``value``, each ``[tokens, heads, head_dim]``, to the cache.
 
-        slots: int64 ``[tokens]``, block * block_tokens + place in the block; key, value: ``[tokens, heads, head_dim]``.
+        ``slots`` is int64 ``[tokens]`` and gives each token's destination as ``block * block_tokens + offset``.
         """
         for pages, tokens in zip(self._pages[layer], (key, value), strict=True):
             pages.flatten(0, 1).index_copy_(0, slots, tokens)
 
     def read(self, layer: int, blocks: torch.Tensor, tokens: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """K and V of the first ``tokens`` tokens of a sequence, ``[tokens, heads, head_dim]`` each, gathered from its blocks.
+        """Gather one layer's K and V, each ``[tokens, heads, head_dim]``, for the first ``tokens`` tokens of a sequence.
 
-        blocks: int64, in token order.
+        ``blocks`` is the sequence's block table: int64 block IDs in token order.
         """
         key, value = (pages.index_select(0, blocks).flatten(0, 1)[:tokens] for pages in self._pages[layer])
         return key, value
 
     def slots(self, blocks: Sequence[BlockId], first: int, tokens: int) -> torch.Tensor:
-        """Slots of tokens [first, first + tokens) of a sequence that lies in ``blocks``; int64 ``[tokens]``."""
+        """Map positions [first, first + tokens) to int64 cache slots, using ``blocks`` as the block table."""
         positions = torch.arange(first, first + tokens)
         table = torch.tensor(blocks, dtype=torch.int64)
         size = self.layout.block_tokens
@@ -81,7 +84,7 @@ class KvCache:
 
 
 def layout_of(model: LoadedModel, block_tokens: int) -> Layout:
-    """How this model's KV lies in a pool that is not sized yet. Raises ModelFilesError for a dtype that pages cannot have."""
+    """Return the model's KV layout without a block count. Raises ModelFilesError if its dtype is unsupported."""
     return Layout(
         layers=model.layers,
         tensors=2,

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from kvferry.errors import ModelFilesError
 from kvferry.workers import hub
+from kvferry.workers.models import read_json
 
 if TYPE_CHECKING:
     import torch
@@ -17,18 +20,25 @@ if TYPE_CHECKING:
 
 __all__ = ["LoadedModel", "load_model"]
 
-_WHOLE_HINT = "Copy the model directory again, whole"
-# Without these there is no KV cache of heads and positions to page.
-_NEEDED = ("num_attention_heads", "num_hidden_layers", "hidden_size", "vocab_size", "max_position_embeddings")
+_COPY_HINT = "Copy or download the complete model directory again."
+_JSON_FILES = ("config.json", "generation_config.json", "model.safetensors.index.json")
+# Configuration fields that the engine needs to size the KV cache and validate requests.
+_REQUIRED_FIELDS = ("num_attention_heads", "num_hidden_layers", "hidden_size", "vocab_size", "max_position_embeddings")
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedModel:
-    """A causal LM ready to run, and what the engine needs to know of it.
+    """A loaded causal language model and its dimensions.
 
-    model: in eval mode, attention by the name given; layers: attention layers; heads, kv_heads: query and KV heads a
-    layer; head_dim: elements a head; context: most positions; eos_token_ids: each one ends a generation; name: for
-    clients.
+    Attributes:
+        model: The transformers model, in eval mode.
+        name: The model name that clients use in requests.
+        layers: Number of attention layers.
+        heads: Query heads per layer.
+        kv_heads: KV heads per layer.
+        head_dim: Elements per head.
+        context: Maximum sequence length in tokens.
+        eos_token_ids: Tokens that end generation.
     """
 
     model: PreTrainedModel
@@ -43,41 +53,71 @@ class LoadedModel:
 
 
 def load_model(path: Path, dtype: torch.dtype, attention: str, threads: int) -> LoadedModel:
-    """Load the model of a resolved directory on the CPU, quietly and from its files alone.
+    """Load a model onto the CPU without network access or console output.
 
-    attention: a name in transformers' attention-function registry; threads: for torch, in this whole process.
+    Args:
+        path: A directory returned by ``resolve_model``.
+        dtype: The type to load the weights as.
+        attention: The name of an attention function registered with transformers.
+        threads: The torch thread count, which applies to the whole process.
 
-    Raises ModelFilesError where transformers cannot build it or the weights do not fill it.
+    Raises:
+        ModelFilesError: transformers cannot build the model, or the weights do not match its configuration.
     """
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
     torch.set_num_threads(threads)
     try:
-        with _quiet_transformers():
-            config = AutoConfig.from_pretrained(path, local_files_only=True, trust_remote_code=False)
+        with _quiet_transformers(), _normalize_json(path) as source:
+            config = AutoConfig.from_pretrained(source, local_files_only=True, trust_remote_code=False)
             loaded: Any = AutoModelForCausalLM.from_pretrained(
-                path,
+                source,
                 config=config,
                 dtype=dtype,
                 attn_implementation=attention,
                 local_files_only=True,
                 use_safetensors=True,
-                ignore_mismatched_sizes=True,  # reported in info, and refused below in one line
+                ignore_mismatched_sizes=True,  # _check_weights reports mismatches more concisely.
                 output_loading_info=True,
             )
+    except ModelFilesError:
+        raise
     except Exception as error:
-        # The edge between a user's files and a library that meets them with any kind of exception.
+        # transformers raises arbitrary exception types for invalid model files.
         why = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
-        raise ModelFilesError(f"cannot load the model in {path}", why=why, hint=_WHOLE_HINT) from error
+        raise ModelFilesError(f"cannot load the model in {path}", why=why, hint=_COPY_HINT) from error
     model, info = loaded
-    _refuse_partial_weights(path, info)
+    _check_weights(path, info)
     return _describe(model.eval(), hub.name_of(path))
 
 
 @contextmanager
+def _normalize_json(path: Path) -> Iterator[Path]:
+    """Validate the model's JSON files and yield a directory in which they are plain UTF-8.
+
+    transformers reads no other encoding, and silently ignores a generation_config.json that it cannot parse, which loses EOS
+    tokens. If a file needs converting, the result is a temporary directory with links to the other files.
+    """
+    names = [name for name in _JSON_FILES if (path / name).exists()]
+    if (path / "model.safetensors").is_file():  # transformers ignores a leftover shard index.
+        names = [name for name in names if not name.endswith(".index.json")]
+    documents = {name: read_json(path, name) for name in names}
+    if all(json.detect_encoding((path / name).read_bytes()) == "utf-8" for name in names):
+        yield path
+        return
+    with TemporaryDirectory(prefix="kvferry-model-") as directory:
+        for file in path.absolute().iterdir():
+            if file.name in documents:
+                Path(directory, file.name).write_text(json.dumps(documents[file.name]), encoding="utf-8")
+            else:
+                Path(directory, file.name).symlink_to(file)
+        yield Path(directory)
+
+
+@contextmanager
 def _quiet_transformers() -> Iterator[None]:
-    """Keep transformers' own bars and warnings off a worker's log; what matters in them is checked here."""
+    """Suppress the progress bars and warnings of transformers. The loader checks for the problems that matter."""
     from transformers import utils
 
     logging: Any = utils.logging  # partly untyped
@@ -92,26 +132,26 @@ def _quiet_transformers() -> Iterator[None]:
             logging.enable_progress_bar()
 
 
-def _refuse_partial_weights(path: Path, info: Mapping[str, Any]) -> None:
-    """transformers fills missing tensors with random numbers and goes on: here that is an error."""
-    for kind, problem in (("missing_keys", "lack"), ("mismatched_keys", "have in another shape")):
+def _check_weights(path: Path, info: Mapping[str, Any]) -> None:
+    """Reject missing or misshapen tensors, which transformers would silently initialize with random values."""
+    for kind, problem in (("missing_keys", "are missing"), ("mismatched_keys", "have the wrong shape")):
         names = sorted(str(key if isinstance(key, str) else key[0]) for key in info[kind])
         if names:
             raise ModelFilesError(
                 f"cannot load the model in {path}",
-                why=f"the weights {problem} {len(names)} of its tensors, {names[0]} for one",
-                hint="config.json and the weights are not of the same model. " + _WHOLE_HINT,
+                why=f"{len(names)} tensors {problem}, including {names[0]}",
+                hint="config.json does not match the weights. " + _COPY_HINT,
             )
 
 
 def _describe(model: PreTrainedModel, name: str) -> LoadedModel:
     config: PretrainedConfig = model.config
-    lacking = [field for field in _NEEDED if not isinstance(getattr(config, field, None), int)]
-    if lacking:
+    missing = [field for field in _REQUIRED_FIELDS if not isinstance(getattr(config, field, None), int)]
+    if missing:
         raise ModelFilesError(
             f"cannot serve the model {name}",
-            why=f"a {type(model).__name__} has no {', '.join(lacking)}",
-            hint="Models of the kind of Llama, Qwen3 and Mistral work.",
+            why=f"the configuration of {type(model).__name__} has no {', '.join(missing)}",
+            hint="Use an architecture such as Llama, Qwen3 or Mistral.",
         )
     heads = int(config.num_attention_heads)
     return LoadedModel(
@@ -122,27 +162,34 @@ def _describe(model: PreTrainedModel, name: str) -> LoadedModel:
         kv_heads=int(getattr(config, "num_key_value_heads", None) or heads),
         head_dim=int(getattr(config, "head_dim", None) or config.hidden_size // heads),
         vocab_size=int(config.vocab_size),
-        context=_context(config),
-        eos_token_ids=_eos_token_ids(model),
+        context=_get_context_length(config),
+        eos_token_ids=_get_eos_token_ids(model, name),
     )
 
 
-def _context(config: PretrainedConfig) -> int:
-    """Tokens up to which it does not depend on a text's length how a token of it is rotated.
+def _get_context_length(config: PretrainedConfig) -> int:
+    """Return the longest context in which a token's RoPE rotation is independent of the sequence length.
 
-    With longrope it does: other factors count beyond the length of the first training, for the beginning of the text too. What
-    is computed in chunks, stored and found again would mix both.
+    LongRoPE switches scaling factors for the entire sequence once it exceeds the original training length. Chunked prefill and
+    prefix caching would then mix KV computed with both sets of factors, so the context stops at that length.
     """
-    rope, most = getattr(config, "rope_parameters", None) or {}, int(config.max_position_embeddings)
-    return min(most, int(rope["original_max_position_embeddings"])) if rope.get("rope_type") == "longrope" else most
+    rope, limit = getattr(config, "rope_parameters", None) or {}, int(config.max_position_embeddings)
+    return min(limit, int(rope["original_max_position_embeddings"])) if rope.get("rope_type") == "longrope" else limit
 
 
-def _eos_token_ids(model: PreTrainedModel) -> frozenset[int]:
-    """From generation_config.json, where chat models name every end of turn; else from config.json."""
+def _get_eos_token_ids(model: PreTrainedModel, name: str) -> frozenset[int]:
+    """Return the EOS tokens from generation_config.json, which lists all end-of-turn tokens, or else from config.json."""
     generation = model.generation_config
     ids = generation.eos_token_id if generation is not None else None
     if ids is None:
         ids = model.config.eos_token_id
     if ids is None:
         return frozenset()
-    return frozenset(ids) if isinstance(ids, list) else frozenset({int(ids)})
+    try:
+        return frozenset(int(token) for token in (ids if isinstance(ids, list) else [ids]))
+    except (TypeError, ValueError, OverflowError) as error:
+        raise ModelFilesError(
+            f"cannot serve the model {name}",
+            why=f"eos_token_id must be a token ID or a list of token IDs, got {ids!r}",
+            hint="Correct generation_config.json or config.json.",
+        ) from error

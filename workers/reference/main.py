@@ -1,4 +1,4 @@
-"""``kvferry worker``: the reference engine behind a gRPC service, tied to the daemon beside it."""
+"""Runs ``kvferry worker``, which serves the reference engine over gRPC and attaches it to the local daemon."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ __all__ = ["run"]
 log = logging.getLogger(__name__)
 
 _STOP_SECONDS = 1.0
-# Longer than any step takes, unless the engine is broken.
+# How long shutdown waits for the current step. A healthy engine finishes sooner.
 _STEP_SECONDS = 10.0
 
 
 def run(config: WorkerConfig) -> int:
-    """Serve until SIGTERM or SIGINT. Raises a UserError where the model or an address cannot be used."""
+    """Serve until SIGTERM or SIGINT. Raises UserError if the model or an address is unusable."""
     require_reachable("--listen", config.listen, config.advertise)
     logs.set_up(f"worker[{config.role.value}]", config.log_level)
     if config.die_with_parent:
         die_with_parent()
-    logging.getLogger("httpx2").setLevel(logging.WARNING)  # the hub's client would add a line for each file
+    logging.getLogger("httpx2").setLevel(logging.WARNING)  # The Hub client logs every file at INFO.
     model_dir = resolve_model(config.model)
     model = load_model(model_dir, _dtype(config.dtype), ATTENTION, config.threads)
     log.info("loaded %s from %s", model.name, model_dir)
@@ -60,26 +60,26 @@ async def _serve(config: WorkerConfig, model: LoadedModel, model_dir: Path) -> N
     await server.start()
     info = _describe(config, model, model_dir, target)
     runner = _EngineRunner(config, model, info, service)
-    tie = asyncio.create_task(keep_attached(config.socket_dir, info, runner.attached, runner.detached))
+    session = asyncio.create_task(keep_attached(config.socket_dir, info, runner.attached, runner.detached))
     stopping = asyncio.create_task(stop.wait())
     try:
-        await asyncio.wait({tie, stopping}, return_when=asyncio.FIRST_COMPLETED)
-        if tie.done():
-            tie.result()  # raises the daemon's refusal
+        await asyncio.wait({session, stopping}, return_when=asyncio.FIRST_COMPLETED)
+        if session.done():
+            session.result()  # Raises if the daemon rejected the worker.
     finally:
-        # The daemon gives the blocks to others as soon as the tie ends, so no step may write to them then.
+        # Stop the engine's writes first: the daemon reuses its blocks as soon as the worker detaches.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_STEP_SECONDS):
-                await runner.detached(PeerUnavailableError("the worker is stopping", why="it was told to", hint="Retry."))
-        tie.cancel()
+                await runner.detached(PeerUnavailableError("the worker is stopping", why="shutdown was requested", hint="Retry."))
+        session.cancel()
         stopping.cancel()
-        await asyncio.gather(tie, stopping, return_exceptions=True)
+        await asyncio.gather(session, stopping, return_exceptions=True)
         await server.stop(_STOP_SECONDS)
         await asyncio.to_thread(runner.stop)
 
 
 class _EngineRunner:
-    """The engine's thread over successive attachments: one engine, a new pool each time the daemon is new."""
+    """Owns the engine thread and gives the engine a new pool each time the worker attaches to its daemon."""
 
     def __init__(self, config: WorkerConfig, model: LoadedModel, info: WorkerInfo, service: WorkerService) -> None:
         self._config = config
@@ -109,9 +109,10 @@ class _EngineRunner:
         self._service.attach(self._engine, attachment)
 
     async def detached(self, error: PeerUnavailableError) -> None:
-        """Returns when the engine has let go of the pool: whoever attaches again may find its blocks granted anew.
+        """Fail all sequences, wait until the engine stops using the pool, and unmap the arena.
 
-        The memory is given back, which the daemon's next life may need for its own.
+        This must finish before reattaching, because the daemon may have reassigned the blocks. Unmapping frees memory that a
+        restarted daemon may need.
         """
         self._service.detach()
         if self._engine is not None:

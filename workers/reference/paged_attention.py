@@ -1,9 +1,8 @@
-"""Attention over the paged KV cache, as an attention function that transformers calls in every layer.
+"""Paged attention, registered as a transformers attention function.
 
-A step is one forward pass over a packed batch ``[1, rows]``: the rows of several sequences one after the other. In each
-layer the function writes the K and V of the rows into their pages, tells the step that the layer is written, and lets each
-sequence's rows attend to that sequence's pages. transformers makes no mask for an attention function it does not know, so
-causality and the sliding window are this module's own.
+A step is one forward pass over a packed batch ``[1, rows]`` that concatenates tokens from several sequences. Each layer writes
+the new K and V to the cache, reports that the layer is written, and computes attention separately for each sequence. transformers
+builds no mask for custom attention functions, so this module applies the causal and sliding-window masks.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ if TYPE_CHECKING:
 __all__ = ["ATTENTION", "PagedStep", "Rows", "check_supported"]
 
 ATTENTION = "kvferry_paged"
-"""Name in transformers' attention registry; importing this module registers it."""
+"""The name under which importing this module registers paged attention with transformers."""
 
-_STEP = "kvferry_step"  # the keyword by which a step travels through the model to each attention layer
+_STEP = "kvferry_step"  # Keyword argument that passes the PagedStep through the model to each attention layer.
 
-# What a layer may pass beside the tensors: honoured here, or nothing to attention.
+# Keyword arguments from attention layers that are either implemented here or do not affect the result.
 _KNOWN_OPTIONS = frozenset(
     {_STEP, "dropout", "scaling", "sliding_window", "position_ids", "cache_position", "use_cache", "output_router_logits"}
 )
@@ -37,10 +36,11 @@ _KNOWN_OPTIONS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """One sequence's share of a step.
+    """The rows [start, stop) of a packed batch, which hold the newest tokens of one sequence.
 
-    start, stop: its rows in the packed batch, its tokens [tokens - (stop - start), tokens); blocks: int64, all its blocks
-    in token order; tokens: tokens the sequence has once these rows are written.
+    Attributes:
+        blocks: The sequence's block table, as int64 block IDs in token order.
+        tokens: The sequence length including these rows.
     """
 
     start: int
@@ -51,9 +51,12 @@ class Rows:
 
 @dataclass(slots=True)
 class PagedStep:
-    """Where one forward pass puts its KV and what each row may see.
+    """The attention metadata for one forward pass.
 
-    slots: int64 ``[rows]``, where each row's K and V go; written: called with the layer once they are there.
+    Attributes:
+        slots: The cache slot for each row's K and V, int64 ``[rows]``.
+        rows: The row range and block table of each sequence.
+        written: Called with the layer index once that layer's KV is in the cache.
     """
 
     cache: KvCache
@@ -63,9 +66,9 @@ class PagedStep:
     _masks: dict[tuple[int, int | None], torch.Tensor | None] = field(default_factory=dict)
 
     def forward(self, model: Any, input_ids: torch.Tensor, positions: torch.Tensor, sampled: torch.Tensor) -> torch.Tensor:
-        """Run the model on the packed batch.
+        """Run the model on the packed batch and return logits ``[len(sampled), vocab]``.
 
-        input_ids, positions: int64 ``[rows]``; sampled: the rows whose logits are wanted. Returns ``[sampled, vocab]``.
+        ``input_ids`` and ``positions`` are int64 ``[rows]``. ``sampled`` lists the rows to compute logits for.
         """
         options = {_STEP: self, "use_cache": False, "logits_to_keep": sampled}
         output = model(input_ids=input_ids[None], position_ids=positions[None], **options)
@@ -75,9 +78,9 @@ class PagedStep:
     def attend(
         self, layer: int, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, scale: float | None, window: int | None
     ) -> torch.Tensor:
-        """Attention of one layer. query ``[heads, rows, head_dim]``, key and value ``[kv_heads, rows, head_dim]``.
+        """Write one layer's KV to the cache and return its attention output ``[rows, heads, head_dim]``.
 
-        Returns ``[rows, heads, head_dim]``.
+        ``query`` is ``[heads, rows, head_dim]``. ``key`` and ``value`` are ``[kv_heads, rows, head_dim]``.
         """
         self.cache.write(layer, self.slots, key.transpose(0, 1), value.transpose(0, 1))
         self.written(layer)
@@ -88,28 +91,28 @@ class PagedStep:
                 query[None, :, rows.start : rows.stop],
                 keys.transpose(0, 1)[None],
                 values.transpose(0, 1)[None],
-                attn_mask=self._mask(rows, window),
+                attn_mask=self._get_mask(rows, window),
                 scale=scale,
                 enable_gqa=query.shape[0] != key.shape[0],
             )[0]
         return output.transpose(0, 1)
 
-    def _mask(self, rows: Rows, window: int | None) -> torch.Tensor | None:
-        """True where a row (its query) sees a token; None where every row sees all. Computed once a step, not once a layer."""
+    def _get_mask(self, rows: Rows, window: int | None) -> torch.Tensor | None:
+        """Return a mask that is True where a query may attend to a token, or None if all may. Cached across layers."""
         at = (rows.start, window)
         if at not in self._masks:
             count = rows.stop - rows.start
-            seen_by = torch.arange(rows.tokens - count, rows.tokens)[:, None]
+            query_position = torch.arange(rows.tokens - count, rows.tokens)[:, None]
             token = torch.arange(rows.tokens)[None]
-            mask = token <= seen_by
+            mask = token <= query_position
             if window is not None:
-                mask &= token > seen_by - window
+                mask &= token > query_position - window
             self._masks[at] = None if bool(mask.all()) else mask
         return self._masks[at]
 
 
 class _Probe(PagedStep):
-    """A step that computes nothing and notes how the model calls its attention."""
+    """A dry-run step that records and validates the model's attention calls."""
 
     def __init__(self, model: LoadedModel) -> None:
         self.model = model
@@ -122,28 +125,28 @@ class _Probe(PagedStep):
         expected = ((model.heads, 1, model.head_dim), (model.kv_heads, 1, model.head_dim), (model.kv_heads, 1, model.head_dim))
         found = (tuple(query.shape), tuple(key.shape), tuple(value.shape))
         if found != expected:
-            raise _unsupported(model, f"layer {layer} attends with query, key and value of {found}, not {expected}")
-        if window != _window_by_config(model, layer):
-            raise _unsupported(model, f"layer {layer} has a sliding window by its configuration, its attention is told {window}")
+            raise _unsupported(model, f"layer {layer} has query, key and value shapes {found}, expected {expected}")
+        if window != _get_configured_window(model, layer):
+            raise _unsupported(model, f"layer {layer} passes sliding window {window}, which differs from its configuration")
         self.layers.append(layer)
         return query.transpose(0, 1)
 
 
 def check_supported(model: LoadedModel) -> None:
-    """Raises ModelFilesError unless this module computes what the model means.
+    """Raise ModelFilesError if paged attention would not reproduce the model's own attention.
 
-    One token is sent through the model to see how it calls its attention: every layer once, with KV of the described shape,
-    and without an option that changes the result and is not known here (score caps, sinks, masks of its own).
+    The check runs one token through the model. Every layer must call attention exactly once, with the expected KV shape and no
+    unsupported option such as logit soft-capping, attention sinks or a custom mask.
     """
     kinds = set(getattr(_config(model), "layer_types", None) or ()) - {"full_attention", "sliding_attention"}
     if kinds:
-        raise _unsupported(model, f"it has layers of kind {', '.join(sorted(kinds))}")
+        raise _unsupported(model, f"unsupported layer types: {', '.join(sorted(kinds))}")
     probe = _Probe(model)
     with torch.inference_mode():
         one = torch.zeros(1, dtype=torch.int64)
         probe.forward(model.model, one, one, one)
     if probe.layers != list(range(model.layers)):
-        raise _unsupported(model, f"of {model.layers} layers, these call {ATTENTION}: {probe.layers}")
+        raise _unsupported(model, f"each of {model.layers} layers must call {ATTENTION} once, got calls from {probe.layers}")
 
 
 def _paged_attention(
@@ -154,13 +157,14 @@ def _paged_attention(
     attention_mask: torch.Tensor | None,
     **options: Any,
 ) -> tuple[torch.Tensor, None]:
-    """What transformers calls: query ``[1, heads, rows, head_dim]``, key and value ``[1, kv_heads, rows, head_dim]``.
+    """Implement the transformers attention interface by delegating to the current step.
 
-    Returns ``[1, rows, heads, head_dim]`` and no weights.
+    ``query`` is ``[1, heads, rows, head_dim]``. ``key`` and ``value`` are ``[1, kv_heads, rows, head_dim]``. Returns the output
+    ``[1, rows, heads, head_dim]`` and None in place of attention weights.
     """
     step = options.get(_STEP)
     if not isinstance(step, PagedStep):
-        raise RuntimeError(f"{ATTENTION} runs only in a step of the engine")
+        raise RuntimeError(f"{ATTENTION} attention must be called through PagedStep.forward")
     if isinstance(step, _Probe):
         unknown = sorted(name for name, given in options.items() if given is not None and name not in _KNOWN_OPTIONS)
         if attention_mask is not None:
@@ -168,14 +172,14 @@ def _paged_attention(
         if not getattr(module, "is_causal", True):
             unknown.append("is_causal=False")
         if unknown:
-            raise _unsupported(step.model, f"its attention asks for {', '.join(unknown)}")
+            raise _unsupported(step.model, f"unsupported attention options: {', '.join(unknown)}")
     layer = module.layer_idx
     assert isinstance(layer, int)  # noqa: S101 - narrows torch's Tensor | Module
     window = options.get("sliding_window")
     return step.attend(layer, query[0], key[0], value[0], options.get("scaling"), window)[None], None
 
 
-def _window_by_config(model: LoadedModel, layer: int) -> int | None:
+def _get_configured_window(model: LoadedModel, layer: int) -> int | None:
     config = _config(model)
     window: int | None = getattr(config, "sliding_window", None)
     kinds = getattr(config, "layer_types", None)
@@ -188,7 +192,7 @@ def _config(model: LoadedModel) -> Any:
 
 def _unsupported(model: LoadedModel, why: str) -> ModelFilesError:
     return ModelFilesError(
-        f"the reference engine cannot run {model.name}", why=why, hint="Models of the kind of Llama, Qwen3 and Mistral work"
+        f"the reference engine cannot run {model.name}", why=why, hint="Use an architecture such as Llama, Qwen3 or Mistral."
     )
 
 

@@ -1,7 +1,7 @@
-"""Which sequences run in the next step, who asks for blocks, and which one gives way when they run out. Pure.
+"""Batching, admission and preemption policy of the reference engine. Pure.
 
-Sequences come in order of arrival. Generating ones go first, a token each: they are what clients see moving. What is left of
-the step's tokens goes to prompts, first come first served, in chunks.
+All functions take sequences in arrival order. Decoding sequences are scheduled first, one token each, to keep inter-token latency
+low. The remaining token budget goes to chunked prefill, first come first served.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ __all__ = ["Slice", "has_room", "next_to_ask", "plan_step", "victim"]
 
 @dataclass(frozen=True, slots=True)
 class Slice:
-    """The next ``tokens`` pending tokens of a sequence."""
+    """A sequence and the number of its pending tokens to compute in one step."""
 
     sequence: Sequence
     tokens: int
 
 
 def plan_step(sequences: Iterable[Sequence], chunk_tokens: int, max_sequences: int) -> list[Slice]:
-    """At most ``chunk_tokens`` tokens of at most ``max_sequences`` running sequences; empty only where none is running."""
+    """Select a batch within the ``chunk_tokens`` and ``max_sequences`` limits. It is empty only if no sequence is running."""
     running = _running(sequences)
     slices: list[Slice] = []
     left = chunk_tokens
-    for sequence in sorted(running, key=lambda one: not one.generating):  # stable: arrival decides within each kind
+    for sequence in sorted(running, key=lambda one: not one.generating):  # The stable sort keeps arrival order within each group.
         if left == 0 or len(slices) == max_sequences:
             break
         tokens = min(sequence.pending, left)
@@ -38,15 +38,16 @@ def plan_step(sequences: Iterable[Sequence], chunk_tokens: int, max_sequences: i
 
 
 def has_room(sequences: Iterable[Sequence], chunk_tokens: int, max_sequences: int) -> bool:
-    """Whether one more running sequence would have a part in the next step; until then it need not hold blocks."""
+    """Return whether the next batch has room for another sequence. Until it does, waiting sequences need no blocks."""
     running = _running(sequences)
     return len(running) < max_sequences and sum(sequence.pending for sequence in running) < chunk_tokens
 
 
 def next_to_ask(sequences: Iterable[Sequence]) -> Sequence | None:
-    """The first that waits for blocks. It goes past those that are being answered, as their blocks may have to be read first.
+    """Return the next waiting sequence to allocate blocks for, if any.
 
-    Past one that was refused before it does not: it could take what that one waits for, again and again.
+    It may overtake sequences whose allocation is in flight, since those can be waiting on a slow read. To prevent starvation, it
+    never overtakes a sequence that is retrying a failed allocation.
     """
     for sequence in sequences:
         if sequence.state is State.WAITING:
@@ -57,7 +58,7 @@ def next_to_ask(sequences: Iterable[Sequence]) -> Sequence | None:
 
 
 def victim(sequences: Iterable[Sequence]) -> Sequence | None:
-    """The decode sequence that arrived last: it has the least to lose. None where none is decoding."""
+    """Return the sequence to preempt, if any: the newest running decode sequence, which loses the least work."""
     decoding = [sequence for sequence in _running(sequences) if sequence.stage is Stage.DECODE]
     return decoding[-1] if decoding else None
 

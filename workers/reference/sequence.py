@@ -1,9 +1,12 @@
-"""One request's side in the engine: its tokens, its blocks, and where it stands. Pure.
+"""The state machine for one request in the reference engine. Pure.
 
-WAITING ──ask──▶ ASKING ──place──▶ RUNNING ──answer──▶ ANSWERED      (prefill: the first token is there, the blocks stay for
-   ▲ ▲             │                  │                               the hand-off; decode is placed without asking at first)
+WAITING ──ask──▶ ASKING ──place──▶ RUNNING ──answer──▶ ANSWERED
+   ▲ ▲             │                  │
    │ └───refuse────┘                  │
    └─────────────preempt──────────────┘                any ──end──▶ ENDED
+
+ASKING means that a block allocation is in flight. ANSWERED means that a prefill has sampled its token and is holding its blocks
+for the hand-off. A decode sequence arrives with blocks, so it first moves directly from WAITING to RUNNING.
 """
 
 from __future__ import annotations
@@ -25,22 +28,22 @@ __all__ = ["Event", "Listener", "Sequence", "State"]
 
 
 class Listener(Protocol):
-    """What becomes of one sequence. Called in the engine's thread; must be quick and must not raise.
+    """Receives one sequence's events on the engine thread. Callbacks must not block or raise.
 
-    The last call is on_error, or on_token with the token that finishes (any token, for prefill).
+    The last call is ``on_error``, or ``on_token`` with the final token. A prefill produces only one token.
     """
 
     def on_blocks(self, blocks: tuple[BlockId, ...]) -> None:
-        """Prefill only: the blocks it holds, in token order, before anything is written to them."""
+        """Receive the allocated blocks in token order, before the engine writes to them. Prefill only."""
 
     def on_pages(self, pages: PagesReady) -> None:
-        """Prefill only: pages that are written. First a cached prefix, all layers; then each layer of each chunk."""
+        """Receive pages that are ready to send: all layers of any cached prefix, then each layer of each chunk. Prefill only."""
 
     def on_token(self, token: Token, cached_tokens: int) -> None:
-        """The next token; and how many prompt tokens were found in the pool and not computed."""
+        """Receive the next token and the number of prompt tokens that hit the prefix cache."""
 
     def on_error(self, error: KvferryError) -> None:
-        """The sequence has ended, its blocks are let go."""
+        """Receive the error that ended the sequence. Its blocks are already released."""
 
 
 class State(Enum):
@@ -76,11 +79,17 @@ _NEXT = {
 
 @dataclass(slots=True, eq=False)
 class Sequence:
-    """Prompt and answer so far, and how much of their KV is in pages.
+    """The tokens, KV blocks and progress of one request.
 
-    stage: PREFILL (ends with the first token) or DECODE; token_ids: prompt, then what was generated; blocks: held, in token
-    order; computed: tokens whose KV is written; sealed: blocks the pool knows by key; cached_tokens: found when placed;
-    refused: there were no blocks when it last asked; finished: the listener has the last token it will get.
+    Attributes:
+        stage: PREFILL, which finishes with the first generated token, or DECODE.
+        token_ids: The prompt followed by the generated tokens.
+        blocks: The blocks held, in token order.
+        computed: Number of tokens whose KV is written.
+        sealed: Number of blocks published to the prefix cache.
+        cached_tokens: Number of tokens that hit the prefix cache at allocation.
+        refused: Whether the last allocation failed because the pool was full.
+        finished: Whether the listener has received the final token.
     """
 
     owner: OwnerId
@@ -100,71 +109,71 @@ class Sequence:
 
     @property
     def pending(self) -> int:
-        """Tokens to compute before the next one can be sampled."""
+        """The number of tokens to compute before the next token can be sampled."""
         return len(self.token_ids) - self.computed
 
     @property
     def generating(self) -> bool:
-        """Decoding one token a step, as against computing a prompt (or computing one again)."""
+        """Whether the sequence is decoding one token per step, rather than prefilling or recomputing."""
         return self.stage is Stage.DECODE and self.pending == 1
 
     def ask(self) -> None:
-        """Blocks are asked for."""
-        self._move(Event.ASK)
+        """Record that a block allocation has started."""
+        self._transition(Event.ASK)
 
     def refuse(self) -> None:
-        """There are no blocks for it."""
-        self._move(Event.REFUSE)
+        """Record that the allocation found the pool full, and return to waiting."""
+        self._transition(Event.REFUSE)
         self.refused = True
 
     def place(self, blocks: Iterable[BlockId], computed: int, sealed: int) -> None:
-        """Blocks are held, and the KV of the first ``computed`` tokens is in them."""
-        self._move(Event.PLACE)
+        """Start running with ``blocks``, which already hold the KV of the first ``computed`` tokens."""
+        self._transition(Event.PLACE)
         self.refused = False
         self.blocks = list(blocks)
         self.computed, self.sealed = computed, sealed
 
     def preempt(self) -> None:
-        """Blocks are given up; everything is to be computed again."""
-        self._move(Event.PREEMPT)
-        self._forget()
+        """Clear the block table and return to waiting. The sequence's KV will be recomputed."""
+        self._transition(Event.PREEMPT)
+        self._clear_blocks()
 
     def take(self, token_id: int, finish: FinishReason | None) -> None:
-        """The next token is sampled. Prefill is through with its first one; its blocks stay until the end."""
+        """Append a sampled token. A prefill finishes with its first token, but keeps its blocks until :meth:`end`."""
         if self.stage is Stage.PREFILL:
-            self._move(Event.ANSWER)
+            self._transition(Event.ANSWER)
         self.token_ids.append(token_id)
         self.finished = finish is not None or self.stage is Stage.PREFILL
 
     def end(self) -> None:
-        self._move(Event.END)
-        self._forget()
+        self._transition(Event.END)
+        self._clear_blocks()
 
     def refusal(self, layout: Layout, vocab_size: int, context: int) -> InvalidRequestError | None:
-        """Why this can never be served with such a pool, vocabulary and context (tokens, answer included), if so."""
+        """Validate the request against the pool, vocabulary and context length. Returns an error if it can never be served."""
         tokens, prompt, params = len(self.token_ids), self.prompt_tokens, self.sampling
         generated = tokens - prompt
         what, field = "", "token_ids"
         if prompt < 1 or (self.stage is Stage.DECODE and generated < 1):
-            what = "there is no token to go on from"
+            what = "the prompt is empty" if prompt < 1 else "a decode request must include the first generated token"
         elif not all(0 <= token < vocab_size for token in self.token_ids):
-            what = f"a token id is outside the vocabulary of {vocab_size}"
+            what = f"a token ID is outside the vocabulary of {vocab_size} tokens"
         elif tokens >= context:
-            what = f"{tokens} tokens leave no room for an answer in a context of {context}"
+            what = f"{tokens} tokens leave no room for a completion in a context of {context} tokens"
         elif layout.blocks_for(tokens) > layout.blocks:
             what = f"{tokens} tokens do not fit into a pool of {layout.blocks} blocks of {layout.block_tokens} tokens"
         elif params.max_tokens <= generated:
-            what, field = f"{generated} of {params.max_tokens} tokens are generated already", "max_tokens"
+            what, field = f"max_tokens must exceed the {generated} already generated, got {params.max_tokens}", "max_tokens"
         elif not 0 <= params.temperature < math.inf:
-            what, field = f"temperature must be 0 or a positive number, is {params.temperature}", "temperature"
+            what, field = f"temperature must be finite and non-negative, got {params.temperature}", "temperature"
         elif not 0 < params.top_p <= 1:
-            what, field = f"top_p must be above 0 and at most 1, is {params.top_p}", "top_p"
+            what, field = f"top_p must be above 0 and at most 1, got {params.top_p}", "top_p"
         elif self.stage is Stage.DECODE and len(self.blocks) < layout.blocks_for(prompt):
             what, field = f"{len(self.blocks)} blocks do not hold the KV of {prompt} tokens", "blocks"
         return InvalidRequestError(what, where=Where(stage=self.stage), field=field) if what else None
 
     def finish_with(self, token_id: int, eos: Collection[int], context: int) -> FinishReason | None:
-        """Whether generation ends with ``token_id`` as the next token, and why."""
+        """Return the finish reason if ``token_id`` as the next token would end generation, otherwise None."""
         params = self.sampling
         if token_id in params.stop_token_ids or (token_id in eos and not params.ignore_eos):
             return FinishReason.STOP
@@ -174,20 +183,20 @@ class Sequence:
         return None
 
     def check_invariants(self, block_tokens: int) -> None:
-        """Raises AssertionError where the sequence contradicts itself."""
+        """Assert that the state, token counts and block table are consistent."""
         holds = self.state in (State.RUNNING, State.ANSWERED)
-        assert holds or not (self.blocks or self.computed or self.sealed), "only a placed sequence holds blocks"  # noqa: S101
-        assert 0 <= self.computed <= len(self.token_ids), "KV only of tokens that are there"  # noqa: S101
-        assert self.computed <= len(self.blocks) * block_tokens, "KV only in blocks that are held"  # noqa: S101
-        assert self.sealed * block_tokens <= self.computed, "only whole blocks are sealed"  # noqa: S101
-        assert len(set(self.blocks)) == len(self.blocks), "a block has one place"  # noqa: S101
+        assert holds or not (self.blocks or self.computed or self.sealed), "an inactive sequence holds blocks"  # noqa: S101
+        assert 0 <= self.computed <= len(self.token_ids), "the computed token count is out of range"  # noqa: S101
+        assert self.computed <= len(self.blocks) * block_tokens, "computed tokens exceed the block capacity"  # noqa: S101
+        assert self.sealed * block_tokens <= self.computed, "a partial block is sealed"  # noqa: S101
+        assert len(set(self.blocks)) == len(self.blocks), "the block table has duplicates"  # noqa: S101
 
-    def _move(self, event: Event) -> None:
-        following = _NEXT.get((self.state, event))
-        if following is None:
-            raise InternalError(f"sequence {self.owner} cannot {event.value} while {self.state.value}")
-        self.state = following
+    def _transition(self, event: Event) -> None:
+        next_state = _NEXT.get((self.state, event))
+        if next_state is None:
+            raise InternalError(f"sequence {self.owner}: event {event.name} is invalid in state {self.state.name}")
+        self.state = next_state
 
-    def _forget(self) -> None:
+    def _clear_blocks(self) -> None:
         self.blocks = []
         self.computed = self.sealed = 0

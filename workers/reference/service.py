@@ -1,7 +1,7 @@
-"""The worker's gRPC service: requests of routers to the engine, hand-offs to the daemon, tokens back.
+"""The worker's gRPC service, which submits router requests to the engine, starts hand-offs and streams tokens back.
 
-The engine runs in its own thread; each call has a listener that carries the engine's events into the event loop. Written
-pages do not go that way: the engine's thread rings the daemon's doorbell itself, so that a busy event loop delays no page.
+Each call has a listener that forwards events from the engine thread to the event loop. Page notifications bypass the loop: the
+engine thread rings the daemon's doorbell directly, so a busy loop cannot delay a transfer.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 __all__ = ["WorkerService"]
 
-# A caller without a deadline still ends: routers always set one, this is for people with grpcurl.
-_LONGEST_CALL_SECONDS = 600.0
+# Timeout for callers that set no deadline, such as grpcurl. Routers always set one.
+_DEFAULT_TIMEOUT_SECONDS = 600.0
 
 
 class WorkerService:
-    """Serves Prefill, Decode and GetLoad while an attachment stands; refuses with PeerUnavailableError while none does."""
+    """Implements the worker RPCs. Prefill and Decode fail with PeerUnavailableError while no daemon is attached."""
 
     def __init__(self, role: Role) -> None:
         self._role = role
@@ -49,7 +49,7 @@ class WorkerService:
         self._attachment = None
 
     def handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
-        """What :func:`kvferry.proto.codec.rpc.new_server` takes."""
+        """Return the RPC handler table for :func:`kvferry.proto.codec.rpc.new_server`."""
         return [
             (api.PREFILL, self.prefill),
             (api.DECODE, self.decode),
@@ -64,67 +64,67 @@ class WorkerService:
         return self._prompts.keys(wanted)
 
     async def prefill(self, work: PrefillWork, call: rpc.Call) -> AsyncIterator[PrefillOutput]:
-        """The first token, then, with a ticket, the hand-off's report. Blocks are let go whatever ends the call."""
-        engine, attachment = self._ready(Stage.PREFILL)
-        if work.fingerprint is not None:  # the router may have last heard of this address when another model was served here
+        """Yield the first token, then the hand-off report if there is a ticket. Blocks are released however the call ends."""
+        engine, attachment = self._require_attached(Stage.PREFILL)
+        if work.fingerprint is not None:  # The router's record of this address may describe a previous model.
             require_same_fingerprint(engine.fingerprint, work.fingerprint, "the router", Stage.PREFILL)
         self._prompts.remember(work.request, work.token_ids)
-        announcing = push = None
+        notifier = push = None
         if work.ticket is not None:
             opening = PushOpen(attachment.new_push(), prefill_owner(work.request), work.ticket)
-            announcing = _Announcing(attachment.doorbell, opening)
-        events = _Events(asyncio.get_running_loop(), announcing)
-        if announcing is not None:
-            push = asyncio.create_task(events.push(attachment, announcing.opening, _remaining(call)))
+            notifier = _PageNotifier(attachment.doorbell, opening)
+        listener = _CallListener(asyncio.get_running_loop(), notifier)
+        if notifier is not None:
+            push = asyncio.create_task(listener.push(attachment, notifier.opening, _remaining(call)))
         try:
-            engine.prefill(work, events)
-            token, cached_tokens = await _token_unless_push_fails(events, push)
+            engine.prefill(work, listener)
+            token, cached_tokens = await _wait_for_first_token(listener, push)
             yield PrefillOutput(token, cached_tokens)
             if push is not None and token.finish is None:
                 yield PrefillOutput(await push, cached_tokens)
         finally:
-            # First, and without waiting: the caller's cancellation may come at any await, here too.
-            _give_up(engine, prefill_owner(work.request), Stage.PREFILL)
+            # Cancel the sequence before any await, because this task can be cancelled during cleanup too.
+            _cancel_sequence(engine, prefill_owner(work.request), Stage.PREFILL)
             if push is not None:
                 push.cancel()
                 await asyncio.gather(push, return_exceptions=True)
 
     async def decode(self, work: DecodeWork, call: rpc.Call) -> AsyncIterator[Token]:
-        """Tokens after the first, once the grant is complete."""
-        engine, attachment = self._ready(Stage.DECODE)
+        """Wait for the prompt's KV to arrive, then yield the tokens that follow the prefill's token."""
+        engine, attachment = self._require_attached(Stage.DECODE)
         self._prompts.remember(work.request, work.token_ids[: work.prompt_tokens])
-        events = _Events(asyncio.get_running_loop(), None)
-        taken = False
+        listener = _CallListener(asyncio.get_running_loop(), None)
+        submitted = False
         try:
             blocks = await attachment.await_grant(work.grant, work.epoch, _remaining(call))
-            self._ready(Stage.DECODE)  # who stops has told the engine to end its steps meanwhile, and may begin none
-            engine.decode(work, blocks, events)
-            taken = True
+            self._require_attached(Stage.DECODE)  # Shutdown may have begun during the wait, after which no new step may start.
+            engine.decode(work, blocks, listener)
+            submitted = True
             while True:
-                token, _ = await events.token()
+                token, _ = await listener.token()
                 yield token
                 if token.finish is not None:
                     return
         finally:
-            if taken:
-                _give_up(engine, decode_owner(work.request), Stage.DECODE)
+            if submitted:
+                _cancel_sequence(engine, decode_owner(work.request), Stage.DECODE)
             else:
                 await asyncio.shield(asyncio.create_task(_release_unused(attachment, work)))
 
-    def _ready(self, stage: Stage) -> tuple[Engine, Attachment]:
+    def _require_attached(self, stage: Stage) -> tuple[Engine, Attachment]:
         if self._engine is None or self._attachment is None:
             raise PeerUnavailableError(
-                "the worker has no daemon at present",
+                "the worker is not attached to a daemon",
                 where=Where(stage=stage),
-                why="its attachment ended",
-                hint="Retry: it attaches again by itself.",
+                why="the daemon connection is down",
+                hint="Retry. The worker reattaches automatically.",
             )
         return self._engine, self._attachment
 
 
 @dataclass(frozen=True, slots=True)
-class _Announcing:
-    """Rings for one push. False where the doorbell is full: the daemon has not listened for thousands of announcements."""
+class _PageNotifier:
+    """Reports one push's progress through the daemon's doorbell. Methods return False if the doorbell ring is full."""
 
     doorbell: Doorbell
     opening: PushOpen
@@ -137,96 +137,98 @@ class _Announcing:
         return self.doorbell.ring(self.opening.push, 0, 0, 0, 0, Kind.LAST)
 
 
-class _Events:
-    """One call's listener: what the engine thread says, queued in the event loop, and its pages rung out where there is a
-    hand-off. The queue is bounded by the request itself: a token each for max_tokens."""
+class _CallListener:
+    """The listener for one RPC. It queues tokens on the event loop and, in a hand-off, notifies the daemon of written pages.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, announcing: _Announcing | None) -> None:
+    The request's ``max_tokens`` bounds the queue.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, notifier: _PageNotifier | None) -> None:
         self._loop = loop
-        self._announcing = announcing
+        self._notifier = notifier
         self._tokens: asyncio.Queue[tuple[Token, int] | KvferryError] = asyncio.Queue()
-        self._held = asyncio.Event()
-        self._unheard = asyncio.Event()
+        self._allocated = asyncio.Event()
+        self._overflowed = asyncio.Event()
 
     def on_blocks(self, blocks: Sequence[BlockId]) -> None:
-        self._soon(self._held.set)
+        self._call_soon(self._allocated.set)
 
     def on_pages(self, pages: PagesReady) -> None:
-        if self._announcing is not None and not self._announcing.pages(pages):
-            self._mute()
+        if self._notifier is not None and not self._notifier.pages(pages):
+            self._on_overflow()
 
     def on_token(self, token: Token, cached_tokens: int) -> None:
-        if self._announcing is not None and not self._announcing.last():
-            self._mute()
-        self._soon(self._tokens.put_nowait, (token, cached_tokens))
+        if self._notifier is not None and not self._notifier.last():
+            self._on_overflow()
+        self._call_soon(self._tokens.put_nowait, (token, cached_tokens))
 
     def on_error(self, error: KvferryError) -> None:
-        self._soon(self._tokens.put_nowait, error)
+        self._call_soon(self._tokens.put_nowait, error)
 
     async def token(self) -> tuple[Token, int]:
-        """The next token and the request's cached prompt tokens. Raises the error that ended the request."""
+        """Wait for the next token and return it with the cached prompt token count. Raises the error that ended the request."""
         item = await self._tokens.get()
         if isinstance(item, KvferryError):
             raise item
         return item
 
     async def push(self, attachment: Attachment, opening: PushOpen, timeout: float) -> HandoffReport:
-        """The hand-off, opened once blocks are held, until all pages have arrived or what breaks it."""
-        await self._held.wait()
+        """Start the hand-off once blocks are allocated, and wait until all pages have arrived or it fails."""
+        await self._allocated.wait()
         call = asyncio.create_task(attachment.push(opening, timeout))
-        unheard = asyncio.create_task(self._unheard.wait())
+        overflowed = asyncio.create_task(self._overflowed.wait())
         try:
-            await asyncio.wait((call, unheard), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((call, overflowed), return_when=asyncio.FIRST_COMPLETED)
             if not call.done():
                 raise OverloadedError(
-                    "the daemon takes no announcements of pages",
+                    "the daemon is not consuming page notifications",
                     where=Where(stage=Stage.HANDOFF, peer=attachment.daemon),
                     why="its doorbell is full",
-                    hint="Retry elsewhere: it is stopped, or starved of processor time.",
+                    hint="Retry on another worker. The daemon is stopped or starved of CPU.",
                 )
             return await call
         finally:
             call.cancel()
-            unheard.cancel()
-            await asyncio.gather(call, unheard, return_exceptions=True)
+            overflowed.cancel()
+            await asyncio.gather(call, overflowed, return_exceptions=True)
 
-    def _mute(self) -> None:
-        """An announcement was lost, so the hand-off cannot end well. The engine, which others use too, goes on at once."""
-        self._announcing = None
-        self._soon(self._unheard.set)
+    def _on_overflow(self) -> None:
+        """Fail the hand-off after a page notification is lost, without blocking the shared engine thread."""
+        self._notifier = None
+        self._call_soon(self._overflowed.set)
 
-    def _soon(self, *call: object) -> None:
+    def _call_soon(self, *call: object) -> None:
         try:
             self._loop.call_soon_threadsafe(*call)  # type: ignore[arg-type]
-        except RuntimeError:  # the loop is closed: the process is stopping and nobody listens any more
+        except RuntimeError:  # The loop is closed because the process is shutting down.
             return
 
 
-async def _token_unless_push_fails(events: _Events, push: asyncio.Task[HandoffReport] | None) -> tuple[Token, int]:
-    token = asyncio.create_task(events.token())
+async def _wait_for_first_token(listener: _CallListener, push: asyncio.Task[HandoffReport] | None) -> tuple[Token, int]:
+    token = asyncio.create_task(listener.token())
     try:
         waiting = {token} if push is None else {token, push}
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         if token not in done and push is not None:
-            await push  # it cannot succeed before the prompt is whole: raises what broke it
+            await push  # A push that ends before the prefill has failed, so this raises its error.
         return await token
     finally:
         token.cancel()
 
 
 async def _release_unused(attachment: Attachment, work: DecodeWork) -> None:
-    """The daemon may have passed the blocks on just as the caller left: let them go. Harmless where it has not."""
+    """Release any blocks that the daemon assigned to this worker just as the Decode call was cancelled."""
     try:
         await attachment.release(decode_owner(work.request))
     except PeerUnavailableError:
-        return  # its daemon is gone, and the blocks with it
+        return  # Losing the daemon releases the blocks anyway.
 
 
-def _give_up(engine: Engine, owner: OwnerId, stage: Stage) -> None:
-    """End the sequence in the engine, in whatever state it is, and let its blocks go."""
+def _cancel_sequence(engine: Engine, owner: OwnerId, stage: Stage) -> None:
+    """Cancel the sequence of an RPC that has ended, which releases its blocks."""
     engine.cancel(owner, CancelledByCallerError("the call ended", where=Where(stage=stage)))
 
 
 def _remaining(call: rpc.Call) -> float:
     seconds = call.remaining_seconds()
-    return _LONGEST_CALL_SECONDS if seconds is None else max(seconds, 0.001)
+    return _DEFAULT_TIMEOUT_SECONDS if seconds is None else max(seconds, 0.001)

@@ -487,7 +487,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 def test_the_thread_serves_sleeps_and_stops(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     steps = slept = 0
-    step, patience = rig.engine.step, rig.engine._patience
+    step, patience = rig.engine.step, rig.engine._get_idle_timeout
 
     def counted() -> bool:
         nonlocal steps
@@ -500,7 +500,7 @@ def test_the_thread_serves_sleeps_and_stops(llama: Pair, rng: random.Random) -> 
         return patience()
 
     rig.engine.step = counted  # type: ignore[method-assign]
-    rig.engine._patience = about_to_sleep  # type: ignore[method-assign]
+    rig.engine._get_idle_timeout = about_to_sleep  # type: ignore[method-assign]
     stop = threading.Event()
     thread = threading.Thread(target=rig.engine.run, args=(stop,))
     thread.start()

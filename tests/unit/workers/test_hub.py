@@ -60,7 +60,7 @@ def test_what_is_there_whole_needs_no_hub(cache: Path) -> None:
 def test_what_is_missing_is_asked_for_and_nothing_is_taken_for_whole(cache: Path) -> None:
     for lack in (next(cache.rglob("model.safetensors")), cache / "models--owner--tiny"):
         lack.rename(cache / "away")
-        with pytest.raises(ModelFilesError, match="the hub does not give it") as error:
+        with pytest.raises(ModelFilesError, match="the Hub download failed") as error:
             resolve_model("owner/tiny")
         assert "\n" not in str(error.value)
         (cache / "away").rename(lack)
@@ -98,7 +98,7 @@ def empty_hub(cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("empty_hub")
 def test_a_model_that_nobody_has() -> None:
-    with pytest.raises(ModelFilesError, match="neither such a directory nor such a model"):
+    with pytest.raises(ModelFilesError, match="does not exist or is private"):
         resolve_model("nobody/nothing")
 
 

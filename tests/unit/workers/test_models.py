@@ -122,7 +122,7 @@ def test_attention_of_our_own_is_called_in_every_layer(tiny_directory: Path) -> 
 
 @pytest.mark.parametrize(
     ("generation", "config", "expected"),
-    [([3, 5], 7, {3, 5}), (3, 7, {3}), (None, 7, {7}), (None, [7, 8], {7, 8}), (None, None, set())],
+    [([3, 5], 7, {3, 5}), (["3", "5"], 7, {3, 5}), (3, 7, {3}), (None, 7, {7}), (None, [7, 8], {7, 8}), (None, None, set())],
 )
 def test_end_tokens_come_from_the_generation_config_first(
     tiny_directory: Path, generation: Any, config: Any, expected: set[int]
@@ -271,7 +271,37 @@ def test_sharded_weights_load_and_every_shard_counts(sharded: Path, tiny_directo
         assert changed_fields(sharded, copy) == {"revision"}
 
 
-# --- one clear line ---------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("name", ["config.json", "generation_config.json", "model.safetensors.index.json"])
+def test_json_encoding_changes_neither_model_nor_fingerprint(sharded: Path, name: str, encoding: str) -> None:
+    (sharded / "generation_config.json").write_text('{"eos_token_id": [3, 5]}')
+    expected, reference = fingerprint(sharded, F32), AutoModelForCausalLM.from_pretrained(sharded, local_files_only=True)
+    encoded = (sharded / name).read_text().replace("\n", "\r\n").encode(encoding)
+    (sharded / name).write_bytes(encoded)
+    loaded = load_model(resolve_model(str(sharded)), F32, "sdpa", threads=1)
+    assert (loaded.name, loaded.eos_token_ids) == ("sharded", {3, 5})
+    torch.testing.assert_close(loaded.model.state_dict(), reference.state_dict(), rtol=0, atol=0)
+    assert fingerprint(sharded, F32) == expected
+    assert (sharded / name).read_bytes() == encoded
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [('{"eos_token_id": [3, 5],}', "generation_config.json is not JSON.*line 1"), ('{"eos_token_id": "</s>"}', "eos_token_id")],
+)
+def test_invalid_generation_config_is_rejected(tiny_directory: Path, text: str, why: str) -> None:
+    (tiny_directory / "generation_config.json").write_text(text)
+    with pytest.raises(ModelFilesError, match=why):
+        load_model(tiny_directory, F32, "sdpa", threads=1)
+
+
+@pytest.mark.parametrize("value", ["yarn", 4.0])
+def test_invalid_rope_scaling_is_rejected(value: object) -> None:
+    with pytest.raises(ModelFilesError, match="rope_scaling must be a JSON object"):
+        models.rope_of({"rope_scaling": value})
+
+
+# --- error messages ---------------------------------------------------------------------------------------------------
 
 
 def refused(directory: Path | str, *parts: str) -> None:
@@ -293,7 +323,7 @@ def test_a_model_has_a_name_wherever_its_user_stands(tiny_directory: Path, monke
 
 
 def test_what_is_no_model_directory(tmp_path: Path) -> None:
-    refused(tmp_path / "absent", "no such directory", "name on the hub")
+    refused(tmp_path / "absent", "no such directory", "Hub name")
     (tmp_path / "file").touch()
     refused(tmp_path / "file", "it is a file")
     (tmp_path / "empty").mkdir()
@@ -320,7 +350,7 @@ def test_weights_missing_or_damaged(tiny_directory: Path) -> None:
     whole = weights.read_bytes()
     for damaged in (b"", whole[:4], whole[:100], whole[:-1], whole + b"\0", b"\xff" * 64):
         weights.write_bytes(damaged)
-        refused(tiny_directory, "model.safetensors", "whole")
+        refused(tiny_directory, "model.safetensors", "complete")
         with pytest.raises(ModelFilesError):
             fingerprint(tiny_directory, F32)
     weights.rename(tiny_directory / "pytorch_model.bin")
@@ -348,8 +378,8 @@ def test_tokenizer_missing(tiny_directory: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"num_hidden_layers": 4}, "the weights lack 9 of its tensors, model.layers.3."),
-        ({"intermediate_size": 100}, "the weights have in another shape 9 of its tensors, model.layers.0.mlp."),
+        ({"num_hidden_layers": 4}, "9 tensors are missing, including model.layers.3."),
+        ({"intermediate_size": 100}, "9 tensors have the wrong shape, including model.layers.0.mlp."),
         ({"model_type": "of_tomorrow"}, "of_tomorrow"),
         ({"hidden_size": "wide"}, "Error"),
         ({"num_attention_heads": 0}, "Error"),

@@ -82,7 +82,7 @@ def test_experts_do_not_matter_to_attention() -> None:
         (Gemma2Config(**_SHAPE, sliding_window=4), "softcap"),
         (GptOssConfig(**_SHAPE, num_local_experts=2, sliding_window=4), "asks for s_aux"),
         (Llama4TextConfig(**_SHAPE, intermediate_size_mlp=32, num_local_experts=2), "chunked_attention"),
-        (BloomConfig(vocab_size=64, hidden_size=32, n_layer=2, n_head=4), r"these call kvferry_paged: \[\]"),
+        (BloomConfig(vocab_size=64, hidden_size=32, n_layer=2, n_head=4), r"got calls from \[\]"),
     ],
     ids=["score caps", "sinks", "chunked attention", "attention of its own"],
 )
@@ -113,5 +113,5 @@ def test_a_window_the_attention_is_not_told_of_is_noticed(monkeypatch: pytest.Mo
 
 
 def test_outside_a_step_it_says_so() -> None:
-    with pytest.raises(RuntimeError, match="only in a step"):
+    with pytest.raises(RuntimeError, match="through PagedStep.forward"):
         loaded(LlamaConfig(**_SHAPE)).model(input_ids=torch.zeros(1, 2, dtype=torch.int64))

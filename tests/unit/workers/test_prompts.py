@@ -36,5 +36,5 @@ def test_the_oldest_are_forgotten_and_probes_never_remembered() -> None:
     assert prompts.keys(wanted(R2))
     assert prompts.keys(wanted(R3))
     for forgotten in (R1, RequestId("probe-1")):
-        with pytest.raises(InvalidRequestError, match="not remembered"):
+        with pytest.raises(InvalidRequestError, match="no prompt is recorded"):
             prompts.keys(wanted(forgotten))
