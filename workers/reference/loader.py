@@ -85,8 +85,10 @@ def load_model(path: Path, dtype: torch.dtype, attention: str, threads: int) -> 
         raise
     except Exception as error:
         # transformers raises arbitrary exception types for invalid model files.
-        why = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
-        raise ModelFilesError(f"cannot load the model in {path}", why=why, hint=_COPY_HINT) from error
+        first_paragraph = str(error).strip().partition("\n\n")[0]
+        why = f"{type(error).__name__}: {' '.join(first_paragraph.split())}"
+        hint = "Check the values in config.json, and that the installed transformers supports this model."
+        raise ModelFilesError(f"cannot load the model in {path}", why=why, hint=hint) from error
     model, info = loaded
     _check_weights(path, info)
     return _describe(model.eval(), hub.name_of(path))

@@ -381,7 +381,7 @@ def test_tokenizer_missing(tiny_directory: Path) -> None:
         ({"num_hidden_layers": 4}, "9 tensors are missing, including model.layers.3."),
         ({"intermediate_size": 100}, "9 tensors have the wrong shape, including model.layers.0.mlp."),
         ({"model_type": "of_tomorrow"}, "of_tomorrow"),
-        ({"hidden_size": "wide"}, "Error"),
+        ({"hidden_size": "wide"}, "expected int"),
         ({"num_attention_heads": 0}, "Error"),
     ],
 )

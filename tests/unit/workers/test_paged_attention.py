@@ -80,7 +80,7 @@ def test_experts_do_not_matter_to_attention() -> None:
     ("config", "why"),
     [
         (Gemma2Config(**_SHAPE, sliding_window=4), "softcap"),
-        (GptOssConfig(**_SHAPE, num_local_experts=2, sliding_window=4), "asks for s_aux"),
+        (GptOssConfig(**_SHAPE, num_local_experts=2, sliding_window=4), "options: s_aux"),
         (Llama4TextConfig(**_SHAPE, intermediate_size_mlp=32, num_local_experts=2), "chunked_attention"),
         (BloomConfig(vocab_size=64, hidden_size=32, n_layer=2, n_head=4), r"got calls from \[\]"),
     ],
@@ -93,7 +93,7 @@ def test_what_would_be_computed_wrongly_is_refused(config: PretrainedConfig, why
 
 @pytest.mark.parametrize(
     ("change", "why"),
-    [({"layers": 3}, "of 3 layers"), ({"kv_heads": 1}, "layer 0 attends"), ({"head_dim": 16}, "layer 0 attends")],
+    [({"layers": 3}, "of 3 layers"), ({"kv_heads": 1}, "layer 0 has query"), ({"head_dim": 16}, "layer 0 has query")],
 )
 def test_a_description_that_is_not_the_models_is_refused(change: dict[str, int], why: str) -> None:
     with pytest.raises(ModelFilesError, match=why):
@@ -113,5 +113,5 @@ def test_a_window_the_attention_is_not_told_of_is_noticed(monkeypatch: pytest.Mo
 
 
 def test_outside_a_step_it_says_so() -> None:
-    with pytest.raises(RuntimeError, match="through PagedStep.forward"):
+    with pytest.raises(RuntimeError, match="through PagedStep"):
         loaded(LlamaConfig(**_SHAPE)).model(input_ids=torch.zeros(1, 2, dtype=torch.int64))
