@@ -1,4 +1,4 @@
-"""What stands in for ``kvferry.workers.reference.engine``: the same calls and the same use of the daemon's pool, with a model of hashes."""
+"""A simulated reference engine. It has the same interface and pool usage, but computes hashes instead of running a model."""
 
 from __future__ import annotations
 
