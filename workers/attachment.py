@@ -1,7 +1,6 @@
-"""The worker's side of its daemon: attach, map the pool, hold and release blocks, wait for grants, hand pages off.
+"""The worker's client for its daemon: attaches, maps the pool, allocates blocks and starts hand-offs.
 
-The attachment is made again for as long as the worker lives: a daemon that was restarted is a new incarnation with a new
-pool, and everything held in the old one is gone.
+The worker attaches again whenever the connection is lost. A restarted daemon has a new pool, so all earlier holds are gone.
 """
 
 from __future__ import annotations
@@ -43,23 +42,20 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-# A daemon answers block requests from memory; one that takes longer is stopped or hangs. Longer than the channel's keepalive
-# takes to give a silent peer up, which is what usually tells: a daemon that is stopped for less than that costs nothing.
+# Timeout for block requests. It exceeds the channel's keepalive timeout, which normally detects a stalled daemon first.
 _CALL_SECONDS = 8.0
-# How long the engine's step waits for blocks. From memory 8 of them take 1.5 ms, 10 at p99, and 2,048 take 9 and 26, on a machine
-# that others use too. Who comes later than that misses a step.
-_AT_ONCE_SECONDS = 0.025
+# How long an engine step waits for an allocation. This covers the p99 latency for 2,048 blocks; a slower one misses the step.
+_STEP_WAIT_SECONDS = 0.025
 _RETRY_SECONDS = 0.2
-# A restarted worker may come back before the daemon has seen the old one's stream break.
+# A restarted worker may reconnect before the daemon has noticed that its predecessor is gone.
 _STILL_TAKEN_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """One life of the tie to the daemon: what it gave, the pool mapped here, the doorbell that tells it of written pages, and
-    the channel to ask it for more.
+    """One session with the daemon: its Attach response, mapped arena, doorbell and channel.
 
-    Only one thread, the engine's, rings the doorbell.
+    Only one thread at a time may ring the doorbell.
     """
 
     attached: Attached
@@ -73,38 +69,35 @@ class Attachment:
         return f"daemon {self.attached.address}"
 
     async def await_grant(self, grant: GrantId, epoch: Epoch, timeout: float) -> tuple[BlockId, ...]:
-        """The blocks of a grant once every page is in; they are the worker's then. Raises what ended the grant otherwise."""
+        """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails."""
         return await rpc.call(self.channel, api.AWAIT_GRANT, AwaitGrant(grant, epoch), timeout, self.daemon)
 
     def new_push(self) -> int:
-        """A number for a hand-off, under which the doorbell announces its pages."""
+        """Return a new push ID, which identifies a hand-off in doorbell records."""
         return next(self._pushes)
 
     async def push(self, opening: PushOpen, timeout: float) -> HandoffReport:
-        """Carry pages to a grant as the doorbell announces them; cancelling it gives the hand-off up."""
+        """Send pages as the doorbell reports them. Cancellation aborts the hand-off."""
         return await rpc.call(self.channel, api.PUSH, opening, timeout, self.daemon)
 
     async def release(self, owner: OwnerId) -> None:
         await self.ask(api.RELEASE, owner)
 
     async def ask(self, method: rpc.Rpc[Any, R], request: object) -> R:
-        """Ask for what the daemon answers from memory.
-
-        No answer in time ends the attachment: nobody knows what the daemon will still do, and a new one starts clean.
-        """
+        """Make a short call to the daemon. A timeout ends the session, because the daemon's state is then unknown."""
         try:
             return await rpc.call(self.channel, method, request, _CALL_SECONDS, self.daemon)
         except DeadlineExceededError as error:
             await self.channel.close()
             raise PeerUnavailableError(
-                f"{method.method} was not answered within {_CALL_SECONDS:g} s", where=error.where, why=error.why, hint="Retry."
+                f"{method.method} timed out after {_CALL_SECONDS:g} s", where=error.where, why=error.why, hint="Retry."
             ) from error
 
 
 class DaemonBlocks:
-    """The engine thread's view of the daemon's block pool: each method blocks until the daemon answered, but for ``acquire``.
+    """Blocking access to the daemon's block pool from the engine thread.
 
-    Raises OutOfBlocksError, or PeerUnavailableError when the daemon is gone.
+    Methods raise OutOfBlocksError, or PeerUnavailableError if the daemon is gone.
     """
 
     def __init__(self, attachment: Attachment, loop: asyncio.AbstractEventLoop) -> None:
@@ -112,10 +105,10 @@ class DaemonBlocks:
         self._loop = loop
 
     def acquire(self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int) -> Future[Acquired]:
-        """Blocks for a moment, in which the daemon answers from memory. What it has to bring in first comes later."""
-        answer = self._begin(self._attachment.ask(api.ACQUIRE, Acquire(owner, tuple(keys), blocks, namespace)))
-        wait((answer,), _AT_ONCE_SECONDS)
-        return answer
+        """Start an allocation and wait briefly for it. The future resolves later if blocks must be restored first."""
+        future = self._submit(self._attachment.ask(api.ACQUIRE, Acquire(owner, tuple(keys), blocks, namespace)))
+        wait((future,), _STEP_WAIT_SECONDS)
+        return future
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
         return self._wait(self._attachment.ask(api.EXTEND, Extend(owner, blocks)))
@@ -127,18 +120,18 @@ class DaemonBlocks:
         self._wait(self._attachment.release(owner))
 
     def _wait(self, call: Coroutine[Any, Any, R]) -> R:
-        return self._begin(call).result()
+        return self._submit(call).result()
 
-    def _begin(self, call: Coroutine[Any, Any, R]) -> Future[R]:
+    def _submit(self, call: Coroutine[Any, Any, R]) -> Future[R]:
         if self._loop.is_closed():
             call.close()
             where = Where(stage=Stage.ATTACH)
-            raise PeerUnavailableError("the worker is stopping", where=where, why="it was told to", hint="Retry.")
+            raise PeerUnavailableError("the worker is stopping", where=where, why="shutdown was requested", hint="Retry.")
         return asyncio.run_coroutine_threadsafe(call, self._loop)
 
 
 def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple[Arena, Doorbell]:
-    """Map the pool and the doorbell of an attachment; blocks for at most ``timeout`` seconds. Raises as ``attach_arena``."""
+    """Map a session's arena and doorbell, blocking for up to ``timeout`` seconds. Raises the errors of ``attach_arena``."""
     memory = attach_arena(socket_dir / "memory.sock", attached.arena_bytes, attached.attachment, timeout)
     where = Where(stage=Stage.ATTACH, peer=str(attached.address))
     try:
@@ -149,7 +142,7 @@ def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple
     except ValueError as error:
         memory.arena.close()
         raise ProtocolError(
-            "the daemon's doorbell cannot be used", where=where, why=str(error), hint="Are both of one version?"
+            "the daemon's doorbell cannot be used", where=where, why=str(error), hint="Check that both run the same kvferry version."
         ) from error
     finally:
         os.close(memory.ring_fd)
@@ -162,11 +155,15 @@ async def keep_attached(
     attached: Callable[[Attachment], Awaitable[None]],
     detached: Callable[[PeerUnavailableError], Awaitable[None]],
 ) -> None:
-    """Attach to the daemon behind ``socket_dir``, again and again, until cancelled.
+    """Stay attached to the daemon at ``socket_dir`` until cancelled, reconnecting as needed.
 
-    ``attached`` is called with each new attachment, ``detached`` when one ends; its calls fail at once by then, and the next
-    attachment waits until ``detached`` returns. Raises the daemon's own error where it refuses this worker for
-    good (a pool too small for the layout, say).
+    Args:
+        attached: Called with each new session.
+        detached: Called when a session has ended and its channel is closed. Reconnection waits until it returns.
+        locate: Called before each attempt. Returns the directory of the pool to attach to, in place of ``socket_dir``.
+
+    Raises:
+        KvferryError: The daemon rejected the worker permanently, for example because its pool is too small.
     """
     taken_since: float | None = None
     loop = asyncio.get_running_loop()
@@ -179,7 +176,7 @@ async def keep_attached(
                 raise
         except PeerUnavailableError as error:
             taken_since = None
-            log.debug("daemon is not there: %s", error)
+            log.debug("the daemon is unavailable: %s", error)
         else:
             taken_since = None
         await asyncio.sleep(_RETRY_SECONDS)
@@ -198,16 +195,16 @@ async def _attach_once(
         first = await anext(responses)
         try:
             arena, doorbell = await asyncio.to_thread(attach_memory, socket_dir, first, _CALL_SECONDS)
-        except MemoryUnavailableError as error:  # we lack descriptors or address space now; a refusal of the daemon is for good
-            log.warning("the daemon's memory is not mapped; trying again: %s", error)
+        except MemoryUnavailableError as error:  # A local shortage of descriptors or address space may pass.
+            log.warning("cannot map the daemon's memory, retrying: %s", error)
             raise PeerUnavailableError(error.what, where=error.where, why=error.why) from error
         await attached(Attachment(first, arena, doorbell, channel))
         log.info("attached to %s: %d blocks of %d tokens", first.address, first.layout.blocks, first.layout.block_tokens)
-        why = "its side of the attachment ended"
+        why = "the daemon closed the stream"
         try:
             async for _ in responses:
                 pass
-        except KvferryError as error:  # whatever it says, the daemon has let this worker go
+        except KvferryError as error:  # Any error ends the session.
             why = error.why or str(error)
         lost = PeerUnavailableError(
             "the worker lost its daemon", where=Where(stage=Stage.ATTACH, peer=str(first.address)), why=why, hint="Retry."
@@ -216,7 +213,7 @@ async def _attach_once(
         await channel.close()
         await detached(lost)
     except StopAsyncIteration:
-        raise PeerUnavailableError("the daemon ended the attachment at once", where=Where(peer=peer)) from None
+        raise PeerUnavailableError("the daemon closed the Attach stream without a response", where=Where(peer=peer)) from None
     finally:
         await responses.aclose()
         await channel.close()

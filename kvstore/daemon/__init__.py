@@ -1,4 +1,4 @@
-"""``kvferry daemon``: where store and engine meet. Owns the memory, serves routers and its worker, moves pages."""
+"""``kvferry daemon``: the sidecar that owns an engine's KV memory, caches blocks and transfers them. Start at ``sidecar.py``."""
 
 from kvferry.kvstore.daemon.main import run
 

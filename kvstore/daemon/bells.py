@@ -1,6 +1,6 @@
-"""The daemon's end of one attachment's doorbell: a thread that hands what the worker announces to the hand-offs.
+"""Reads a worker's doorbell on a dedicated thread and feeds the ready pages to their hand-offs.
 
-What an announcement costs the worker, and how soon this thread hears it, stands in ``transfer/native/doorbell.hpp``.
+``transfer/native/doorbell.hpp`` describes the ring buffer.
 """
 
 from __future__ import annotations
@@ -34,26 +34,31 @@ __all__ = ["Bells"]
 log = logging.getLogger(__name__)
 
 IDLE_SECONDS = 1.0
-"""The thread looks about this often where nothing is rung; a ring wakes it at once."""
+"""Poll interval while idle. A new record wakes the thread immediately."""
 
 _RETRY_SECONDS = 0.002
-"""How soon a hand-off that was at its bound is asked again. It has a thousand frames to send until then."""
+"""Retry interval for a hand-off whose send queue is full."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Feed:
-    """An open hand-off, and what tells that it has been given everything."""
+    """An open hand-off, and a future that resolves when all its pages have been submitted."""
 
     handoff: Handoff
     done: Future[None]
 
 
 class Bells:
-    """Made, used and closed in the event loop. Somebody calls :meth:`turn` again and again: a thread of its own after
-    :meth:`start`; only there is ``broken`` called.
+    """The reading end of a doorbell. Use it on the event loop, except for :meth:`turn`, which runs on the reader thread.
 
-    ``descriptors`` are the ring's memory and event, for the worker. ``layers``: of the attachment's pool; ``broken(error)``
-    is told when the ring cannot be read any more. Raises PeerUnavailableError where the machine gives no ring now.
+    ``descriptors`` holds the ring buffer and eventfd to pass to the worker.
+
+    Args:
+        layers: Number of layers in the pool.
+        broken: Called on the reader thread if the ring becomes unreadable.
+
+    Raises:
+        PeerUnavailableError: The ring cannot be allocated.
     """
 
     def __init__(self, layers: int, clock: Clock, broken: Callable[[KvferryError], None]) -> None:
@@ -65,69 +70,70 @@ class Bells:
                 self._doorbell = Doorbell(*self.descriptors)
                 stack.pop_all()
         except OSError as error:
-            raise PeerUnavailableError(  # it may later: a worker that hears this tries again
-                "the machine gives no memory for a doorbell",
+            raise PeerUnavailableError(  # The worker retries after this error type.
+                "cannot allocate a doorbell",
                 where=Where(stage=Stage.ATTACH),
                 why=str(error),
-                hint="It takes 512 KiB of shared memory (memfd_create) and two descriptors for an attached worker.",
+                hint="Each attached worker needs 512 KiB of shared memory (memfd_create) and two file descriptors.",
             ) from error
         self._clock = clock
         self._broken = broken
-        self._lock = threading.Lock()  # guards what follows; never held while a hand-off is called
+        self._lock = threading.Lock()  # Guards the fields below. Never held while calling a hand-off.
         self._announced = Announced(layers)
         self._feeds: dict[int, _Feed] = {}
-        self._over: KvferryError | None = None
-        self._patience = IDLE_SECONDS
+        self._close_error: KvferryError | None = None
+        self._timeout = IDLE_SECONDS
         self._thread = threading.Thread(target=self._run, name="kvferry-bells", daemon=True)
 
     @property
     def over(self) -> bool:
-        """Whether it was closed, or broke."""
-        return self._over is not None
+        """Whether the reader was closed or has failed."""
+        return self._close_error is not None
 
     def start(self) -> None:
-        """Give it its thread, which ends with it."""
+        """Start the reader thread."""
         self._thread.start()
 
     @property
     def dropped(self) -> int:
-        """Announcements that no push took."""
+        """The number of records that no push consumed."""
         with self._lock:
             return self._announced.dropped
 
     def expect(self, push: int, grant: Grant) -> None:
-        """A push is being opened: keep what the worker announces for it. Raises ProtocolError for a number used before."""
+        """Start queueing records for a push. Raises ProtocolError if its ID was used before."""
         with self._lock:
-            if self._over is not None:
-                raise self._over
+            if self._close_error is not None:
+                raise self._close_error
             self._announced.expect(push, grant)
 
     def feed(self, push: int, handoff: Handoff) -> Future[None]:
-        """Give ``handoff`` all that is announced for ``push``, and finish it after the last.
+        """Submit the pages of ``push`` to ``handoff`` as they become ready, then finish it.
 
-        The future is done then; it fails with what the hand-off raises, or with ProtocolError where the announcements mean
-        nothing.
+        Returns:
+            A future that resolves after the last page. It fails with the hand-off's error, or with ProtocolError on an invalid
+                record.
         """
         done: Future[None] = Future()
-        done.set_running_or_notify_cancel()  # who does not wait any more says so by `forget`
+        done.set_running_or_notify_cancel()  # Callers cancel with forget().
         with self._lock:
-            if self._over is not None:
-                done.set_exception(self._over)
+            if self._close_error is not None:
+                done.set_exception(self._close_error)
                 return done
             self._feeds[push] = _Feed(handoff, done)
         self._doorbell.wake()
         return done
 
     def forget(self, push: int) -> None:
-        """The push has ended: what is still announced for it is dropped. Its hand-off may get one more span."""
+        """Drop further records of a push. Its hand-off may still receive one span."""
         with self._lock:
             self._announced.forget(push)
             self._feeds.pop(push, None)
 
     def close(self) -> None:
-        """The attachment is over: the thread ends as soon as the hand-off it is calling lets it."""
+        """Fail all open pushes and signal the thread to exit."""
         why = "its attachment to the daemon ended"
-        self._end(PeerUnavailableError("the worker is gone", where=Where(stage=Stage.HANDOFF), why=why, hint="Retry."))
+        self._end(PeerUnavailableError("the worker detached", where=Where(stage=Stage.HANDOFF), why=why, hint="Retry."))
         if self.descriptors is not None:
             for fd in self.descriptors:
                 os.close(fd)
@@ -135,50 +141,50 @@ class Bells:
         self._doorbell.wake()
 
     def join(self, seconds: float) -> bool:
-        """Wait for the thread's end after :meth:`close`; whether it has come."""
+        """Wait for the thread to exit after :meth:`close`, and return whether it has."""
         if self._thread.ident is not None:
             self._thread.join(seconds)
         return not self._thread.is_alive()
 
     def patience(self) -> float:
-        """How long the next :meth:`turn` may wait with nothing rung."""
-        return self._patience
+        """Return the timeout in seconds for the next :meth:`turn`."""
+        return self._timeout
 
     def turn(self, seconds: float) -> None:
-        """Wait up to ``seconds`` for a ring; then hand on all there is."""
+        """Wait up to ``seconds`` for records, then dispatch all queued spans."""
         try:
-            self._hand_on(seconds)
+            self._dispatch(seconds)
         except ProtocolError as error:
-            self._break(error)
-        except Exception as defect:  # the thread's edge: nobody else would hear of it
-            log.exception("the doorbell's thread failed")
-            self._break(InternalError("the doorbell's thread failed", where=Where(stage=Stage.HANDOFF), why=repr(defect)))
+            self._fail(error)
+        except Exception as unexpected:  # An uncaught exception would end the thread without failing its pushes.
+            log.exception("the doorbell thread failed")
+            self._fail(InternalError("the doorbell thread failed", where=Where(stage=Stage.HANDOFF), why=repr(unexpected)))
 
     def _run(self) -> None:
         while not self.over:
-            self.turn(self._patience)
+            self.turn(self._timeout)
         if self.dropped:
-            log.info("announcements were dropped %s", logs.shown(count=self.dropped))
+            log.info("dropped doorbell records %s", logs.shown(count=self.dropped))
 
-    def _hand_on(self, seconds: float) -> None:
+    def _dispatch(self, seconds: float) -> None:
         drained = self._drain(seconds)
         now = self._clock.now()
         with self._lock:
             self._announced.take(announcements(drained), now)
             self._announced.expire(now)
             feeds = list(self._feeds.items())
-        full = [push for push, feed in feeds if not self._serve(push, feed)]
-        self._patience = _RETRY_SECONDS if full else IDLE_SECONDS
+        full = [push for push, feed in feeds if not self._submit(push, feed)]
+        self._timeout = _RETRY_SECONDS if full else IDLE_SECONDS
 
     def _drain(self, seconds: float) -> bytes:
         try:
             return self._doorbell.drain(seconds)
         except RuntimeError as error:
-            where = Where(stage=Stage.HANDOFF, peer="the worker beside")
+            where = Where(stage=Stage.HANDOFF, peer="the attached worker")
             raise ProtocolError("the worker's doorbell is broken", where=where, why=str(error)) from error
 
-    def _serve(self, push: int, feed: _Feed) -> bool:
-        """Give the hand-off what waits for it. False where it is at its bound."""
+    def _submit(self, push: int, feed: _Feed) -> bool:
+        """Submit a push's queued spans. Return False if the hand-off's send queue is full."""
         try:
             while True:
                 with self._lock:
@@ -191,34 +197,34 @@ class Bells:
                     self._announced.taken(push)
             if whole:
                 feed.handoff.finish()
-                self._settle(push, feed, None)
+                self._resolve(push, feed, None)
         except KvferryError as error:
-            self._settle(push, feed, error)
-        except Exception as defect:  # a hand-off's defect is its own end, and no other's
-            log.exception("a hand-off failed by a defect")
-            failure = InternalError("a hand-off failed", where=Where(stage=Stage.HANDOFF), why=repr(defect))
-            self._settle(push, feed, failure)
+            self._resolve(push, feed, error)
+        except Exception as unexpected:  # A bug in one hand-off must not affect the others.
+            log.exception("internal error in a hand-off")
+            failure = InternalError("a hand-off failed", where=Where(stage=Stage.HANDOFF), why=repr(unexpected))
+            self._resolve(push, feed, failure)
         return True
 
-    def _settle(self, push: int, feed: _Feed, error: KvferryError | None) -> None:
+    def _resolve(self, push: int, feed: _Feed, error: KvferryError | None) -> None:
         with self._lock:
             if self._feeds.pop(push, None) is not feed:
-                return  # forgotten, or ended, meanwhile
+                return  # The push has already ended.
         if error is None:
             feed.done.set_result(None)
         else:
             feed.done.set_exception(error)
 
-    def _break(self, error: KvferryError) -> None:
+    def _fail(self, error: KvferryError) -> None:
         if self._end(error):
             self._broken(error)
 
     def _end(self, error: KvferryError) -> bool:
-        """All that is open fails with ``error``, and nothing opens any more. False where it had ended before."""
+        """Fail all open pushes with ``error`` and reject new ones. Return False if already closed."""
         with self._lock:
-            if self._over is not None:
+            if self._close_error is not None:
                 return False
-            self._over = error
+            self._close_error = error
             feeds = list(self._feeds.values())
             self._feeds.clear()
         for feed in feeds:

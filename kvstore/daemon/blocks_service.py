@@ -1,4 +1,4 @@
-"""What people ask of DaemonService about stored blocks. Who changes how long something is kept is logged."""
+"""DaemonService handlers for inspecting, pinning and evicting cached prefixes. Changes go to the audit log."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ __all__ = ["BlocksService"]
 
 audit = logging.getLogger("kvferry.audit")
 
-_MOST_PROMPTS = 10_000  # some 50 bytes each: well within a message
+_MOST_PROMPTS = 10_000  # About 50 bytes each, well within the message size limit.
 
 
 class BlocksService:
-    """A node without a worker has no pool that could be asked: PeerUnavailableError. ``disk`` is what lies below the pool."""
+    """Serves ``kvferry blocks`` for one pool. Handlers raise PeerUnavailableError until the first worker has attached."""
 
     def __init__(self, node: Node, disk: DiskTier | None = None) -> None:
         self._node = node
@@ -43,27 +43,27 @@ class BlocksService:
     async def get_lookups(self, request: RequestId, _: rpc.Call) -> tuple[Lookup, ...]:
         return self._node.lookups.of(request)
 
-    async def find_blocks(self, wanted: FindBlocks, _: rpc.Call) -> int:
-        ages = self._node.last_life.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
-        disk = self._index() if wanted.disk and not wanted.min_age_seconds else None
-        for place, (key, age) in enumerate(zip(wanted.keys, ages, strict=True)):
-            if age < wanted.min_age_seconds if age is not None else disk is None or key not in disk:
-                return place
+    async def find_blocks(self, request: FindBlocks, _: rpc.Call) -> int:
+        ages = self._node.last_life.store.ask(lambda pool, now: prompts.ages(pool, request.keys, now))
+        disk = self._index() if request.disk and not request.min_age_seconds else None
+        for index, (key, age) in enumerate(zip(request.keys, ages, strict=True)):
+            if age < request.min_age_seconds if age is not None else disk is None or key not in disk:
+                return index
         return len(ages)
 
-    async def list_prompts(self, wanted: ListPrompts, _: rpc.Call) -> StoredPrompts:
-        most, store = min(wanted.most, _MOST_PROMPTS), self._node.last_life.store
-        disk = self._index() if wanted.disk else None
+    async def list_prompts(self, request: ListPrompts, _: rpc.Call) -> StoredPrompts:
+        limit, store = min(request.most, _MOST_PROMPTS), self._node.last_life.store
+        disk = self._index() if request.disk else None
         if disk is None:
-            return store.ask(lambda pool, now: prompts.list_prompts(pool.stored(), wanted.key, most, now))
-        # A disk may have a million blocks, which take seconds: nobody else waits for that.
+            return store.ask(lambda pool, now: prompts.list_prompts(pool.stored(), request.key, limit, now))
+        # Listing a million disk blocks takes seconds, so do it off the event loop.
         memory, now = store.ask(lambda pool, now: (prompts.copied(pool), now))
-        return await asyncio.to_thread(prompts.list_prompts, {**disk.records(), **memory}, wanted.key, most, now)
+        return await asyncio.to_thread(prompts.list_prompts, {**disk.records(), **memory}, request.key, limit, now)
 
-    async def pin_prompt(self, wanted: PinPrompt, call: rpc.Call) -> int:
-        blocks = self._node.last_life.store.ask(lambda pool, _: prompts.pin_prompt(pool, wanted.key, wanted.pin))
-        did = f"pin-{wanted.pin.value}" if wanted.pin else "unpin"
-        audit.info("%s", logs.shown(did=did, key=wanted.key, blocks=blocks, by=call.peer))
+    async def pin_prompt(self, request: PinPrompt, call: rpc.Call) -> int:
+        blocks = self._node.last_life.store.ask(lambda pool, _: prompts.pin_prompt(pool, request.key, request.pin))
+        did = f"pin-{wanted.pin.value}" if request.pin else "unpin"
+        audit.info("%s", logs.shown(did=did, key=request.key, blocks=blocks, by=call.peer))
         return blocks
 
     async def evict_prompt(self, key: str, call: rpc.Call) -> int:

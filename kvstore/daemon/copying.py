@@ -1,7 +1,7 @@
-"""Stored blocks are copied to another daemon: to the successor of one that leaves, and to any that lacks them.
+"""Building blocks for copying cached blocks between nodes.
 
-Their daemon holds them by a lease. The other one opens a grant on itself, for what it lacks, and stores what has come under the
-same keys. So the way is that of hand-offs, with all that makes those safe.
+The source leases the blocks. The destination opens a grant for those it lacks and caches them under the same keys. The transfer
+is an ordinary hand-off and has the same safety guarantees.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from kvferry.types import NodeAddress, OwnerId, PoolCounts, RequestId, decode_ow
 __all__ = ["lent", "missing", "pool_of", "read", "receiving", "store_received"]
 
 _LEASE_SECONDS = 5.0
-_ASK_SECONDS = 5.0
+_STATUS_SECONDS = 5.0
 
 
 @contextlib.contextmanager
 def lent(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> Iterator[int]:
-    """Hold what is stored of a chain of keys for ``owner``, to be read by a peer for ``namespace``; how many blocks that is.
+    """Lease the cached prefix of ``keys`` for a remote read, and yield its length in blocks.
 
-    A peer may read the end of a prompt alone. What comes before that is held until after it, or would be given up sooner.
+    If ``keys`` is a suffix, its ancestors are leased too and released last, so that they are not evicted before it.
     """
-    before = node.last_life.store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
+    ancestors = node.last_life.store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
     with contextlib.ExitStack() as held:
-        if before:
-            held.enter_context(_leased(node, OwnerId(f"{owner}-before"), before, namespace))
+        if ancestors:
+            held.enter_context(_leased(node, OwnerId(f"{owner}-before"), ancestors, namespace))
         yield held.enter_context(_leased(node, owner, keys, namespace))
 
 
@@ -46,11 +46,11 @@ def lent(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namesp
 def _leased(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namespace) -> Iterator[int]:
     pool = node.last_life
     blocks = node.lease(owner, keys, _LEASE_SECONDS, namespace)
-    keeping = asyncio.create_task(_keep(pool.store, owner))
+    renewal = asyncio.create_task(_renew_lease(pool.store, owner))
     try:
         yield len(blocks)
     finally:
-        keeping.cancel()
+        renewal.cancel()
         node.pushes.release(owner, pool)
 
 
@@ -58,10 +58,7 @@ def _leased(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace: Nam
 def receiving(
     node: Node, request: RequestId, keys: Sequence[BlockKey], seconds: float, namespace: Namespace = NO_NAMESPACE
 ) -> Iterator[Ticket]:
-    """The right to write what is missing here of a chain of keys, for ``namespace``, which ends with the context.
-
-    Raises what :meth:`Node.open_grant` raises.
-    """
+    """Yield a ticket for the blocks of ``keys`` that this node lacks. Raises the errors of :meth:`Node.open_grant`."""
     store, tokens = node.life.store, len(keys) * node.life.store.layout.block_tokens
     grant = node.open_grant(OpenGrant(request, tokens, tuple(keys), seconds, namespace), counts=False)
     try:
@@ -71,43 +68,40 @@ def receiving(
 
 
 async def store_received(node: Node, grant: Grant, keys: Sequence[BlockKey]) -> None:
-    """Wait until all that is missing has come, and let it be found under ``keys``. Raises what ends the grant before."""
+    """Wait for the grant to complete and cache its blocks under ``keys``. Raises the grant's error if it fails."""
     blocks = await node.await_grant(grant.grant, grant.epoch)
     node.life.store.seal(decode_owner(grant.request), blocks, keys)
 
 
 def missing(node: Node, ticket: Ticket) -> int:
-    """How many blocks the holder of the ticket is to write."""
+    """Return the number of blocks that the ticket's holder must write."""
     return (ticket.grant.tokens - ticket.grant.cached_tokens) // node.life.store.layout.block_tokens
 
 
 async def read(node: Node, channel: grpc.aio.Channel, lender: NodeAddress, wanted: ReadBlocks, seconds: float) -> BlocksRead:
-    """Have ``lender``, at the other end of ``channel``, write what is missing here to the ticket, and store it.
-
-    Nothing is where the lender has lost some since. Raises what ends a hand-off.
-    """
-    answer = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(lender))
-    if answer.report is not None:
+    """Read blocks from the peer ``lender`` and cache them. Nothing is read if the peer has evicted any of them."""
+    response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(lender))
+    if response.report is not None:
         await store_received(node, wanted.ticket.grant, wanted.keys)
-        node.reads.complete(answer.report.path, missing(node, wanted.ticket))
-    return answer
+        node.reads.complete(response.report.path, missing(node, wanted.ticket))
+    return response
 
 
 async def pool_of(info: NodeInfo) -> PoolCounts:
-    """What the pool of another daemon says of itself; nothing but zeros where that is silent."""
+    """Return a peer's pool counts, or zeros if it does not respond."""
     channel = rpc.connect(info.control)
     try:
-        return (await rpc.call(channel, api.GET_STATUS, Empty(), _ASK_SECONDS, str(info.address))).pool
+        return (await rpc.call(channel, api.GET_STATUS, Empty(), _STATUS_SECONDS, str(info.address))).pool
     except KvferryError:
         return PoolCounts(0, 0, 0, 0)
     finally:
         await channel.close()
 
 
-async def _keep(store: Store, owner: OwnerId) -> None:
-    """Renew a lease until cancelled. It is over soon after whoever needs it hangs.
+async def _renew_lease(store: Store, owner: OwnerId) -> None:
+    """Renew a lease until cancelled.
 
-    Where this process stood still for too long it is over already; what is read of it waits in quarantine.
+    If this process stalls, the lease expires and blocks that a peer is still reading enter quarantine.
     """
     with contextlib.suppress(ProtocolError):
         while True:

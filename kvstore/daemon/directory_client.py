@@ -1,4 +1,4 @@
-"""Where a daemon announces itself, from ``--directory``: a router's embedded directory over gRPC, or Redis."""
+"""Opens the directory that ``--directory`` names: a router's embedded directory over gRPC, or Redis."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, InventoryDigest, InventoryReport, Replica
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.redact import redact
 from kvferry.types import NodeAddress
 
 __all__ = ["ClosableDirectory", "GrpcDirectory", "open_directory"]
@@ -20,11 +21,11 @@ _CALL_SECONDS = 2.0
 
 class ClosableDirectory(Directory, Protocol):
     async def close(self) -> None:
-        """Drop the connections."""
+        """Close the connections."""
 
 
 class GrpcDirectory:
-    """The DirectoryService behind "unix:PATH" or "HOST:PORT", as a directory. ``call_seconds``: what a call may take."""
+    """A DirectoryService client for ``unix:PATH`` or ``HOST:PORT``. ``call_seconds`` is the timeout of each call."""
 
     def __init__(self, target: str, call_seconds: float = _CALL_SECONDS) -> None:
         self._channel = rpc.connect(target)
@@ -51,13 +52,13 @@ class GrpcDirectory:
 
 
 def open_directory(target: str) -> ClosableDirectory:
-    """``target``: unix:PATH, HOST:PORT, or a Redis URL. Connects at the first call. Raises ConfigError on anything else."""
+    """Return a lazily connected client for unix:PATH, HOST:PORT or a Redis URL. Raises ConfigError for other targets."""
     if "://" not in target:
         if not target.startswith("unix:") and not target.rpartition(":")[2].isdecimal():
-            raise ConfigError(f"--directory cannot be {target!r}", hint="Write unix:PATH, HOST:PORT or redis://HOST:PORT.")
+            raise ConfigError(f"--directory cannot be {redact(target)!r}", hint="Write unix:PATH, HOST:PORT or redis://HOST:PORT.")
         return GrpcDirectory(target)
     try:
-        from kvferry.kvstore.redis_directory import RedisDirectory  # needs an extra that nothing else here does
+        from kvferry.kvstore.redis_directory import RedisDirectory  # optional dependency
     except ModuleNotFoundError as error:
         raise ConfigError(
             "a directory in Redis needs the redis package", why=str(error), hint="Install it: pip install 'kvferry[redis]'."

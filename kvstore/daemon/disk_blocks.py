@@ -1,7 +1,7 @@
-"""One pool's blocks on a disk: written behind it, and read back into it.
+"""Writes one pool generation's blocks to disk in the background and restores them.
 
-Files are touched by threads. The arena is written by the event loop alone, some megabytes at a time and only while the blocks
-are held for it, so that nothing lands in a block that is somebody else's by then.
+File I/O runs on threads. Only the event loop writes to the arena, a few megabytes at a time and while the destination blocks are
+still held, so a restore never overwrites a reallocated block.
 """
 
 from __future__ import annotations
@@ -34,18 +34,22 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-# Of the pool, where blocks are written back. Those who need the other quarter at once lose nothing by it.
-_UNWRITTEN = 0.75
+# Fraction of the pool that may be dirty under write-back. The rest can be evicted at once without losing data.
+_MAX_DIRTY_FRACTION = 0.75
 _STOP_SECONDS = 1.0
 THREADS = 2
-"""That read at once: one looks at checksums while the other waits for the disk."""
+"""Number of concurrent disk reads. One thread verifies checksums while the other waits for I/O."""
 
 
 class DiskBlocks:
-    """``store``'s blocks, which lie in ``arena``, in ``files``, whose index says ``index``. Its methods run one at a time.
+    """Moves blocks between ``arena`` and ``files``. Run one method at a time; each raises OSError if the disk fails.
 
-    ``has_arena`` says whether they still lie there, ``write`` when blocks are written. ``threads`` are those that touch the
-    files. ``stored`` lists the blocks of both. Raises OSError where the disk fails.
+    ``stored`` is the combined view of memory and disk.
+
+    Args:
+        threads: Executor for file I/O.
+        has_arena: Returns whether ``store`` still owns the arena.
+        write: Write-through or write-back policy.
     """
 
     def __init__(
@@ -62,35 +66,35 @@ class DiskBlocks:
         self.stored = Tiers(store, index)
         self._written = 0
         self._restored = 0
-        self._damaged = 0
+        self._num_corrupt = 0
         self._store = store
         self._arena = arena
         self._files = files
         self._threads = threads
         self._has_arena = has_arena
-        self._backlog = Backlog(int(store.layout.blocks * _UNWRITTEN) if write is DiskWrite.BACK else 0)
+        self._backlog = Backlog(int(store.layout.blocks * _MAX_DIRTY_FRACTION) if write is DiskWrite.BACK else 0)
         self._batch = max(1, BATCH_BYTES // files.slot_bytes)
-        # One is used by the event loop while the others are read, so that the disk waits for nobody.
+        # The event loop empties one buffer while the threads fill the others.
         self._buffers = [SlotBuffer(store.layout, files.slot_bytes, self._batch) for _ in range(THREADS + 1)]
-        self._reading: list[asyncio.Future[int]] = []  # to the buffers, since the last restore began
+        self._reading: list[asyncio.Future[int]] = []  # reads started by the last restore
 
     def use(self) -> DiskUse:
-        """What is there, and what happened."""
-        return DiskUse(self._written, self._restored, self._damaged, len(self.index), self._files.slots)
+        """Return the occupancy and counters."""
+        return DiskUse(self._written, self._restored, self._num_corrupt, len(self.index), self._files.slots)
 
     async def write(self) -> int:
-        """Write some of what the pool has stored since; how many blocks."""
+        """Write one batch of newly cached blocks and return its size."""
         await self.buffers_free()
-        await self._forget(self._follow())
+        await self._delete_records(self._apply_journal())
         waiting = self._backlog.next(self._batch)
         found = self._store.ask(lambda pool, _: [pool.stored().get(each.key) for each in waiting])
         blocks = [(block.id, tenant_of(block.namespace)) for block in found if block is not None]
-        if not waiting or len(blocks) < len(waiting):  # where one left the pool in this moment, its journal has it next time
+        if not waiting or len(blocks) < len(waiting):  # A block was just evicted; the next call sees that in the journal.
             return 0
-        checksums = await self._in_thread(lambda: self._take([block for block, _ in blocks]))
+        checksums = await self._in_thread(lambda: self._gather([block for block, _ in blocks]))
         if not self._has_arena():
             return 0
-        unwanted = self._follow()
+        obsolete = self._apply_journal()
         placed = []
         for place, (block, (_, tenant), checksum) in enumerate(zip(waiting, blocks, checksums, strict=True)):
             if self._backlog.unchanged(block):
@@ -98,7 +102,7 @@ class DiskBlocks:
                 record = self.index.place(block, checksum, tenant)
                 if record is not None:
                     placed.append((place, record))
-        await self._in_thread(lambda: self._write(unwanted, placed))
+        await self._in_thread(lambda: self._write(obsolete, placed))
         self._written += len(placed)
         return len(placed)
 
@@ -110,16 +114,16 @@ class DiskBlocks:
         came: Came = nobody,
         namespace: Namespace = NO_NAMESPACE,
     ) -> int:
-        """Store what the disk has of ``keys`` after the first ``stored``, for ``namespace``; how many of them are stored then.
+        """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
 
-        ``owner`` holds them all; once it lets go, this ends. ``came`` is told of each part.
+        ``owner`` holds the blocks, and releasing it aborts the restore. ``came`` is called after each batch.
         """
-        unwanted = self._follow()  # the files are told later: while somebody is waited for, another pool may get the arena
+        obsolete = self._apply_journal()  # Update the files last: during an await, a new generation could take the arena.
         records = self.index.find(keys[stored:])
         try:
             if not records:
                 return stored
-            brought = await fill(
+            restored = await fill(
                 self._store,
                 self._arena,
                 owner,
@@ -130,49 +134,50 @@ class DiskBlocks:
                 namespace,
             )
         finally:
-            await self._forget(unwanted)
-        self._restored += len(brought)
-        return brought.stop
+            await self._delete_records(obsolete)
+        self._restored += len(restored)
+        return restored.stop
 
     async def evict(self, digits: str) -> int:
-        """Forget a prompt in the pool and on the disk; how many blocks. What others share, and what the pool keeps, stays.
+        """Evict a prefix from memory and disk, except for shared and held blocks. Return the number evicted.
 
-        Raises InvalidRequestError where several keys begin with these hex digits.
+        Raises:
+            InvalidRequestError: The hex ``digits`` match more than one key.
         """
-        unwanted = self._follow()
+        obsolete = self._apply_journal()
         try:
-            first, on_disk_alone = await self._in_thread(lambda: self._evictable(digits))
+            first, on_disk_alone = await self._in_thread(lambda: self._find_evictable(digits))
             if first is None:
                 return 0
             blocks = self._store.ask(lambda pool, _: pool.evict((first,)))
             gone = self._store.ask(lambda pool, _: self.index.forget_from((first,), pool.stored()))
-            unwanted += gone
+            obsolete += gone
             return blocks + sum(record.key in on_disk_alone for record in gone)
         finally:
-            await self._forget(unwanted)
+            await self._delete_records(obsolete)
 
-    def _evictable(self, digits: str) -> tuple[BlockKey | None, Collection[BlockKey]]:
-        """Where a prompt's own blocks begin, and the keys of all that the pool does not have. A million take seconds."""
+    def _find_evictable(self, digits: str) -> tuple[BlockKey | None, Collection[BlockKey]]:
+        """Return the prefix's first unshared key, and the keys that are only on disk. Takes seconds per million blocks."""
         records, stored = self.index.records(), self._store.ask(lambda pool, _: prompts.copied(pool))
         return prompts.evictable({**records, **stored}, digits), records.keys() - stored.keys()
 
     async def _read(self, records: Sequence[Record]) -> AsyncGenerator[tuple[SlotBuffer, int]]:
-        """Buffers with blocks and how many, up to the first that is damaged. The next ones are read while one is used."""
+        """Yield (buffer, number of blocks) with read-ahead, stopping at the first corrupt block."""
         await self.buffers_free()
         parts = [records[first : first + self._batch] for first in range(0, len(records), self._batch)]
         ahead = len(self._buffers) - 1
         reading = self._reading = [self._start(number, part) for number, part in enumerate(parts[:ahead])]
         for number, part in enumerate(parts):
-            whole = await reading[number]
+            num_valid = await reading[number]
             reading += [self._start(number + ahead, next_part) for next_part in parts[number + ahead : number + ahead + 1]]
-            if whole:
-                yield self._buffers[number % len(self._buffers)], whole
-            if whole < len(part):
-                self._drop(part[whole])
+            if num_valid:
+                yield self._buffers[number % len(self._buffers)], num_valid
+            if num_valid < len(part):
+                self._drop(part[num_valid])
                 return
 
     async def buffers_free(self) -> None:
-        """A restore that ended early has left reads behind. Whoever uses the buffers next waits for them, and nobody else."""
+        """Wait for reads that an aborted restore left in flight, so that the buffers can be reused."""
         await asyncio.gather(*self._reading, return_exceptions=True)
 
     def _start(self, number: int, part: Sequence[Record]) -> asyncio.Future[int]:
@@ -181,42 +186,43 @@ class DiskBlocks:
 
     def _drop(self, record: Record) -> None:
         self.index.forget(record.key)
-        self._damaged += 1
-        log.warning("a block on disk is damaged, and computed again: %s", logs.shown(slot=record.slot, key=record.key.hex()))
+        self._num_corrupt += 1
+        log.warning("dropping a corrupt block from disk: %s", logs.shown(slot=record.slot, key=record.key.hex()))
 
-    async def _forget(self, unwanted: Sequence[Record]) -> None:
-        if unwanted:
-            forgetting, task = self._in_thread(lambda: self._files.forget(unwanted)), asyncio.current_task()
-            if task is not None and task.cancelling():  # the daemon stops, which no disk that hangs may delay for long
+    async def _delete_records(self, obsolete: Sequence[Record]) -> None:
+        if obsolete:
+            forgetting, task = self._in_thread(lambda: self._files.forget(obsolete)), asyncio.current_task()
+            if task is not None and task.cancelling():  # A hung disk must not block shutdown.
                 await asyncio.wait({forgetting}, timeout=_STOP_SECONDS)
             else:
                 await forgetting
 
-    def _follow(self) -> list[Record]:
-        """Take in what the pool says. What it stores again, and what leaves it, was used by then.
+    def _apply_journal(self) -> list[Record]:
+        """Apply the pool's journal to the index. Insertions and capacity evictions count as uses.
 
-        What nobody is to find any more is forgotten; its records are to be removed from the files before others take its slots.
+        Returns:
+            Records of expired or explicitly evicted blocks. Remove them from the files before their slots are reused.
         """
         changes = self._store.changes(self._backlog.position)
-        asked, expired = set[BlockKey](), set[BlockKey]()
+        evicted, expired = set[BlockKey](), set[BlockKey]()
         for event in changes.events:
             if isinstance(event, Removed) and event.why is Removal.ASKED:
-                asked.add(event.key)
+                evicted.add(event.key)
             elif isinstance(event, Removed) and event.why is Removal.EXPIRED:
                 expired.add(event.key)
             else:
                 self.index.use(event.key)
-        unwanted = [record for key in expired if (record := self.index.forget(key)) is not None]
-        unwanted += self.index.forget_from(asked)
+        obsolete = [record for key in expired if (record := self.index.forget(key)) is not None]
+        obsolete += self.index.forget_from(evicted)
         self._backlog.follow(changes, self.index.__contains__)
-        return unwanted
+        return obsolete
 
-    def _write(self, unwanted: Sequence[Record], placed: Sequence[tuple[int, Record]]) -> None:
-        self._files.forget(unwanted)
+    def _write(self, obsolete: Sequence[Record], placed: Sequence[tuple[int, Record]]) -> None:
+        self._files.forget(obsolete)
         self._files.write(self._buffers[0].memory, placed)
 
-    def _take(self, blocks: Sequence[BlockId]) -> list[int]:
-        """Copy blocks out of the arena; their checksums."""
+    def _gather(self, blocks: Sequence[BlockId]) -> list[int]:
+        """Copy blocks from the arena into the first buffer and return their checksums."""
         self._buffers[0].fill(self._arena, blocks)
         return [self._files.checksum(self._buffers[0].memory, place) for place in range(len(blocks))]
 

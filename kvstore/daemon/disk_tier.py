@@ -1,7 +1,7 @@
-"""The disk below the arena: what the pool stores is written to it, and what a request continues is read back.
+"""Schedules the disk tier's writes, restores and evictions.
 
-One of both at a time, and who waits for blocks goes first. Writing takes at most half of the disk's time. A disk that fails, or
-is full, costs what it keeps, and nothing else.
+One operation runs at a time. Restores take priority over writes, which use at most half of the disk's time. A failed or full disk
+causes cache misses but never fails a request.
 """
 
 from __future__ import annotations
@@ -34,17 +34,14 @@ __all__ = ["DiskTier"]
 
 log = logging.getLogger(__name__)
 
-_LOOK_SECONDS = 0.1
-# A disk that has said nothing for so long does not answer. One that works does so after each 4 MiB, which is soon.
-_SILENT_SECONDS = 1.0
+_POLL_SECONDS = 0.1
+# A disk that makes no progress for this long is considered stalled. A healthy one reports after every 4 MiB.
+_STALL_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Wish:
-    """Of ``keys`` those after the first ``stored`` are to be restored, for ``owner``; ``done``: how many are stored then.
-
-    ``came`` is told of each part.
-    """
+class _Restore:
+    """A queued restore of ``keys[stored:]``. ``done`` resolves to the new length of the cached prefix."""
 
     keys: Sequence[BlockKey]
     stored: int
@@ -56,17 +53,14 @@ class _Wish:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Eviction:
-    """Of the prompt whose last key begins with ``digits``; ``done``: how many blocks are forgotten."""
+    """A queued eviction of the prefix whose last key starts with ``digits``. ``done`` resolves to the number of blocks."""
 
     digits: str
     done: asyncio.Future[int]
 
 
 class DiskTier:
-    """Keeps blocks of ``node``'s pools, which lie in ``arena``, in ``folder``, which it takes over. Used in the event loop only.
-
-    A source of a daemon's ``Restoring``.
-    """
+    """The disk tier of one pool, and a source for ``Restoring``. It takes ownership of ``folder``. Event loop only."""
 
     def __init__(self, node: Node, arena: Bytes, folder: DiskFolder, nbytes: int, write: DiskWrite = DiskWrite.THROUGH) -> None:
         self._node = node
@@ -78,44 +72,46 @@ class DiskTier:
         self._store: Store | None = None
         self._files: DiskFiles | None = None
         self._blocks: DiskBlocks | None = None
-        self._wishes: deque[_Wish] = deque()
+        self._restores: deque[_Restore] = deque()
         self._evictions: deque[_Eviction] = deque()
-        self._called = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._numbers = 0
-        self._heard_at = 0.0  # when the disk last answered, or began with something
-        self._late = False  # somebody has waited in vain, and the disk has not answered since
-        self._over = False
+        self._progress_at = 0.0  # when the disk last started an operation or made progress
+        self._is_stalled = False  # a restore timed out and the disk has not responded since
+        self._is_disabled = False
 
     def use(self) -> DiskUse | None:
-        """What is on disk, or on its way there; None while there is no pool, or where the disk is given up."""
-        return None if self._blocks is None or self._over else self._blocks.use()
+        """Return usage including pending writes, or None before the first worker and after a disk failure."""
+        return None if self._blocks is None or self._is_disabled else self._blocks.use()
 
     def stored(self) -> Store | Tiers | None:
-        """What the node can give others: what its pool has, and the disk, while that works; None while there is no pool."""
+        """Return the blocks that peers can read: those in memory, and on disk while it works. None before the first worker."""
         store = self._node.store_or_none
-        return store if self._blocks is None or self._over or store is not self._store else self._blocks.stored
+        return store if self._blocks is None or self._is_disabled or store is not self._store else self._blocks.stored
 
     def index(self) -> DiskIndex | None:
-        """What is on disk; None while there is no pool, or where the disk is given up."""
-        return None if self._over or self._blocks is None else self._blocks.index
+        """Return the disk index, or None before the first worker and after a disk failure."""
+        return None if self._is_disabled or self._blocks is None else self._blocks.index
 
     async def evict(self, digits: str) -> int:
-        """Forget a prompt, in memory and on disk; how many blocks. A disk that was given up keeps what it has.
+        """Evict a prefix from memory and disk, and return the number of blocks. A disabled disk is left unchanged.
 
-        Raises InvalidRequestError where several keys begin with these hex digits, and PeerUnavailableError where the disk fails.
+        Raises:
+            InvalidRequestError: The hex ``digits`` match more than one key.
+            PeerUnavailableError: The disk stalled or failed.
         """
-        if self._over or self._late:
-            forgotten = self._node.last_life.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
-            if self._late:
-                raise self._unsure("the disk does not answer")
-            return forgotten
+        if self._is_disabled or self._is_stalled:
+            num_evicted = self._node.last_life.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
+            if self._is_stalled:
+                raise self._eviction_error("the disk is not responding")
+            return num_evicted
         eviction = _Eviction(digits, asyncio.get_running_loop().create_future())
         self._evictions.append(eviction)
-        self._called.set()
+        self._wakeup.set()
         return await eviction.done
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
-        """As a source does."""
+        """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
         self._numbers += 1
         store, owner = self._node.life.store, OwnerId(f"disk-{self._numbers}/restoring")
         try:
@@ -126,79 +122,79 @@ class DiskTier:
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: Came, namespace: Namespace = NO_NAMESPACE
     ) -> int:
-        """As :meth:`bring`. ``came`` is told of each part, and ``owner`` holds all of it until it is released."""
+        """Restore like :meth:`bring`, but report progress to ``came`` and leave the blocks held by ``owner``."""
         known = self._blocks is None or keys[stored] in self._blocks.index
-        if self._over or self._late or not known:
+        if self._is_disabled or self._is_stalled or not known:
             return stored
         loop = asyncio.get_running_loop()
 
-        def heard(held: int, there: int) -> None:
-            self._heard_at = loop.time()
-            came(held, there)
+        def on_progress(held: int, num_ready: int) -> None:
+            self._progress_at = loop.time()
+            came(held, num_ready)
 
-        wish = _Wish(keys, stored, owner, heard, namespace, loop.create_future())
-        self._wishes.append(wish)
-        self._called.set()
+        restore = _Restore(keys, stored, owner, on_progress, namespace, loop.create_future())
+        self._restores.append(restore)
+        self._wakeup.set()
         try:
-            return await wish.done
+            return await restore.done
         except asyncio.CancelledError:
-            # Who waits may have had little time, or want nothing any more: that says nothing of the disk.
-            self._late = self._late or loop.time() - self._heard_at >= _SILENT_SECONDS
+            # Cancellation alone does not imply a stall: the caller may have had a short deadline.
+            self._is_stalled = self._is_stalled or loop.time() - self._progress_at >= _STALL_SECONDS
             raise
 
     async def run(self) -> None:
-        """Until cancelled, or the disk fails."""
+        """Process operations until cancelled or until the disk fails."""
         try:
             while True:
-                await self._turn()
+                await self._step()
         except OSError as error:
-            log.error("blocks are not kept on disk any more: %s", logs.shown(folder=self._folder.path, why=error))
+            log.error("disk tier disabled after an I/O error: %s", logs.shown(folder=self._folder.path, why=error))
         finally:
-            self._over = True
-            for wish in self._wishes:
-                _answer(wish, wish.stored)
+            self._is_disabled = True
+            for restore in self._restores:
+                _resolve(restore, restore.stored)
             for eviction in self._evictions:
                 self._fail(eviction)
 
     async def close(self) -> None:
-        """Finish what the disk is doing, once :meth:`run` has ended, and let go of the folder.
+        """Wait for pending I/O and close the files. Call this after :meth:`run` has ended.
 
-        One that hangs keeps both until the process ends: what it still does would find other files under their numbers.
+        If I/O hangs, the files stay open: the stuck thread could otherwise write to a reused descriptor.
         """
-        if not await asyncio.to_thread(self._threads.is_quiet, _SILENT_SECONDS):
-            log.error("the disk does not answer, and is left as it is: %s", logs.shown(folder=self._folder.path))
+        if not await asyncio.to_thread(self._threads.is_quiet, _STALL_SECONDS):
+            log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._folder.path))
             return
         if self._files is not None:
             self._files.close()
         self._folder.close()
 
-    async def _turn(self) -> None:
-        """One thing to do, or a short rest."""
-        self._called.clear()
+    async def _step(self) -> None:
+        """Run the next operation, or sleep briefly."""
+        self._wakeup.clear()
         blocks = await self._current()
         loop = asyncio.get_running_loop()
-        self._late, self._heard_at = False, loop.time()
+        self._is_stalled, self._progress_at = False, loop.time()
         if self._evictions:
             await self._evict(blocks, self._evictions.popleft())
             return
-        if self._wishes:
-            # The arena may be a pool's of another model by now, and without a worker nobody keeps blocks for those who wait.
+        if self._restores:
+            # Skip the restore if the worker has detached or a new generation owns the arena.
             served = blocks if self._store is not None and self._node.serves(self._store) else None
-            await _restore(served, self._wishes.popleft())
+            await _restore(served, self._restores.popleft())
             return
-        begun = loop.time()
+        started = loop.time()
         written = await blocks.write() if blocks is not None else 0
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(loop.time() - begun if written else _LOOK_SECONDS):
-                await self._called.wait()
+            async with asyncio.timeout(loop.time() - started if written else _POLL_SECONDS):
+                await self._wakeup.wait()
 
     async def _evict(self, blocks: DiskBlocks | None, eviction: _Eviction) -> None:
         done = eviction.done
         try:
             if blocks is not None and not done.done():
-                forgotten = await blocks.evict(eviction.digits)
+                num_evicted = await blocks.evict(eviction.digits)
                 if not done.done():
-                    done.set_result(forgotten)
+                    done.set_result(num_evicted)
         except KvferryError as error:
             if not done.done():
                 done.set_exception(error)
@@ -206,52 +202,52 @@ class DiskTier:
             self._fail(eviction)
 
     def _fail(self, eviction: _Eviction) -> None:
-        """Unless it was answered before."""
+        """Fail an eviction unless it has already completed."""
         if not eviction.done.done():
-            eviction.done.set_exception(self._unsure("the disk has failed, or the daemon is stopping"))
+            eviction.done.set_exception(self._eviction_error("the disk has failed, or the daemon is stopping"))
 
-    def _unsure(self, why: str) -> PeerUnavailableError:
+    def _eviction_error(self, why: str) -> PeerUnavailableError:
         where = Where(peer=str(self._node.address))
         return PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
 
     async def _current(self) -> DiskBlocks | None:
-        """Those of the node's pool, which outlives its worker; None before the first one."""
-        while (store := self._node.store_or_none) is not None and store is not self._store:  # again: opening takes its time
+        """Return the disk state of the current pool generation, opening it if needed. None before the first worker."""
+        while (store := self._node.store_or_none) is not None and store is not self._store:  # It may change during the await.
             before, self._blocks = self._blocks, None
             if before is not None:
-                await before.buffers_free()  # who still reads does so by descriptors that others will have
+                await before.buffers_free()  # Pending reads use descriptors that are about to be closed.
             self._blocks = await asyncio.get_running_loop().run_in_executor(self._threads, self._open, store)
             self._store = store
         return self._blocks
 
     def _open(self, store: Store) -> DiskBlocks:
-        """Take the files up for ``store``."""
+        """Open the files for the layout and fingerprint of ``store``."""
         if self._files is not None:
             self._files.close()
             self._files = None
         layout = store.layout
         files = self._files = DiskFiles(self._folder.path, describe(layout, store.fingerprint), layout.block_bytes, self._nbytes)
-        most = store.ask(lambda pool, _: pool.quotas.most)  # of the disk each has the same share
-        quotas = {tenant_of(namespace): blocks * files.slots // layout.blocks for namespace, blocks in most.items()}
+        limits = store.ask(lambda pool, _: pool.quotas.most)  # A namespace gets the same fraction of the disk as of memory.
+        quotas = {tenant_of(namespace): blocks * files.slots // layout.blocks for namespace, blocks in limits.items()}
         index = DiskIndex(files.slots, files.records(), quotas)
         files.forget(index.keep_to_quotas())
-        told = logs.shown(folder=self._folder.path, room=files.slots, found=len(index), direct=files.direct)
+        fields = logs.shown(folder=self._folder.path, room=files.slots, found=len(index), direct=files.direct)
         if files.slots:
-            log.info("blocks are kept on disk: %s", told)
+            log.info("disk tier opened: %s", fields)
         else:
-            log.warning("no block is kept on disk: %s. Give the daemon a larger --disk-bytes.", told)
+            log.warning("the disk tier cannot hold a single block: %s. Increase --disk-bytes.", fields)
         return DiskBlocks(store, self._arena, files, index, self._threads, lambda: self._node.store_or_none is store, self._write)
 
 
-async def _restore(blocks: DiskBlocks | None, wish: _Wish) -> None:
-    stored = wish.stored
+async def _restore(blocks: DiskBlocks | None, restore: _Restore) -> None:
+    stored = restore.stored
     try:
-        if blocks is not None and not wish.done.done():
-            stored = await blocks.restore(wish.keys, wish.stored, wish.owner, wish.came, wish.namespace)
+        if blocks is not None and not restore.done.done():
+            stored = await blocks.restore(restore.keys, restore.stored, restore.owner, restore.came, restore.namespace)
     finally:
-        _answer(wish, stored)
+        _resolve(restore, stored)
 
 
-def _answer(wish: _Wish, stored: int) -> None:
-    if not wish.done.done():
-        wish.done.set_result(stored)
+def _resolve(restore: _Restore, stored: int) -> None:
+    if not restore.done.done():
+        restore.done.set_result(stored)

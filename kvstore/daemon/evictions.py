@@ -1,4 +1,4 @@
-"""Telling the worker which stored blocks are gone. It hears of it within a second or so, and nobody waits for it."""
+"""Streams evicted block keys to the attached worker, with a delay of about one second."""
 
 from __future__ import annotations
 
@@ -12,22 +12,21 @@ from kvferry.kvstore.journal import Removed
 
 __all__ = ["Evictions"]
 
-_TELL_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 # 72 KiB in one message.
 _MOST_KEYS = 4096
 
 
 class Evictions:
-    """``stored``: what the node has, in memory and on disk; None while there is no pool."""
+    """Serves AwaitEvictions. ``stored`` returns the node's memory and disk contents, or None before the first worker."""
 
     def __init__(self, stored: Callable[[], Store | Tiers | None]) -> None:
         self._stored = stored
 
     async def follow(self) -> AsyncIterator[tuple[BlockKey, ...]]:
-        """Keys of what is gone from the first answer on, which is empty, and has not come back by the time that it is told.
+        """Yield an empty batch, then batches of keys that were evicted since and have not been cached again.
 
-        Ends where that cannot be said any more: the node has another pool, has lost its disk, or has changed more than it
-        remembers. O(changes).
+        The stream ends if it cannot stay complete: the pool generation changed, the disk failed, or the journal overflowed.
         """
         stored = self._stored()
         if stored is None:
@@ -44,4 +43,4 @@ class Evictions:
             gone = tuple(key for key, event in latest.items() if isinstance(event, Removed))
             for first in range(0, len(gone), _MOST_KEYS):
                 yield gone[first : first + _MOST_KEYS]
-            await asyncio.sleep(_TELL_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)

@@ -1,7 +1,6 @@
-"""Blocks that another node wants to be stored here too are read from it, behind all other traffic.
+"""The receiving side of replication: fetches blocks at background priority when a peer requests it.
 
-They are read from whoever the directory lists, as those that our own worker lacks (see ``neighbours``). So to be asked for this
-is to be told where to look, and no more.
+The source's address comes from the directory, so a caller cannot direct this node to an unlisted peer.
 """
 
 from __future__ import annotations
@@ -24,28 +23,30 @@ _MOST_AT_ONCE = 4
 
 
 class Fetcher:
-    """Used in the event loop only."""
+    """Serves FetchBlocks. Event loop only."""
 
     def __init__(self, node: Node, directory: Directory) -> None:
         self._node = node
         self._directory = directory
         self._numbers = count(1)
-        self._fetching = 0
+        self._num_in_flight = 0
 
     async def fetch(self, request: FetchBlocks, seconds: float) -> int:
-        """Store all of the blocks; how many were not there yet.
+        """Fetch and cache the requested blocks, and return how many were missing.
 
-        Raises OutOfBlocksError, OverloadedError, PeerUnavailableError where the source is not listed or has lost some, and what
-        ends a hand-off.
+        Raises:
+            OutOfBlocksError: The pool has no room.
+            OverloadedError: Too many fetches are in flight.
+            PeerUnavailableError: The source is not listed, or has evicted some of the blocks.
         """
         where = Where(peer=str(self._node.address))
-        if self._fetching >= _MOST_AT_ONCE:
-            raise OverloadedError(f"{_MOST_AT_ONCE} nodes have blocks stored here", where=where, hint="Retry later.")
-        self._fetching += 1
+        if self._num_in_flight >= _MOST_AT_ONCE:
+            raise OverloadedError(f"{_MOST_AT_ONCE} fetches are already in flight", where=where, hint="Retry later.")
+        self._num_in_flight += 1
         try:
-            return await self._fetch(await self._listed(request.source), request, seconds)
+            return await self._fetch(await self._find_node(request.source), request, seconds)
         finally:
-            self._fetching -= 1
+            self._num_in_flight -= 1
 
     async def _fetch(self, source: NodeInfo, request: FetchBlocks, seconds: float) -> int:
         node, keys = self._node, request.keys
@@ -53,34 +54,34 @@ class Fetcher:
             self._make_room(request)
         name = RequestId(f"fetch-{node.address.incarnation}-{next(self._numbers)}")
         with receiving(node, name, keys, seconds) as ticket:
-            lacking = missing(node, ticket)
-            if not lacking:
+            num_missing = missing(node, ticket)
+            if not num_missing:
                 return 0
             channel = rpc.connect(source.control)
             try:
-                answer = await read(node, channel, source.address, ReadBlocks(ticket, keys, background=True), seconds)
+                response = await read(node, channel, source.address, ReadBlocks(ticket, keys, background=True), seconds)
             finally:
                 await channel.close()
-            if answer.report is None:
+            if response.report is None:
                 raise PeerUnavailableError(
-                    f"{source.address} has lost blocks", why=f"{answer.stored} of {len(keys)} are stored there still"
+                    f"{source.address} has evicted the blocks", why=f"only {response.stored} of {len(keys)} are still cached"
                 )
-            return lacking
+            return num_missing
 
     def _make_room(self, request: FetchBlocks) -> None:
-        """Of blocks that hold nothing and idle ones. Nothing may come between this and the grant, which would take them."""
+        """Evict idle blocks until the request fits. Do not await between this and opening the grant."""
         store = self._node.life.store
         found = store.find(request.keys)
-        lacking = len(found) - next((place for place, block in enumerate(found) if block is None), len(found))
+        num_missing = len(found) - next((place for place, block in enumerate(found) if block is None), len(found))
         counts = store.counts()
-        more = lacking - (counts.free - counts.cached)
+        more = num_missing - (counts.free - counts.cached)
         if more > 0 and not store.ask(lambda pool, now: idle.give_way(pool, more, request.keys, now)):
             raise OutOfBlocksError(
-                f"{self._node.address} has no room to spare",
-                why=f"{counts.free - counts.cached} blocks hold nothing, {lacking} are needed, and too few others are idle",
+                f"{self._node.address} has no spare capacity",
+                why=f"{num_missing} blocks are needed, {counts.free - counts.cached} are empty, and too few others are idle",
             )
 
-    async def _listed(self, source: NodeAddress) -> NodeInfo:
+    async def _find_node(self, source: NodeAddress) -> NodeInfo:
         for info in await self._directory.nodes():
             if info.address == source:
                 return info

@@ -1,5 +1,7 @@
-"""Blocks that come from a tier below go into the arena, under their keys. Only the event loop does that, a few at a time and
-while they are held for it, so that nothing lands in a block that is somebody else's by then."""
+"""Copies blocks from a lower tier into the arena and caches them.
+
+Each batch is copied on the event loop after checking that its blocks are still held, so reallocated blocks are never overwritten.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +18,16 @@ from kvferry.types import OwnerId
 __all__ = ["BATCH_BYTES", "Came", "fill", "nobody"]
 
 BATCH_BYTES = 4 << 20
-"""That are copied at once."""
+"""Number of bytes copied per batch."""
 
 Read = Callable[[int], AsyncGenerator[tuple[SlotBuffer, int]]]
 
 Came = Callable[[int, int], None]
-"""Is told how many blocks their owner holds by now, and how many of them are there, from the first on: at once, and whenever
-more have come."""
+"""Called at the start and after each batch, with the number of blocks held and the number of leading blocks that are ready."""
 
 
 def nobody(held: int, there: int) -> None:
-    """Who is told where nobody wants to know."""
+    """Ignore a progress report."""
 
 
 async def fill(
@@ -39,26 +40,26 @@ async def fill(
     came: Came = nobody,
     namespace: Namespace = NO_NAMESPACE,
 ) -> range:
-    """Store blocks that continue the first ``stored`` of ``keys``, for ``namespace``; which ones this has brought.
+    """Restore the blocks that follow ``keys[:stored]``, and return the range of key indices that was restored.
 
-    ``read`` gives them from a place on: buffers with the next ones, and how many. ``owner`` holds them all; once it lets go, this
-    ends.
+    ``read(first)`` yields (buffer, number of blocks) from index ``first`` on. ``owner`` holds the blocks, and releasing it aborts
+    the restore.
     """
     try:
         held = store.acquire(owner, keys, len(keys), namespace)
     except OutOfBlocksError:
         return range(stored, stored)
     first = done = held.cached_blocks
-    if done < stored:  # nobody held them for whoever asked
+    if done < stored:  # Part of the prefix was evicted because the caller did not lease it.
         return range(done, done)
     came(len(held.blocks), done)
-    async with contextlib.aclosing(read(done)) as parts:  # others may have stored some meanwhile
-        async for buffer, whole in parts:
+    async with contextlib.aclosing(read(done)) as parts:  # Other requests may have extended the cached prefix.
+        async for buffer, count in parts:
             if store.blocks_of(owner) != held.blocks:
                 break
-            blocks = held.blocks[done : done + whole]
+            blocks = held.blocks[done : done + count]
             buffer.empty(arena, blocks)
-            store.seal(owner, blocks, keys[done : done + whole])
-            done += whole
+            store.seal(owner, blocks, keys[done : done + count])
+            done += count
             came(len(held.blocks), done)
     return range(first, done)

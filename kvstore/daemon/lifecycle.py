@@ -1,8 +1,4 @@
-"""One life of a daemon: whether it takes anything new, and when it may leave. Pure: ``now`` is an argument.
-
-It is STARTING while no worker is attached, READY while one is, DRAINING from the moment it is asked to leave, and STOPPED when
-nothing is left to do or its time is over. What leads from where to where stands in :data:`TRANSITIONS`.
-"""
+"""The state machine that decides whether a node accepts work and when a drain is complete. Pure."""
 
 from __future__ import annotations
 
@@ -15,18 +11,21 @@ from kvferry.node import NodeState
 __all__ = ["SETTLED_SECONDS", "TRANSITIONS", "Event", "Lifecycle"]
 
 SETTLED_SECONDS = 1.5
-"""A draining node leaves when it had nothing to do for so long. Routers look for it each half second, and send it requests until
-they have seen that it drains; a worker holds blocks within one step of its engine after it was given a prompt."""
+"""How long a draining node must be idle before it stops.
+
+Routers poll the directory every 0.5 s and keep sending requests until they see the drain. Such a request becomes visible here one
+engine step later.
+"""
 
 
 class Event(Enum):
-    """What can happen to a daemon."""
+    """An input to the node's state machine."""
 
     WORKER_ATTACHED = auto()
     WORKER_LEFT = auto()
     DRAIN_ASKED = auto()
     FINISHED = auto()
-    """nothing is left to do, or there is no time for it"""
+    """The drain completed or timed out."""
 
 
 _S = NodeState
@@ -44,7 +43,7 @@ TRANSITIONS: dict[tuple[NodeState, Event], NodeState] = {
 
 
 class Lifecycle:
-    """Begins STARTING. Methods raise InternalError for what cannot happen now, and change nothing then."""
+    """A node's state, initially STARTING. An invalid transition raises InternalError and changes nothing."""
 
     def __init__(self) -> None:
         self._state = NodeState.STARTING
@@ -57,22 +56,22 @@ class Lifecycle:
 
     @property
     def takes_work(self) -> bool:
-        """Whether workers, grants and stored blocks of others are taken in."""
+        """Whether the node accepts new workers, grants and replicas."""
         return self._state in (NodeState.STARTING, NodeState.READY)
 
     def worker_attached(self) -> None:
-        self._move(Event.WORKER_ATTACHED)
+        self._transition(Event.WORKER_ATTACHED)
 
     def worker_left(self) -> None:
-        self._move(Event.WORKER_LEFT)
+        self._transition(Event.WORKER_LEFT)
 
     def drain(self, deadline: float) -> None:
-        """Leave, at ``deadline`` at the latest. Asked again, the last deadline counts."""
-        self._move(Event.DRAIN_ASKED)
+        """Start draining, and stop by ``deadline``. A later call replaces the deadline."""
+        self._transition(Event.DRAIN_ASKED)
         self._deadline = deadline
 
     def look(self, *, busy: bool, now: float) -> NodeState:
-        """Say whether there is anything to do; the state after that. A daemon that drains is to be looked at again and again."""
+        """Advance a drain and return the new state. Call this periodically with whether work is in flight."""
         if self._state is NodeState.DRAINING:
             if busy:
                 self._idle_since = None
@@ -80,11 +79,11 @@ class Lifecycle:
                 self._idle_since = now
             settled = self._idle_since is not None and now - self._idle_since >= SETTLED_SECONDS
             if settled or now >= self._deadline:
-                self._move(Event.FINISHED)
+                self._transition(Event.FINISHED)
         return self._state
 
-    def _move(self, event: Event) -> None:
+    def _transition(self, event: Event) -> None:
         target = TRANSITIONS.get((self._state, event))
         if target is None:
-            raise InternalError(f"a daemon cannot take {event.name} while it is {self._state.name}")
+            raise InternalError(f"event {event.name} is invalid in node state {self._state.name}")
         self._state = target

@@ -1,4 +1,4 @@
-"""memory.sock: passes the arena and the attached worker's doorbell to whoever connects as our own user."""
+"""Serves memory.sock, which passes the arena and doorbell descriptors to processes of the daemon's own user."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _PAUSE_SECONDS = 1.0
 
 
 AttachedDoorbell = Callable[[], tuple[int, tuple[int, int]] | None]
-"""The attachment's number and its doorbell's descriptors; None while no worker is attached."""
+"""Returns the session number and its doorbell's descriptors, or None if no worker is attached."""
 
 
 class MemorySocket:
-    """Listens from its making on; :meth:`run` answers."""
+    """The listening socket. Connections queue from construction on, and :meth:`run` serves them."""
 
     def __init__(self, path: Path, arena: Arena) -> None:
         self._arena = arena
@@ -35,36 +35,33 @@ class MemorySocket:
         self._listener.listen()
 
     async def run(self, doorbell: AttachedDoorbell) -> None:
-        """Answer until cancelled, with the ``doorbell`` of the moment; by closing while there is none.
-
-        Who comes while this process has no descriptor left waits.
-        """
+        """Serve connections until cancelled. They are closed without a response while no worker is attached."""
         loop = asyncio.get_running_loop()
         while True:
             try:
                 client, _ = await loop.sock_accept(self._listener)
             except OSError as error:
-                log.warning("nobody can have the arena now, trying on: %s", error)
+                log.warning("cannot accept on the memory socket, retrying: %s", error)
                 await asyncio.sleep(_PAUSE_SECONDS)
                 continue
             with client:
-                self._answer(client, doorbell)
+                self._respond(client, doorbell)
 
     def close(self) -> None:
         self._listener.close()
 
-    def _answer(self, client: socket.socket, doorbell: AttachedDoorbell) -> None:
+    def _respond(self, client: socket.socket, doorbell: AttachedDoorbell) -> None:
         credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
         pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
         if uid != os.getuid():
-            log.warning("process %d of user %d asked for the arena and was refused", pid, uid)
+            log.warning("refused the arena to process %d of user %d", pid, uid)
             return
         attached = doorbell()
         if attached is None:
-            log.info("process %d asked for the arena while no worker was attached", pid)
+            log.info("process %d requested the arena while no worker was attached", pid)
             return
         client.settimeout(_SEND_SECONDS)
         try:
-            send_arena(client, self._arena, *attached)  # 24 bytes: a fresh socket takes them without waiting
+            send_arena(client, self._arena, *attached)  # 24 bytes never block on a new socket.
         except OSError as error:
-            log.info("process %d left before it got the arena: %s", pid, error)
+            log.info("process %d disconnected before receiving the arena: %s", pid, error)

@@ -1,8 +1,8 @@
-"""Stored blocks move to another daemon when theirs leaves, prompt by prompt, behind all other traffic.
+"""Migrates a draining node's cached prefixes to a successor, at background priority.
 
-A key is a hash of token ids, so nobody can tell from a block's content whether it belongs to its key: whoever may hand blocks
-over can make others decode wrong text. So they are taken only from a daemon that the directory lists as draining, with our
-model and block size. That is as much as any hand-off is worth: who can announce itself and reach the control API is trusted.
+A block's content cannot be verified against its key, so a sender could poison the cache. The successor therefore accepts blocks
+only from a node that the directory lists as draining, with the same model and block size. As with hand-offs, any node that can
+announce itself and reach the control API is trusted.
 """
 
 from __future__ import annotations
@@ -34,18 +34,22 @@ __all__ = ["Migration", "Takeovers"]
 
 log = logging.getLogger(__name__)
 
-_PROMPT_SECONDS = 60.0
-_LOOK_SECONDS = 1.0
+_PREFIX_SECONDS = 60.0
+_POLL_SECONDS = 1.0
 _TRIES = 3
-_MOST_REFUSED = 8  # prompts, before somebody else is asked
-_MOST_ASKED = 8
+_MOST_REFUSED = 8  # rejected prefixes before another successor is tried
+_MAX_CANDIDATES = 8
 
 
 class Migration:
-    """What this daemon has stored, on its way to a successor.
+    """The sending side of a migration.
 
-    ``successor``: who takes it; ``blocks``: how many it got; ``why``: why it gets no more, or nobody gets any; ``moving``: False
-    while there is nothing to move; ``lease``: who holds the blocks that are being moved.
+    Attributes:
+        successor: The node that receives the blocks.
+        blocks: Number of blocks migrated.
+        why: Why the migration stopped or could not start.
+        moving: Whether blocks are waiting to be migrated.
+        lease: Owner of the lease on the blocks in flight.
     """
 
     def __init__(self, node: Node, directory: Directory, random: Random) -> None:
@@ -57,29 +61,29 @@ class Migration:
         self._node = node
         self._directory = directory
         self._random = random
-        self._moved: set[BlockKey] = set()  # the last key of each prompt
-        self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}  # the same, of those for which there was no room, and why
-        self._taker: NodeAddress | None = None  # the last one that took something
+        self._moved: set[BlockKey] = set()  # the last key of each migrated prefix
+        self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}  # errors by successor and last key
+        self._last_successor: NodeAddress | None = None  # the last successor that accepted blocks
         self._prompts = 0
 
     async def run(self) -> None:
-        """Move what is stored and what is stored meanwhile, until cancelled, or nobody takes more."""
+        """Migrate cached prefixes, including new ones, until cancelled or no successor accepts more."""
         try:
-            _ = self._node.life  # raises where nothing is stored, or for nobody
+            _ = self._node.life  # Raises if no worker is attached.
             for tries_left in reversed(range(_TRIES)):
-                if await self._move_to_somebody():
+                if await self._try_successors():
                     return
-                self.successor = self._taker
+                self.successor = self._last_successor
                 if tries_left:
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
         except KvferryError as error:
             self.why = str(error)
         finally:
             self.moving = False
-            log.info("stored blocks handed over: %s", logs.shown(blocks=self.blocks, to=self.successor, why=self.why or None))
+            log.info("cache migration finished: %s", logs.shown(blocks=self.blocks, to=self.successor, why=self.why or None))
 
-    async def _move_to_somebody(self) -> bool:
-        """Whether somebody has taken what they could, or nobody ever will; False where it may go better in a while."""
+    async def _try_successors(self) -> bool:
+        """Try each candidate in turn. Return False if a later retry may make progress."""
         try:
             candidates = await self._candidates()
         except KvferryError as error:
@@ -95,24 +99,21 @@ class Migration:
         return False
 
     async def _candidates(self) -> list[tuple[NodeInfo, int]]:
-        """Possible successors and how many blocks each may get, the one with the most room first.
+        """Return candidate successors with their block budgets, largest first.
 
-        That is half of what is free there, so that its own cache outlives ours.
+        The budget is half of the candidate's free blocks, so that the migration does not flush its own cache.
         """
         ours = self._node.describe()
-        await self._directory.announce(ours, TTL_SECONDS)  # a successor looks there whether we drain
+        await self._directory.announce(ours, TTL_SECONDS)  # The successor checks that this node is listed as draining.
         found = successors(ours, await self._directory.nodes())
-        asked = self._random.sample(found, min(len(found), _MOST_ASKED))
-        rooms = [pool.free // 2 for pool in await asyncio.gather(*map(pool_of, asked))]
-        return sorted(zip(asked, rooms, strict=True), key=lambda pair: pair[1], reverse=True)
+        sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
+        rooms = [pool.free // 2 for pool in await asyncio.gather(*map(pool_of, sample))]
+        return sorted(zip(sample, rooms, strict=True), key=lambda pair: pair[1], reverse=True)
 
     async def _move_to(self, info: NodeInfo, room: int) -> bool:
-        """Whether ``info`` has taken what it could; False where it failed and somebody else may do better.
-
-        A prompt that it has no room for now is left out, as there may be some for others.
-        """
+        """Migrate up to ``room`` blocks, skipping prefixes that do not fit. Return False if another node should be tried."""
         channel, refused = rpc.connect(info.control), self._refused.setdefault(info.address, {})
-        taken, most = 0, len(refused) + _MOST_REFUSED
+        taken, max_refused = 0, len(refused) + _MOST_REFUSED
         try:
             while taken < room:
                 prompts = self._node.life.store.stored_prompts(self._moved | refused.keys())
@@ -124,25 +125,25 @@ class Migration:
                         taken += await self._move(prompt, channel, info.address)
                     except OutOfBlocksError as error:
                         refused[prompt[-1]] = self.why = str(error)
-                    if len(refused) >= most:
+                    if len(refused) >= max_refused:
                         return False
-                if not prompts and refused:  # they may find room later
+                if not prompts and refused:  # They may fit later.
                     _, self.why = refused.popitem()
                     refused.clear()
                     return False
                 if not prompts:
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
         except KvferryError as error:
-            log.warning("a successor does not take stored blocks: %s", logs.shown(successor=info.address, error=error))
+            log.warning("cache migration to a successor failed: %s", logs.shown(successor=info.address, error=error))
             self.why = str(error)
             return False
         finally:
             await channel.close()
-        self.why = "the successor keeps the rest of its pool for itself"
+        self.why = "the migration reached its limit of half of the successor's free blocks"
         return True
 
     async def _move(self, keys: Sequence[BlockKey], channel: grpc.aio.Channel, target: NodeAddress) -> int:
-        """Move one prompt; how many blocks were not there yet."""
+        """Migrate one prefix and return the number of blocks transferred."""
         self._prompts += 1
         request = RequestId(f"migration-{self._node.address.incarnation}-{self._prompts}")
         owner, life = OwnerId(f"{request}/source"), self._node.life
@@ -150,39 +151,41 @@ class Migration:
         with lent(self._node, owner, keys) as stored:
             if not stored:
                 return 0
-            wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PROMPT_SECONDS)
-            async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PROMPT_SECONDS, str(target))) as answers:
-                async for ticket in answers:  # the one; the stream ends when the blocks are stored there
+            wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PREFIX_SECONDS)
+            async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PREFIX_SECONDS, str(target))) as tickets:
+                async for ticket in tickets:  # One ticket; the stream ends when the blocks are cached.
                     missing = ticket.grant.tokens - ticket.grant.cached_tokens
                     if missing:
-                        await self._node.pushes.copy(life, owner, ticket, _PROMPT_SECONDS, TrafficClass.BACKGROUND)
+                        await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)
         self._moved.add(keys[stored - 1])
         blocks = missing // life.store.layout.block_tokens
         self.blocks += blocks
         if blocks:
-            self._taker = target
+            self._last_successor = target
         return blocks
 
 
 class Takeovers:
-    """The successor's side: grants that the daemon itself adopts, seals and lets go of, so that their blocks are cached."""
+    """The receiving side of a migration."""
 
     def __init__(self, node: Node, directory: Directory) -> None:
         self._node = node
         self._directory = directory
-        self._known: NodeAddress | None = None  # the last one that was seen to drain; nobody stops draining
+        self._known: NodeAddress | None = None  # The last verified source. A drain cannot be undone.
 
     async def take(self, request: TakeOver) -> AsyncIterator[Ticket]:
-        """The ticket for what is missing here of a prompt; ends when all of it is stored.
+        """Yield a ticket for the missing blocks of a prefix, and return once they are cached.
 
-        Raises OutOfBlocksError, what ends the grant, and PeerUnavailableError for a source that must not hand blocks over.
+        Raises:
+            PeerUnavailableError: The source is not a compatible draining node.
+            KvferryError: The grant could not be opened, or failed.
         """
-        await self._require_leaving(request.source)
+        await self._require_draining(request.source)
         with receiving(self._node, request.request, request.keys, request.timeout_seconds) as ticket:
             yield ticket
             await store_received(self._node, ticket.grant, request.keys)
 
-    async def _require_leaving(self, source: NodeAddress) -> None:
+    async def _require_draining(self, source: NodeAddress) -> None:
         if source == self._known:
             return
         ours = self._node.worker
@@ -191,7 +194,7 @@ class Takeovers:
                 self._known = source
                 return
         raise PeerUnavailableError(
-            f"{self._node.address} takes no blocks from {source}",
+            f"{self._node.address} rejected the migration from {source}",
             where=Where(stage=Stage.GRANT, peer=str(self._node.address)),
-            why="the directory lists no such node that drains and has our model and block size",
+            why="the directory does not list it as draining with the same model and block size",
         )

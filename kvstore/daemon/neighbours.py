@@ -1,7 +1,7 @@
-"""Blocks that neighbours have stored are read from them instead of being computed, while the worker waits.
+"""Reads cached prefixes from peers when that is faster than recomputing them.
 
-Whoever stores a block has announced so in the directory, and is believed as in a hand-off. What it says may be old: blocks were
-evicted, their daemon has died. Then another neighbour is asked for its part, or that is computed, with all that comes after it.
+Directory entries can be stale. If a peer has evicted its stripe or is unreachable, another peer is tried. If none has it, the
+worker recomputes from that block on.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ log = logging.getLogger(__name__)
 _DIRECTORY = "directory"
 _LOCATE_SECONDS = 0.25
 _LISTING_SECONDS = 1.0
-_MOST_ASKED = 3
-_MOST_READS = 2 * _MOST_ASKED  # for one prompt: who has lost some blocks is asked for those it has
-# All of them together. Whoever waits gives up a second later, and learns nothing of who was slow.
+_MAX_PEERS = 3
+_MOST_READS = 2 * _MAX_PEERS  # Per prompt. A peer that evicted some blocks is retried for the rest.
+# Total time for all reads. It ends before the caller's timeout so that a slow peer can be identified.
 _MOST_SECONDS = MOST_SECONDS - 1.0
-# What a neighbour may take: the slowest way that is worth it, from its disk too, brings so many bytes a second.
-_ANSWER_SECONDS = 0.5
+# A read's timeout is this base latency plus its size at the lowest useful throughput.
+_BASE_SECONDS = 0.5
 _SLOWEST_BYTES_PER_SECOND = 200e6
-# Who did not answer is not asked again before the directory has had time to forget it.
-_PAUSE_SECONDS = 3.0
+# Cooldown for an unresponsive peer, which gives its directory entry time to expire.
+_COOLDOWN_SECONDS = 3.0
 
 
 class Neighbours:
-    """A source of blocks for :class:`~kvferry.kvstore.daemon.restoring.Restoring`. Used in the event loop only."""
+    """The source of blocks for ``Restoring`` that reads from peers. Event loop only."""
 
     def __init__(self, node: Node, directory: Directory, channels: Channels, clock: Clock, random: Random) -> None:
         self._node = node
@@ -68,120 +68,120 @@ class Neighbours:
         self._numbers = count(1)
         self._listing: dict[NodeAddress, NodeInfo] = {}
         self._listed_at = float("-inf")
-        self._left_alone: dict[NodeAddress | str, float] = {}  # until when
+        self._cooldowns: dict[NodeAddress | str, float] = {}  # expiry times
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
-        """As the protocol says: from those that bring it soonest, or from others where that fails."""
+        """Read the blocks after ``keys[:stored]`` from the fastest peers, and return the new length of the cached prefix."""
         node, store = self._node, self._node.life.store
         if (len(keys) - stored) * node.pace.computing() <= ASKING_SECONDS or not node.lifecycle.takes_work:
             return stored
         reading = Reading(store, keys, stored, self._clock.now() + _MOST_SECONDS, namespace)
-        offers = await self._who_has(keys, stored)
+        offers = await self._find_offers(keys, stored)
         try:
-            await self._read_part(reading, stored, len(keys), offers)
+            await self._read_range(reading, stored, len(keys), offers)
         finally:
             try:
-                has = reading.seal(stored)  # also where nobody waits any more
+                num_cached = reading.seal(stored)  # Keep what arrived, even after cancellation.
             finally:
                 reading.close()
-        return has
+        return num_cached
 
-    async def _read_part(self, reading: Reading, first: int, end: int, offers: Sequence[Offer]) -> None:
-        """Blocks [first, end), as far as it pays."""
-        pace, alone = self._node.pace, end - first > reading.store.layout.blocks // 2  # a pool has no room for more grants then
-        there = [one for one in offers if one.blocks > first and one.peer.address not in self._left_alone]
+    async def _read_range(self, reading: Reading, first: int, end: int, offers: Sequence[Offer]) -> None:
+        """Read as much of blocks [first, end) as is faster than recomputing."""
+        pace, is_large = self._node.pace, end - first > reading.store.layout.blocks // 2  # too large for several grants
+        there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
         offers = [replace(one, blocks=min(one.blocks, end)) for one in there]
-        chosen = shares(offers, first, pace.computing(), 1 if alone else _MOST_ASKED)
-        for peer in {offer.peer.address for offer in offers} - {share.peer.address for share in chosen}:
+        chosen = shares(offers, first, pace.computing(), 1 if is_large else _MAX_PEERS)
+        for peer in {offer.peer.address for offer in offers} - {stripe.peer.address for stripe in chosen}:
             pace.passed_over(peer)
         async with asyncio.TaskGroup() as group:
-            for share in chosen:
-                group.create_task(self._read_share(reading, share, offers))
+            for stripe in chosen:
+                group.create_task(self._read_stripe(reading, stripe, offers))
 
-    async def _read_share(self, reading: Reading, share: Share, offers: Sequence[Offer]) -> None:
-        """From its peer, and what that one cannot give from others of ``offers``."""
-        begun, misses = self._clock.now(), self._node.lookups.misses
-        if reading.until - begun < _ANSWER_SECONDS or reading.asked >= _MOST_READS:
+    async def _read_stripe(self, reading: Reading, stripe: Share, offers: Sequence[Offer]) -> None:
+        """Read a stripe from its peer, and fall back to the other ``offers`` if that fails."""
+        started, misses = self._clock.now(), self._node.lookups.misses
+        if reading.until - started < _BASE_SECONDS or reading.asked >= _MOST_READS:
             return
         reading.asked += 1
-        peer, why = share.peer.address, MissReason.STALE_INDEX
+        peer, why = stripe.peer.address, MissReason.STALE_INDEX
         try:
-            has = share.first + await self._read(reading, share)
-            told = f"{peer} was said to have it"
-        except OutOfBlocksError:  # here: others were quicker
+            num_cached = stripe.first + await self._read(reading, stripe)
+            detail = f"the directory listed it on {peer}"
+        except OutOfBlocksError:  # Other local requests took the free blocks.
             return
         except KvferryError as error:
             if isinstance(error, DeadlineExceededError):
-                self._node.pace.read(peer, share.end - share.first, self._clock.now() - begun)
-            self._leave_alone(peer, error)
+                self._node.pace.read(peer, stripe.end - stripe.first, self._clock.now() - started)
+            self._start_cooldown(peer, error)
             why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
-            has, told = share.first, f"{peer}: {error.what}"
-        if has < share.end:
-            misses.note(reading.keys[has : share.end], why, self._clock.now(), told)
-            others = [replace(one, blocks=min(one.blocks, has)) if one.peer is share.peer else one for one in offers]
-            await self._read_part(reading, share.first, share.end, others)
+            num_cached, detail = stripe.first, f"{peer}: {error.what}"
+        if num_cached < stripe.end:
+            misses.note(reading.keys[num_cached : stripe.end], why, self._clock.now(), detail)
+            others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is stripe.peer else one for one in offers]
+            await self._read_range(reading, stripe.first, stripe.end, others)
 
-    async def _read(self, reading: Reading, share: Share) -> int:
-        """How many of the share's blocks its peer has, from the first on. They have come if that is all, and only then."""
-        node, first = self._node, 0 if share.first == reading.stored else share.first
-        keys, there = reading.keys[first : share.end], share.first - first
+    async def _read(self, reading: Reading, stripe: Share) -> int:
+        """Return how many leading blocks of the stripe the peer has. They were transferred only if it has all of them."""
+        node, first = self._node, 0 if stripe.first == reading.stored else stripe.first
+        keys, there = reading.keys[first : stripe.end], stripe.first - first
         request = RequestId(f"read-{node.address.incarnation}-{next(self._numbers)}")
-        seconds = _ANSWER_SECONDS + len(keys) * reading.store.layout.block_bytes / _SLOWEST_BYTES_PER_SECOND
+        seconds = _BASE_SECONDS + len(keys) * reading.store.layout.block_bytes / _SLOWEST_BYTES_PER_SECOND
         seconds = max(0.0, min(seconds, reading.until - self._clock.now()))
         with ExitStack() as held:
             ticket = held.enter_context(receiving(node, request, keys, seconds, reading.namespace))
-            grant, begun, report = ticket.grant, self._clock.now(), None
-            lacking = missing(node, ticket)
-            if lacking:  # else others have brought it just now
-                peer = share.peer
-                # From memory only, where others bring what comes before: a block from a disk has to be put behind that.
+            grant, started, report = ticket.grant, self._clock.now(), None
+            num_missing = missing(node, ticket)
+            if num_missing:  # A concurrent request may have fetched them.
+                peer = stripe.peer
+                # Only the first stripe may come from disk, because a restore needs the preceding blocks.
                 saved = 0.0 if first else node.pace.saved(peer.address)
                 wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
                 channel = self._channels.to(peer.control)
-                answer = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(peer.address))
-                report = answer.report
+                response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(peer.address))
+                report = response.report
                 if report is None:
-                    return max(0, min(answer.stored, len(keys) - 1) - there)
+                    return max(0, min(response.stored, len(keys) - 1) - there)
             blocks = await node.await_grant(grant.grant, grant.epoch)
             if report is not None:
-                node.pace.read(share.peer.address, lacking, self._clock.now() - begun)
-                node.reads.complete(report.path, lacking)
+                node.pace.read(stripe.peer.address, num_missing, self._clock.now() - started)
+                node.reads.complete(report.path, num_missing)
             reading.take(first, there, decode_owner(request), blocks, held.pop_all())
             return len(keys) - there
 
-    async def _who_has(self, keys: Sequence[BlockKey], stored: int) -> list[Offer]:
-        """Neighbours that have more than ``stored`` of the blocks, those with the most first."""
+    async def _find_offers(self, keys: Sequence[BlockKey], stored: int) -> list[Offer]:
+        """Return the peers that have more than ``stored`` leading blocks, longest prefix first."""
         now = self._clock.now()
-        self._left_alone = {who: until for who, until in self._left_alone.items() if until > now}
-        if _DIRECTORY in self._left_alone:
+        self._cooldowns = {target: until for target, until in self._cooldowns.items() if until > now}
+        if _DIRECTORY in self._cooldowns:
             return []
         try:
             async with asyncio.timeout(_LOCATE_SECONDS):
                 replicas = [each for each in await self._directory.locate(keys) if each.blocks > stored]
-                await self._know([replica.address for replica in replicas], now)
+                await self._refresh_listing([replica.address for replica in replicas], now)
         except TimeoutError:
-            self._leave_alone(_DIRECTORY, DeadlineExceededError("the directory did not answer in time"))
+            self._start_cooldown(_DIRECTORY, DeadlineExceededError("the directory lookup timed out"))
             return []
         except KvferryError as error:
-            self._leave_alone(_DIRECTORY, error)
+            self._start_cooldown(_DIRECTORY, error)
             return []
-        known = {address: info for address, info in self._listing.items() if address not in self._left_alone}
-        self._random.shuffle(replicas)  # so that not all go to one of equals
+        known = {address: info for address, info in self._listing.items() if address not in self._cooldowns}
+        self._random.shuffle(replicas)  # Spread the load over equivalent peers.
         ours, pace = self._node.describe(), self._node.pace
         return [
             Offer(info, blocks, pace.reading(info.address), near=info.endpoint.host == ours.endpoint.host)
-            for info, blocks in lenders(ours, replicas, known)[:_MOST_ASKED]
+            for info, blocks in lenders(ours, replicas, known)[:_MAX_PEERS]
         ]
 
-    async def _know(self, addresses: Collection[NodeAddress], now: float) -> None:
-        """Where these are, as far as the directory lists them."""
+    async def _refresh_listing(self, addresses: Collection[NodeAddress], now: float) -> None:
+        """Refresh the cached node list if an address is unknown, at most once per _LISTING_SECONDS."""
         if not self._listing.keys() >= set(addresses) and now - self._listed_at > _LISTING_SECONDS:
             self._listing = {info.address: info for info in await self._directory.nodes()}
             self._listed_at = now
             await self._channels.close_idle(())
 
-    def _leave_alone(self, who: NodeAddress | str, error: KvferryError) -> None:
-        """Do not ask again for a while, so that the next requests do not wait for the same."""
+    def _start_cooldown(self, target: NodeAddress | str, error: KvferryError) -> None:
+        """Skip a failed peer or the directory for a while, so that later requests do not wait for it."""
         self._node.reads.failed(error.reason)
-        self._left_alone[who] = self._clock.now() + _PAUSE_SECONDS
-        log.warning("stored blocks are not read for a while: %s", shown(of=who, seconds=_PAUSE_SECONDS, error=error))
+        self._cooldowns[target] = self._clock.now() + _COOLDOWN_SECONDS
+        log.warning("pausing remote reads after a failure: %s", shown(of=target, seconds=_COOLDOWN_SECONDS, error=error))

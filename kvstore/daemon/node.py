@@ -1,4 +1,4 @@
-"""One daemon's state in the event loop: who it is, which worker is attached, and the pool that worker uses."""
+"""A node: one pool as the cluster sees it, with its address, attached worker and current generation."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ __all__ = ["Attendance", "NewLife", "Node"]
 
 log = logging.getLogger(__name__)
 
-# A hand-off that is told of pages answers from memory.
+# Submitting pages never blocks, so doorbell threads exit quickly.
 _JOIN_SECONDS = 1.0
-# Blocks that are let go of may be too old soon, which nobody tells :meth:`Node.sweep`.
+# Maximum sweep interval. Releasing blocks can start a TTL without waking the sweeper.
 _SWEEP_SECONDS = 5.0
 
 T = TypeVar("T")
@@ -56,8 +56,7 @@ NewLife = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], PoolLife]
 
 @dataclass(slots=True, eq=False)
 class Attendance:
-    """One attachment of a worker, the ``number``-th of this daemon's life. ``over`` is resolved with the error that ends it
-    from our side."""
+    """One attachment of a worker. ``number`` counts attachments, and ``over`` fails when the daemon ends the session."""
 
     number: int
     worker: WorkerInfo
@@ -67,13 +66,19 @@ class Attendance:
 
 @dataclass(slots=True)
 class Node:
-    """All of it is used in the event loop only; the store inside the pool's life is what other threads use.
+    """The state of one pool. Event loop only; other threads use the generation's store.
 
-    ``new_life`` makes a pool's life over the arena, ``refusals`` counts what all of them refuse, ``reads`` what neighbours gave,
-    and ``pace`` says how fast that was; ``run_bells`` sees to it that somebody calls the ``turn`` of new ones. ``control`` is
-    known once the control API is bound; ``changed`` is called when the description of this node changes; ``disk`` and
-    ``objects`` say what the tiers below memory do; ``drained`` is set when nothing is left to do for a node that was asked to
-    leave; ``replicas``: as its status.
+    Attributes:
+        new_life: Creates a pool generation over the arena.
+        run_bells: Starts a new doorbell reader.
+        control: The gRPC target of this pool.
+        changed: Called when :meth:`describe` would return something new.
+        disk: Returns the disk tier's usage.
+        objects: Returns the object tier's usage.
+        grow: Replaces the arena with one of at least the given size, and returns its size. None if the size is fixed.
+        annotate: Adds the sidecar's fields to the directory entry.
+        drained: Set when a drain has finished.
+        replicas: Number of hot prefixes replicated to peers.
     """
 
     address: NodeAddress
@@ -94,12 +99,12 @@ class Node:
     replicas: int = 0
     lookups: Lookups = field(init=False)
     _life: PoolLife | None = None
-    _engine_gives: bool = False  # the life's blocks out
+    _is_engine_managed: bool = False  # whether the engine allocates the current generation's blocks
     _closing: asyncio.Future[None] | None = None
     _attendance: Attendance | None = None
-    _attachments: int = 0
-    _silent: list[Bells] = field(default_factory=list)  # closed, their threads perhaps still ending
-    _hurry: asyncio.Event = field(default_factory=asyncio.Event)  # a deadline has come that the sweep does not know
+    _num_sessions: int = 0
+    _closed_readers: list[Bells] = field(default_factory=list)  # their threads may still be exiting
+    _new_deadline: asyncio.Event = field(default_factory=asyncio.Event)  # wakes the sweeper
     _waiters: dict[GrantId, set[asyncio.Event]] = field(default_factory=lambda: defaultdict(set))
 
     def __post_init__(self) -> None:
@@ -107,20 +112,20 @@ class Node:
         self.pushes.sent = self.lookups.sent
 
     def describe(self) -> NodeInfo:
-        """What the directory is told."""
+        """Return the node's directory entry."""
         attendance = self._attendance
-        # An engine that gives its blocks out itself serves requests by an API of its own, which routers do not speak yet.
+        # Routers treat ``worker`` as a gRPC worker, so engines with their own API are announced in ``engine`` instead.
         worker = attendance.worker if attendance and self._life and not attendance.worker.gives_blocks else None
         return NodeInfo(self.address, self.control, self.endpoint, worker, draining=not self.lifecycle.takes_work)
 
     def status(self) -> NodeStatus:
-        """What people are told. Before the first worker there is no pool."""
+        """Return the response to GetStatus. The pool is empty until the first worker attaches."""
         store = self.store_or_none
         if self._life is not None:
             self._life.receiver.count_refused()
         return NodeStatus(
             info=self.describe(),
-            pool=store.ask(_counts) if store else PoolCounts(0, 0, 0, 0),
+            pool=store.ask(_count_blocks) if store else PoolCounts(0, 0, 0, 0),
             holdings=tuple(self.pushes.placed(holding) for holding in store.holdings()) if store else (),
             handoffs=self.pushes.records(),
             refusals=self.refusals.counts(),
@@ -134,76 +139,77 @@ class Node:
 
     @property
     def life(self) -> PoolLife:
-        """The attached worker's pool. Raises PeerUnavailableError while no worker is attached."""
+        """The attached worker's generation. Raises PeerUnavailableError if no worker is attached."""
         if self._life is None or self._attendance is None:
-            raise self._unattended()
+            raise self._no_worker_error()
         return self._life
 
     @property
     def last_life(self) -> PoolLife:
-        """The last worker's pool, which outlives it, for who only reads what is stored. Raises PeerUnavailableError before the
-        first one."""
+        """The latest generation, for reading cached blocks even without a worker. Raises PeerUnavailableError if none exists."""
         if self._life is None:
-            raise self._unattended()
+            raise self._no_worker_error()
         return self._life
 
     @property
     def store_or_none(self) -> Store | None:
-        """That of :attr:`last_life`; None before the first worker, and while one pool gives way to another."""
+        """The latest generation's store, or None before the first worker and between generations."""
         return self._life.store if self._life is not None else None
 
     def serves(self, store: Store) -> bool:
-        """Whether a worker is attached that leaves this pool's blocks to us. Nothing may be put into any other one."""
+        """Return whether the daemon may allocate in ``store``: it is current, and its worker leaves allocation to the daemon."""
         attendance = self._attendance
         return attendance is not None and not attendance.worker.gives_blocks and self.store_or_none is store
 
     @property
     def worker(self) -> WorkerInfo:
-        """Raises PeerUnavailableError while no worker is attached."""
+        """The attached worker. Raises PeerUnavailableError if there is none."""
         if self._attendance is None:
-            raise self._unattended()
+            raise self._no_worker_error()
         return self._attendance.worker
 
     @property
     def bells(self) -> Bells:
-        """What hears the attached worker's doorbell. Raises PeerUnavailableError while no worker is attached."""
+        """The reader of the worker's doorbell. Raises PeerUnavailableError if no worker is attached."""
         if self._attendance is None:
-            raise self._unattended()
+            raise self._no_worker_error()
         return self._attendance.bells
 
     def doorbell(self) -> tuple[int, tuple[int, int]] | None:
-        """The number of the attachment and the descriptors of its doorbell; None while no worker is attached."""
+        """Return the session number and its doorbell's descriptors, or None if no worker is attached."""
         attendance = self._attendance
         if attendance is None or attendance.bells.descriptors is None:
             return None
         return attendance.number, attendance.bells.descriptors
 
     async def attach(self, worker: WorkerInfo) -> tuple[Attendance, Attached]:
-        """Take ``worker`` in and give it the pool: the one before where its layout and model are the same, else a fresh one.
+        """Attach a worker, reusing the current generation if its layout and fingerprint match.
 
-        An engine that gives the blocks out itself leaves none, and gets none: it would write over what is cached, and to blocks
-        that peers of the one before may still write to.
+        A generation is never reused by or after an engine that manages allocation. The engine could overwrite cached blocks, or
+        use blocks that its predecessor's peers may still write.
 
-        Raises OverloadedError while another worker is attached, MemoryUnavailableError where not one block fits,
-        PeerUnavailableError while no doorbell can be made, and while this node drains.
+        Raises:
+            OverloadedError: Another worker is attached.
+            MemoryUnavailableError: The arena is too small.
+            PeerUnavailableError: The node is draining, or the doorbell cannot be created.
         """
-        self._require_taking_work(Stage.ATTACH)
+        self._require_not_draining(Stage.ATTACH)
         if self._attendance is not None:
             other = self._attendance.worker
             raise OverloadedError(
-                f"{self.address} has a worker already",
+                f"{self.address} already has a worker",
                 where=Where(stage=Stage.ATTACH, peer=str(self.address)),
                 why=f"a {other.role.value} worker at {other.target}",
-                hint="Give each worker a daemon of its own.",
+                hint="Run one daemon per engine, each with its own --socket-dir.",
             )
         layout = self._sized(worker)
         attendance = self._attendance = self._attended(replace(worker, layout=layout))
         try:
-            await self._require_life(layout, worker)
-            self._require_taking_work(Stage.ATTACH)  # the pool before may have taken its time to end
+            await self._prepare_generation(layout, worker)
+            self._require_not_draining(Stage.ATTACH)  # A drain may have started in the meantime.
         except BaseException:
             self._attendance = None
-            self._silence(attendance)
+            self._close_reader(attendance)
             raise
         self.lifecycle.worker_attached()
         log.info("worker attached: %s", logs.shown(role=worker.role.value, target=worker.target, blocks=layout.blocks))
@@ -211,51 +217,48 @@ class Node:
         return attendance, Attached(self.address, layout, self.arena_bytes, attendance.number)
 
     def detach(self, attendance: Attendance) -> None:
-        """The worker is gone: its hand-offs end, its grants fail, its blocks are free or in quarantine until it is quiet."""
+        """End a worker's session: abort its hand-offs, fail its grants, and release or quarantine its blocks."""
         if self._attendance is not attendance:
             return
         self._attendance = None
         self.pace.worker_left()
         self.lifecycle.worker_left()
-        self._silence(attendance)
-        log.info("worker left: %s", logs.shown(role=attendance.worker.role.value, target=attendance.worker.target))
+        self._close_reader(attendance)
+        log.info("worker detached: %s", logs.shown(role=attendance.worker.role.value, target=attendance.worker.target))
         where = Where(stage=Stage.ATTACH, peer=str(self.address))
-        gone = PeerUnavailableError("the worker is gone", where=where, why="its attachment to the daemon ended", hint="Retry.")
+        gone = PeerUnavailableError("the worker detached", where=where, why="its attachment to the daemon ended", hint="Retry.")
         self.pushes.worker_left(gone)
         if self._life is not None:
             self._life.store.worker_left(gone)
         self.changed()
 
     def end(self, error: KvferryError) -> None:
-        """End the attachment from our side."""
+        """End the worker's Attach stream with ``error``."""
         if self._attendance is not None:
             _end(self._attendance.over, error)
 
     async def await_grant(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...]:
-        """The blocks of the grant once all pages are in, which are the worker's then. Raises what ends the grant before.
-
-        Nothing is lost when it is cancelled.
-        """
+        """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails. Safe to cancel."""
         store = self.life.store
         return await self._until(grant, lambda: store.adopt(grant, epoch))
 
     def open_grant(self, request: OpenGrant, *, counts: bool = True) -> Grant:
-        """As the store's, and swept at its deadline. Raises PeerUnavailableError while this node drains."""
-        self._require_taking_work(Stage.GRANT)
+        """Allocate blocks and open a grant on them. Raises PeerUnavailableError while the node is draining."""
+        self._require_not_draining(Stage.GRANT)
         self.require_giver(engine=False)
         grant = self.life.store.open_grant(request, prefills_here=self.worker.role.prefills, counts=counts)
-        self._hurry.set()
+        self._new_deadline.set()
         return grant
 
     def receive(self, request: Receive) -> Grant:
-        """As the store's, and swept at its deadline."""
+        """Open a grant on engine-allocated blocks."""
         self.require_giver(engine=True)
         grant = self.life.store.receive(request)
-        self._hurry.set()
+        self._new_deadline.set()
         return grant
 
     async def received(self, grant: Grant) -> None:
-        """Wait until all pages of the grant are in. Raises what ended it before, once no write can land any more."""
+        """Wait for a grant to complete. If it fails, raise its error only after no write can reach its blocks."""
         try:
             await self.await_grant(grant.grant, grant.epoch)
         except KvferryError:
@@ -264,7 +267,7 @@ class Node:
             raise
 
     async def layers(self, grant: GrantId, epoch: Epoch) -> AsyncIterator[int]:
-        """How many of the first layers are in, each time that there are more. Ends when all are, or the grant is over."""
+        """Yield the number of complete leading layers as it grows. Ends when all are complete or the grant has ended."""
         store, known = self.life.store, 0
 
         def more() -> int | None:
@@ -276,10 +279,10 @@ class Node:
                 yield known
 
     def require_giver(self, *, engine: bool) -> None:
-        """Raise ProtocolError unless it is the engine that gives the pool's blocks out, or the daemon."""
+        """Raise ProtocolError unless blocks are allocated by the engine (``engine=True``) or by the daemon (False)."""
         if self._attendance is not None and self._attendance.worker.gives_blocks is not engine:
             other = "the daemon" if engine else "the engine"
-            raise ProtocolError(f"{self.address} cannot do that with its blocks", why=f"it is {other} that gives them out")
+            raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
 
     def lease(
         self,
@@ -290,72 +293,72 @@ class Node:
         *,
         counts: bool = True,
     ) -> tuple[BlockId, ...]:
-        """As the store's, and swept at its deadline."""
+        """Lease the cached prefix of ``keys`` for ``seconds``."""
         blocks = self.last_life.store.lease(owner, keys, seconds, namespace, counts=counts)
-        self._hurry.set()
+        self._new_deadline.set()
         return blocks
 
     async def sweep(self) -> None:
-        """Take back each grant and each lease as soon as its time is over, until cancelled."""
+        """Reclaim grants and leases as they expire, until cancelled."""
         while True:
-            self._hurry.clear()
+            self._new_deadline.clear()
             seconds = self._life.store.expire(self.pushes.owners()) if self._life is not None else None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)):
-                    await self._hurry.wait()
+                    await self._new_deadline.wait()
 
     async def close(self) -> None:
-        """End the pool's life."""
+        """Close the current generation and join the doorbell threads."""
         if self._life is not None:
             await asyncio.to_thread(self._life.close)
-        with contextlib.suppress(TimeoutError):  # one that is connecting to a silent peer reads nothing of the arena any more
+        with contextlib.suppress(TimeoutError):  # A transfer that is still connecting no longer reads the arena.
             async with asyncio.timeout(_JOIN_SECONDS):
                 await self.pushes.quiet()
         self.pushes.close()
         if self._attendance is not None:
-            self._silence(self._attendance)
-        for bells in self._silent:
+            self._close_reader(self._attendance)
+        for bells in self._closed_readers:
             await asyncio.to_thread(bells.join, _JOIN_SECONDS)
         self._life = None
 
-    def _unattended(self) -> PeerUnavailableError:
+    def _no_worker_error(self) -> PeerUnavailableError:
         return PeerUnavailableError(
             "no worker is attached",
             where=Where(peer=str(self.address)),
-            why="the last one's attachment ended" if self._life is not None else "none has come yet",
+            why="the worker has detached" if self._life is not None else "none has attached yet",
             hint="Retry elsewhere.",
         )
 
-    def _require_taking_work(self, stage: Stage) -> None:
+    def _require_not_draining(self, stage: Stage) -> None:
         if not self.lifecycle.takes_work:
             raise PeerUnavailableError(
                 f"{self.address} is draining",
                 where=Where(stage=stage, peer=str(self.address)),
-                why="it takes nothing new, and leaves when what runs has ended",
+                why="it accepts no new work and exits when the work in flight has finished",
                 hint="Retry elsewhere.",
             )
 
     def _attended(self, worker: WorkerInfo) -> Attendance:
-        """A new attachment, with a doorbell of its own; where that breaks, the attachment is over."""
+        """Create a session with its own doorbell. A doorbell failure ends the session."""
         loop = asyncio.get_running_loop()
         over: asyncio.Future[None] = loop.create_future()
 
         def broken(error: KvferryError) -> None:
             loop.call_soon_threadsafe(_end, over, error)
 
-        self._attachments += 1
+        self._num_sessions += 1
         bells = Bells(worker.layout.layers, self.pushes.clock, broken)
         try:
             self.run_bells(bells)
         except RuntimeError as error:
             bells.close()
-            what, where = "the machine gives no thread for a doorbell", Where(stage=Stage.ATTACH, peer=str(self.address))
-            raise PeerUnavailableError(what, where=where, why=str(error), hint="Raise the limit of processes.") from error
-        return Attendance(self._attachments, worker, bells, over)
+            what, where = "cannot start the doorbell thread", Where(stage=Stage.ATTACH, peer=str(self.address))
+            raise PeerUnavailableError(what, where=where, why=str(error), hint="Raise the process limit.") from error
+        return Attendance(self._num_sessions, worker, bells, over)
 
-    def _silence(self, attendance: Attendance) -> None:
+    def _close_reader(self, attendance: Attendance) -> None:
         attendance.bells.close()
-        self._silent = [bells for bells in (*self._silent, attendance.bells) if not bells.join(0.0)]
+        self._closed_readers = [bells for bells in (*self._closed_readers, attendance.bells) if not bells.join(0.0)]
 
     def _sized(self, worker: WorkerInfo) -> Layout:
         fits = worker.layout.sized(self.arena_bytes)
@@ -377,19 +380,19 @@ class Node:
         needed = layout.blocks_for(worker.context)
         if needed > layout.blocks:
             log.warning(
-                "one sequence of the model's whole context does not fit: %s. Give the daemon a larger --pool-bytes.",
+                "the pool cannot hold one sequence of the maximum context length: %s. Increase --pool-bytes.",
                 logs.shown(context=worker.context, needs_bytes=needed * layout.block_bytes, pool_bytes=self.arena_bytes),
             )
         return layout
 
-    async def _require_life(self, layout: Layout, worker: WorkerInfo) -> None:
-        ours = not self._engine_gives and not worker.gives_blocks
-        if self._life is not None and ours and self._life.serves(layout, worker.fingerprint):
+    async def _prepare_generation(self, layout: Layout, worker: WorkerInfo) -> None:
+        is_reusable = not self._is_engine_managed and not worker.gives_blocks
+        if self._life is not None and is_reusable and self._life.serves(layout, worker.fingerprint):
             return
         if self._life is not None:
             self._closing = in_own_thread(self._life.close)
             self._life = None
-        if self._closing is not None:  # whoever gives up waiting leaves it to the next worker to wait for
+        if self._closing is not None:  # If this call is cancelled, the next attachment waits instead.
             await asyncio.shield(self._closing)
             self._closing = None
         loop = asyncio.get_running_loop()
@@ -397,15 +400,15 @@ class Node:
         def settled(grant: GrantId) -> None:
             loop.call_soon_threadsafe(self._wake, grant)
 
-        self._life, self._engine_gives = self.new_life(layout, worker.fingerprint, settled), worker.gives_blocks
+        self._life, self._is_engine_managed = self.new_life(layout, worker.fingerprint, settled), worker.gives_blocks
         self.lookups.serve(self._life.store)
 
-    async def _until(self, grant: GrantId, look: Callable[[], T | None]) -> T:
-        """What ``look`` finds, asked again whenever something becomes of the grant."""
+    async def _until(self, grant: GrantId, poll: Callable[[], T | None]) -> T:
+        """Call ``poll`` after each change of the grant until it returns a value."""
         event = asyncio.Event()
         self._waiters[grant].add(event)
         try:
-            while (found := look()) is None:
+            while (found := poll()) is None:
                 event.clear()
                 await event.wait()
             return found
@@ -419,7 +422,7 @@ class Node:
             event.set()
 
 
-def _counts(pool: BlockPool, now: float) -> PoolCounts:
+def _count_blocks(pool: BlockPool, now: float) -> PoolCounts:
     return replace(pool.counts(), idle=idle.about(pool, now))
 
 

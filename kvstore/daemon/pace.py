@@ -1,7 +1,4 @@
-"""How long blocks take to be computed here, and to be read from each neighbour. Pure.
-
-``now`` is seconds of one monotonic clock.
-"""
+"""Estimates the time per block of local prefill and of reads from each peer. Pure; ``now`` is monotonic seconds."""
 
 from __future__ import annotations
 
@@ -13,32 +10,32 @@ from kvferry.types import NodeAddress, OwnerId
 __all__ = ["ASKING_SECONDS", "Cost", "Pace"]
 
 ASKING_SECONDS = 0.005
-"""To find out who has blocks takes 1.4 ms, and to read a few of them 3.6, of shared memory on an idle machine."""
+"""Fixed cost of a remote read: about 1.4 ms for the directory lookup and 3.6 ms for a small shared-memory read."""
 
-_WEIGHT = 0.25  # of the latest in an average
-# What a source is said to take falls with each time that it did not pay: one that was slow once is tried again.
-_DOUBT = 0.98
+_WEIGHT = 0.25  # weight of the newest sample in the moving averages
+# A source's estimate decays each time it is skipped, so that a source that was slow once is tried again.
+_DECAY = 0.98
 _MOST_PEERS = 256
-# Until it is known: all that can be read is.
+# The initial prefill estimate is high enough that every read looks worthwhile.
 _COMPUTING_SECONDS = 1.0
 
 
 class Cost:
-    """What blocks of one source take: ``seconds`` each, in an average in which the latest count most; 0 before the first."""
+    """The moving average of one source's ``seconds`` per block, initially 0."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
 
     def took(self, blocks: int, seconds: float) -> None:
-        """So many blocks came in ``seconds``, or had not come when they were given up."""
+        """Record a read that completed or timed out after ``seconds``."""
         self.seconds += _WEIGHT * (seconds / blocks - self.seconds)
 
     def passed_over(self) -> None:
-        """It did not pay to ask for what is there."""
-        self.seconds *= _DOUBT
+        """Decay the estimate after the source was skipped as too slow."""
+        self.seconds *= _DECAY
 
     def pays(self, most: float) -> bool:
-        """Whether a block takes less than ``most`` seconds; where not, it is passed over."""
+        """Return whether a block takes less than ``most`` seconds. If not, decay the estimate."""
         if self.seconds < most:
             return True
         self.passed_over()
@@ -46,42 +43,43 @@ class Cost:
 
 
 class Pace:
-    """Averages of seconds a block, in which the latest count most."""
+    """Moving averages of seconds per block for local prefill and for each peer."""
 
     def __init__(self) -> None:
         self._computing: float | None = None
-        self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()  # the latest read last
-        self._begun: dict[OwnerId, float] = {}
-        self._filled: tuple[OwnerId | None, float] = None, -math.inf  # who filled blocks last, and when
-        self._other_filled = -math.inf  # when somebody else did
+        self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()  # least recently read first
+        self._started: dict[OwnerId, float] = {}
+        self._filled: tuple[OwnerId | None, float] = None, -math.inf  # owner and time of the last seal
+        self._other_filled = -math.inf  # time of the last seal by a different owner
 
     def begin(self, owner: OwnerId, now: float) -> None:
-        """``owner`` has its blocks, and computes what they lack."""
-        self._begun[owner] = now
+        """Record that ``owner`` has acquired its blocks and starts prefill."""
+        self._started[owner] = now
 
     def computed(self, owner: OwnerId, blocks: int, now: float) -> None:
-        """``owner`` has filled blocks. Only its first ones say how fast: later ones may be of an answer, a token a step.
+        """Record that ``owner`` sealed blocks.
 
-        Nor do those that had to wait for others' since they began.
+        Only its first seal is a sample, because later ones may come from decoding. It is skipped if another request ran in
+        between.
         """
-        begun, (latest, when) = self._begun.pop(owner, None), self._filled
+        started, (latest, when) = self._started.pop(owner, None), self._filled
         if latest != owner:
             self._other_filled = when
         self._filled = owner, now
-        if begun is not None and blocks and self._other_filled <= begun:
-            each = (now - begun) / blocks
+        if started is not None and blocks and self._other_filled <= started:
+            each = (now - started) / blocks
             self._computing = each if self._computing is None else self._computing + _WEIGHT * (each - self._computing)
 
     def forget(self, owner: OwnerId) -> None:
-        """``owner`` let go of its blocks."""
-        self._begun.pop(owner, None)
+        """Stop timing an owner that released its blocks."""
+        self._started.pop(owner, None)
 
     def worker_left(self) -> None:
-        """All let go."""
-        self._begun.clear()
+        """Stop timing all owners."""
+        self._started.clear()
 
     def read(self, peer: NodeAddress, blocks: int, seconds: float) -> None:
-        """So many blocks came from ``peer``, or had not come when it was given up."""
+        """Record a read from ``peer`` that completed or timed out after ``seconds``."""
         cost = self._reading.setdefault(peer, Cost())
         self._reading.move_to_end(peer)
         cost.took(blocks, max(0.0, seconds - ASKING_SECONDS))
@@ -89,18 +87,18 @@ class Pace:
             self._reading.popitem(last=False)
 
     def passed_over(self, peer: NodeAddress) -> None:
-        """It did not pay to read what ``peer`` has."""
+        """Decay the estimate of a peer that was skipped as too slow."""
         if peer in self._reading:
             self._reading[peer].passed_over()
 
     def computing(self) -> float:
-        """What a block takes to be computed."""
+        """Return the prefill time per block in seconds."""
         return _COMPUTING_SECONDS if self._computing is None else self._computing
 
     def reading(self, peer: NodeAddress) -> float:
-        """What a block of ``peer`` takes beyond the asking. Nothing where that is not known yet: others say nothing of it."""
+        """Return the read time per block in seconds, excluding the fixed cost. It is 0 for an unknown peer."""
         return self._reading[peer].seconds if peer in self._reading else 0.0
 
     def saved(self, peer: NodeAddress) -> float | None:
-        """Seconds by which a block of ``peer`` is read faster than it is computed; None while nothing was computed."""
+        """Return the seconds per block saved by reading from ``peer``, or None before the first prefill sample."""
         return None if self._computing is None else self._computing - self.reading(peer)

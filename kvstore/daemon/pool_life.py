@@ -1,7 +1,6 @@
-"""What lasts for as long as the arena holds pages of one layout and model: the store, and what moves its bytes.
+"""A pool generation: the store and transfer objects for one layout and fingerprint.
 
-It outlives a worker that leaves it to the daemon to give blocks out: one that comes back with the same layout and model finds
-its cached blocks.
+If the daemon manages allocation, the generation outlives its worker, so a restarted worker finds its cached blocks.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ __all__ = ["PoolLife"]
 
 @dataclass(frozen=True, slots=True)
 class PoolLife:
-    """``regions``: the arena as the native endpoint knows it, shared by the store's windows, the engine and the receiver."""
+    """The objects of one generation. ``regions`` is the registered arena, which the pool keeps across generations."""
 
     regions: Regions
     store: Store
@@ -28,11 +27,11 @@ class PoolLife:
     receiver: Receiver
 
     def serves(self, layout: Layout, fingerprint: Fingerprint) -> bool:
-        """Whether a worker of this (sized) layout and fingerprint can use it."""
+        """Return whether a worker with this sized layout and fingerprint can reuse the generation."""
         return self.store.layout == layout and self.store.fingerprint == fingerprint
 
     def close(self) -> None:
-        """Fail every hand-off, close every connection, end every thread. No byte of the arena is touched after this."""
+        """Fail all hand-offs, close all links and join their threads. The generation does not access the arena afterwards."""
         self.engine.close()
         self.receiver.close()
         self.regions.close()

@@ -1,7 +1,7 @@
-"""Outgoing hand-offs: from a worker's announcements to the engine, and what became of each.
+"""Runs a pool's outgoing transfers and records their outcomes.
 
-The source blocks of a hand-off are never free while its peer may still read them: whoever lets go of them before, puts
-them in quarantine until the hand-off is quiet.
+Source blocks are never freed while the peer may still read them. Blocks released early stay in quarantine until the transfer has
+quiesced.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ __all__ = ["Pushes"]
 log = logging.getLogger(__name__)
 
 _MOST_RECORDS = 100
-# Hand-offs under way, to one peer and to all. A link looks at all of its peer's whenever something lands, and each keeps block
-# tables and up to a thousand frames that wait. A worker has some hundreds of requests at a time.
-_MOST_TO_A_PEER = 2048
-_MOST_LIVE = 4096
-# Opening a hand-off takes a moment, and a long prompt's pages may wait for room.
+# Limits on transfers in flight. Each holds block tables and up to 1,000 queued frames, and a link scans all of its transfers on
+# every completion.
+_MAX_PER_PEER = 2048
+_MAX_IN_FLIGHT = 4096
+# Threads open transfers and wait for space in their send queues.
 _THREADS = 32
-# A hand-off that ends wakes who waits for room in it: this is how long a lost wake-up may cost.
+# Upper bound on the delay that a lost wake-up can cause.
 _ROOM_SECONDS = 1.0
 
 _Fed = Future[None] | asyncio.Future[None]
-"""Done when a hand-off was told of all pages."""
+"""Resolves when all pages have been submitted to a hand-off."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +56,8 @@ class _Ended:
 
 
 @dataclass(slots=True, eq=False)
-class _Live:
-    """One hand-off under way. ``opening`` is done when it is open; ``giving_up`` is set once it is being ended early."""
+class _Transfer:
+    """A transfer in flight. ``opening`` resolves to its hand-off, and ``giving_up`` is the task that aborts it."""
 
     owner: OwnerId
     life: PoolLife
@@ -69,38 +69,40 @@ class _Live:
 
 @dataclass(slots=True)
 class Pushes:
-    """All hand-offs this daemon sends. Used in the event loop only.
+    """All outgoing transfers of one pool. Event loop only.
 
-    ``sent`` is told of each that has ended how many bytes it moved, for which request, of which namespace.
+    ``sent`` is called with the request, namespace and byte count of each transfer that ends.
     """
 
     address: NodeAddress
     clock: Clock
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
-    _live: dict[OwnerId, _Live] = field(default_factory=dict)
+    _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
     _ended: deque[_Ended] = field(default_factory=lambda: deque(maxlen=_MOST_RECORDS))
-    _turns: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
-    """Of hand-offs to peers without a link."""
+    _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
+    """Serializes connection attempts per peer."""
     _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "kvferry-push"))
 
     async def carry(self, life: PoolLife, bells: Bells, opening: PushOpen, timeout: float) -> HandoffReport:
-        """Move pages as ``bells`` hear of them, until all are acknowledged. Cancelling it gives the hand-off up.
+        """Send pages as the doorbell reports them, until all are acknowledged. Cancellation aborts the hand-off.
 
-        Raises what the engine raises, and ProtocolError for what no correct worker opens or announces.
+        Raises:
+            ProtocolError: The request or a doorbell record is invalid.
+            KvferryError: The transfer failed.
         """
-        bells.expect(opening.push, opening.ticket.grant)  # first: the worker may have announced pages already
+        bells.expect(opening.push, opening.ticket.grant)  # Do this first: records may already have arrived.
         try:
-            live = self._start(life, opening.owner, opening.ticket, timeout, TrafficClass.HANDOFF, opening.blocks)
-            return await self._carry(live, partial(bells.feed, opening.push))
+            transfer = self._start(life, opening.owner, opening.ticket, timeout, TrafficClass.HANDOFF, opening.blocks)
+            return await self._run(transfer, partial(bells.feed, opening.push))
         finally:
             bells.forget(opening.push)
 
     async def copy(self, life: PoolLife, owner: OwnerId, ticket: Ticket, timeout: float, traffic: TrafficClass) -> HandoffReport:
-        """Move all pages that the ticket's grant takes, which are written already. As :meth:`carry`."""
+        """Send blocks that are already complete. Errors and cancellation are as for :meth:`carry`."""
         whole = _span(life, ticket.grant.cached_tokens, ticket.grant.tokens)
-        live = self._start(life, owner, ticket, timeout, traffic)
+        transfer = self._start(life, owner, ticket, timeout, traffic)
         thread = partial(asyncio.get_running_loop().run_in_executor, self._threads)
-        return await self._carry(live, lambda handoff: thread(_announce, handoff, whole))
+        return await self._run(transfer, lambda handoff: thread(_submit_all, handoff, whole))
 
     async def relay(
         self,
@@ -111,44 +113,44 @@ class Pushes:
         traffic: TrafficClass,
         written: asyncio.Queue[int],
     ) -> HandoffReport:
-        """As :meth:`copy`, while pages are still being written: ``written`` says up to which token, until that is the last."""
-        live = self._start(life, owner, ticket, timeout, traffic)
-        return await self._carry(live, lambda handoff: asyncio.ensure_future(self._follow(live, handoff, written)))
+        """Send blocks while they are being restored. ``written`` delivers the number of tokens that are ready."""
+        transfer = self._start(life, owner, ticket, timeout, traffic)
+        return await self._run(transfer, lambda handoff: asyncio.ensure_future(self._submit_as_written(transfer, handoff, written)))
 
     def release(self, owner: OwnerId, life: PoolLife) -> None:
-        """Let go of the owner's blocks: now, or when the hand-off that reads them is quiet, which is then given up."""
-        live = self._live.get(owner)
-        if live is None:
+        """Release the owner's blocks. If a transfer is reading them, abort it and quarantine them until it has quiesced."""
+        transfer = self._live.get(owner)
+        if transfer is None:
             life.store.release(owner)
             return
-        why = CancelledByCallerError(f"the blocks of {owner} were let go", where=Where(stage=Stage.HANDOFF))
-        live.life.store.quarantine(owner, why)
-        self._give_up(live, why)
+        why = CancelledByCallerError(f"the blocks of {owner} were released", where=Where(stage=Stage.HANDOFF))
+        transfer.life.store.quarantine(owner, why)
+        self._abort(transfer, why)
 
     def worker_left(self, error: KvferryError) -> None:
-        """Give every hand-off up; the blocks it reads are in quarantine until it is quiet."""
-        for live in list(self._live.values()):
-            live.life.store.quarantine(live.owner, error)
-            self._give_up(live, error)
+        """Abort all transfers, and quarantine their blocks until they have quiesced."""
+        for transfer in list(self._live.values()):
+            transfer.life.store.quarantine(transfer.owner, error)
+            self._abort(transfer, error)
 
     def owners(self) -> Collection[OwnerId]:
-        """Those whose blocks a peer may be reading."""
+        """Return the owners whose blocks a peer may be reading."""
         return self._live.keys()
 
     async def quiet(self) -> None:
-        """Wait until every hand-off that is being given up has ended."""
-        ending = [live.giving_up for live in self._live.values() if live.giving_up is not None]
+        """Wait for all aborted transfers to quiesce."""
+        ending = [transfer.giving_up for transfer in self._live.values() if transfer.giving_up is not None]
         await asyncio.gather(*ending, return_exceptions=True)
 
     def placed(self, holding: Holding) -> Holding:
-        """With where its blocks are handed to, if they are."""
-        live = self._live.get(holding.owner)
-        if live is None:
+        """Return ``holding`` with the grant and peer of its transfer, if it has one."""
+        transfer = self._live.get(holding.owner)
+        if transfer is None:
             return holding
-        return replace(holding, stage=Stage.HANDOFF, grant=live.ticket.grant.grant, peer=live.ticket.target)
+        return replace(holding, stage=Stage.HANDOFF, grant=transfer.ticket.grant.grant, peer=transfer.ticket.target)
 
     def records(self) -> tuple[HandoffRecord, ...]:
-        """Ended hand-offs, newest first, bounded."""
+        """Return the most recent finished transfers, newest first."""
         now = self.clock.now()
         return tuple(
             HandoffRecord(
@@ -163,19 +165,19 @@ class Pushes:
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def _carry(self, live: _Live, feed: Callable[[Handoff], _Fed]) -> HandoffReport:
-        begun = self.clock.now()
+    async def _run(self, transfer: _Transfer, feed: Callable[[Handoff], _Fed]) -> HandoffReport:
+        started = self.clock.now()
         try:
-            handoff = await asyncio.shield(live.opening)
-            report = await self._move(handoff, feed(handoff))
+            handoff = await asyncio.shield(transfer.opening)
+            report = await self._await_report(handoff, feed(handoff))
         except KvferryError as broken:
-            error = broken.after(self.clock.now() - begun)
-            await asyncio.shield(self._ending(live, error))
+            error = broken.after(self.clock.now() - started)
+            await asyncio.shield(self._ensure_abort_task(transfer, error))
             raise error from broken.__cause__
         except BaseException:
-            self._give_up(live, CancelledByCallerError("its sender gave the hand-off up", where=Where(stage=Stage.HANDOFF)))
+            self._abort(transfer, CancelledByCallerError("the sender cancelled the hand-off", where=Where(stage=Stage.HANDOFF)))
             raise
-        self._close(live, report, None)
+        self._close(transfer, report, None)
         return report
 
     def _start(
@@ -186,10 +188,10 @@ class Pushes:
         timeout: float,
         traffic: TrafficClass,
         chosen: tuple[BlockId, ...] = (),
-    ) -> _Live:
-        """``chosen``: the source blocks where the engine gives them out, and keeps them until the hand-off is quiet."""
+    ) -> _Transfer:
+        """Register a transfer and start opening it. ``chosen`` gives the source blocks if the engine manages allocation."""
         if owner in self._live:
-            raise ProtocolError(f"{owner} is being handed off already", where=Where(stage=Stage.HANDOFF))
+            raise ProtocolError(f"{owner} already has a hand-off in flight", where=Where(stage=Stage.HANDOFF))
         self._require_room(ticket.target)
         blocks = chosen or life.store.blocks_of(owner)
         needed = life.store.layout.blocks_for(ticket.grant.tokens)
@@ -203,40 +205,40 @@ class Pushes:
         deadline, engine = self.clock.now() + timeout, life.engine
 
         def begin() -> Handoff:
-            left = deadline - self.clock.now()  # of which waiting for a thread may have taken some
+            left = deadline - self.clock.now()  # Waiting for a thread may have used some of the timeout.
             return engine.open(ticket, blocks, left, traffic, namespace)
 
         linked = engine.is_linked(ticket.target)
         opening = self._begin(begin) if linked else asyncio.ensure_future(self._connect(engine, ticket.target, begin))
-        live = self._live[owner] = _Live(owner, life, ticket, namespace, opening)
-        return live
+        transfer = self._live[owner] = _Transfer(owner, life, ticket, namespace, opening)
+        return transfer
 
     def _begin(self, begin: Callable[[], Handoff]) -> asyncio.Future[Handoff]:
         return asyncio.get_running_loop().run_in_executor(self._threads, begin)
 
     async def _connect(self, engine: Engine, target: NodeAddress, begin: Callable[[], Handoff]) -> Handoff:
-        """Open a hand-off when it is its turn: one at a time finds out whether a peer answers, in a thread of its own.
+        """Open a hand-off to a peer that has no link yet.
 
-        In those that all share they would leave none for hand-offs to other peers, for as long as these are silent.
+        Attempts run one at a time on a dedicated thread, so that an unresponsive peer cannot exhaust the shared thread pool.
         """
-        async with self._turns.setdefault(target, asyncio.Lock()):
+        async with self._connect_locks.setdefault(target, asyncio.Lock()):
             if not engine.is_linked(target):
                 return await in_own_thread(begin)
         return await self._begin(begin)
 
     def _require_room(self, target: NodeAddress) -> None:
-        """Raise OverloadedError where as many hand-offs are under way as there may be."""
+        """Raise OverloadedError if the total or per-peer limit on transfers is reached."""
         where = Where(stage=Stage.PREFILL, peer=str(self.address))
-        if len(self._live) >= _MOST_LIVE:
+        if len(self._live) >= _MAX_IN_FLIGHT:
             raise OverloadedError(
-                f"{_MOST_LIVE} hand-offs are under way", where=where, why="no more are begun", hint="Retry later."
+                f"{_MAX_IN_FLIGHT} hand-offs are in flight", where=where, why="the limit is reached", hint="Retry later."
             )
-        if sum(live.ticket.target == target for live in self._live.values()) >= _MOST_TO_A_PEER:
-            what = f"{_MOST_TO_A_PEER} hand-offs to {target} are under way"
-            raise OverloadedError(what, where=where, why="no more are begun", hint="Retry elsewhere.")
+        if sum(transfer.ticket.target == target for transfer in self._live.values()) >= _MAX_PER_PEER:
+            what = f"{_MAX_PER_PEER} hand-offs to {target} are in flight"
+            raise OverloadedError(what, where=where, why="the per-peer limit is reached", hint="Retry elsewhere.")
 
-    async def _move(self, handoff: Handoff, fed: _Fed) -> HandoffReport:
-        """The report, or what breaks the hand-off or its feeding, even while the worker has nothing to announce."""
+    async def _await_report(self, handoff: Handoff, fed: _Fed) -> HandoffReport:
+        """Wait for the hand-off's report. Raise as soon as the transfer or its page source fails."""
         ended, feeding = asyncio.wrap_future(handoff.future), asyncio.wrap_future(fed)
         try:
             await asyncio.wait((ended, feeding), return_when=asyncio.FIRST_COMPLETED)
@@ -244,53 +246,53 @@ class Pushes:
                 feeding.result()
             return await ended
         finally:
-            for view in (ended, feeding):  # these views alone; who gives the hand-off up waits for it otherwise
+            for view in (ended, feeding):  # Cancel only the wrappers. The abort path waits for the hand-off itself.
                 view.cancel()
             await asyncio.gather(ended, feeding, return_exceptions=True)
 
-    def _give_up(self, live: _Live, error: KvferryError) -> None:
-        live.giving_up = self._ending(live, error)
+    def _abort(self, transfer: _Transfer, error: KvferryError) -> None:
+        transfer.giving_up = self._ensure_abort_task(transfer, error)
 
-    def _ending(self, live: _Live, error: KvferryError) -> asyncio.Task[None]:
-        """The one task that ends the hand-off early; the first ``error`` counts."""
-        if live.giving_up is None:
-            live.giving_up = asyncio.create_task(self._end_early(live, error))
-        return live.giving_up
+    def _ensure_abort_task(self, transfer: _Transfer, error: KvferryError) -> asyncio.Task[None]:
+        """Return the task that aborts the transfer, starting it if needed. The first error wins."""
+        if transfer.giving_up is None:
+            transfer.giving_up = asyncio.create_task(self._run_abort(transfer, error))
+        return transfer.giving_up
 
-    async def _end_early(self, live: _Live, error: KvferryError) -> None:
+    async def _run_abort(self, transfer: _Transfer, error: KvferryError) -> None:
         try:
-            handoff = await live.opening
+            handoff = await transfer.opening
         except KvferryError as unopened:
-            self._close(live, self._unopened_report(live, unopened), unopened)
+            self._close(transfer, self._unopened_report(transfer, unopened), unopened)
             return
-        except BaseException as defect:
-            broken = InternalError("a hand-off could not be opened", where=Where(stage=Stage.HANDOFF), why=repr(defect))
-            self._close(live, self._unopened_report(live, broken), broken)
+        except BaseException as unexpected:
+            broken = InternalError("a hand-off could not be opened", where=Where(stage=Stage.HANDOFF), why=repr(unexpected))
+            self._close(transfer, self._unopened_report(transfer, broken), broken)
             raise
         quiet = asyncio.wrap_future(handoff.abort(error))
         await asyncio.wait({quiet})
-        quiet.exception()  # it is ``error``, or the hand-off had ended
-        self._close(live, handoff.report(), error)
+        quiet.exception()  # Mark it as retrieved.
+        self._close(transfer, handoff.report(), error)
 
-    async def _follow(self, live: _Live, handoff: Handoff, written: asyncio.Queue[int]) -> None:
-        """Announce pages as they are written."""
+    async def _submit_as_written(self, transfer: _Transfer, handoff: Handoff, written: asyncio.Queue[int]) -> None:
+        """Submit pages as they become ready."""
         thread = partial(asyncio.get_running_loop().run_in_executor, self._threads)
-        first, tokens = live.ticket.grant.cached_tokens, live.ticket.grant.tokens
+        first, tokens = transfer.ticket.grant.cached_tokens, transfer.ticket.grant.tokens
         while first < tokens:
             end = await written.get()
             if end > first:
-                await thread(_ready, handoff, _span(live.life, first, end))
+                await thread(_submit, handoff, _span(transfer.life, first, end))
                 first = end
         await thread(handoff.finish)
 
-    def _close(self, live: _Live, report: HandoffReport, error: KvferryError | None) -> None:
-        """The hand-off is quiet: nobody reads its blocks any more. Only its first end counts."""
-        if self._live.get(live.owner) is not live:
+    def _close(self, transfer: _Transfer, report: HandoffReport, error: KvferryError | None) -> None:
+        """Release a quiesced transfer's quarantine and record its outcome. Repeated calls do nothing."""
+        if self._live.get(transfer.owner) is not transfer:
             return
-        del self._live[live.owner]
-        live.life.store.release_quarantine(live.owner)
+        del self._live[transfer.owner]
+        transfer.life.store.release_quarantine(transfer.owner)
         self._ended.append(_Ended(report, error, self.clock.now()))
-        self.sent(report.request, live.namespace, report.bytes)
+        self.sent(report.request, transfer.namespace, report.bytes)
         fields = logs.shown(
             request=report.request,
             target=report.target,
@@ -304,13 +306,13 @@ class Pushes:
         )
         log.log(logging.INFO if error is None else logging.WARNING, "hand-off %s", fields)
 
-    def _unopened_report(self, live: _Live, error: KvferryError) -> HandoffReport:
+    def _unopened_report(self, transfer: _Transfer, error: KvferryError) -> HandoffReport:
         return HandoffReport(
-            request=live.ticket.grant.request,
+            request=transfer.ticket.grant.request,
             source=self.address,
-            target=live.ticket.target,
+            target=transfer.ticket.target,
             path=error.where.path or Path.TCP,
-            tokens=live.ticket.grant.tokens,
+            tokens=transfer.ticket.grant.tokens,
             bytes=0,
             pages=0,
             transfer_seconds=0.0,
@@ -319,17 +321,17 @@ class Pushes:
 
 
 def _span(life: PoolLife, first: int, end: int) -> PagesReady:
-    """Tokens [first, end) in all layers."""
+    """Return the span of tokens [first, end) in all layers."""
     return PagesReady(0, life.store.layout.layers, first, end - first)
 
 
-def _ready(handoff: Handoff, span: PagesReady) -> None:
-    """Wait until the pages are taken. Raises what ends the hand-off before."""
+def _submit(handoff: Handoff, span: PagesReady) -> None:
+    """Submit a span, blocking while the send queue is full. Raises the hand-off's error if it fails."""
     while not handoff.ready(span):
         handoff.wait_for_room(_ROOM_SECONDS)
 
 
-def _announce(handoff: Handoff, whole: PagesReady) -> None:
-    """All pages at once, which are taken however many they are."""
+def _submit_all(handoff: Handoff, whole: PagesReady) -> None:
+    """Submit all pages as one span, which an empty send queue always accepts, and finish the hand-off."""
     handoff.ready(whole)
     handoff.finish()

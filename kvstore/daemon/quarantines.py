@@ -1,4 +1,4 @@
-"""Why blocks are in quarantine, and since when; the log tells when they come and when they go."""
+"""Records and logs why and for how long blocks are in quarantine."""
 
 from __future__ import annotations
 
@@ -23,35 +23,35 @@ class _Quarantine:
 
 
 class Quarantines:
-    """What one store has in quarantine, by owner. Used under the store's lock; ``now`` is seconds of its clock.
+    """The quarantine records of one store, by owner. Use it under the store's lock.
 
-    Most last for no longer than that lock is held, because no write was landing: these are not told.
+    Most quarantines end within the same locked section because no write was in flight. Those are not logged.
     """
 
     def __init__(self) -> None:
         self._all: dict[OwnerId, _Quarantine] = {}
-        self._untold: list[OwnerId] = []
+        self._unlogged: list[OwnerId] = []
 
     def enter(self, owner: OwnerId, blocks: int, why: KvferryError, now: float, grant: GrantId | None = None) -> None:
         self._all[owner] = _Quarantine(blocks, why, now, grant)
-        self._untold.append(owner)
+        self._unlogged.append(owner)
 
     def leave(self, owner: OwnerId, now: float) -> None:
-        over = self._all.pop(owner)
-        if owner in self._untold:
-            self._untold.remove(owner)
+        ended = self._all.pop(owner)
+        if owner in self._unlogged:
+            self._unlogged.remove(owner)
             return
         seconds = f"{now - over.since:.3f}"
-        log.info("blocks left quarantine: %s", shown(owner=owner, blocks=over.blocks, seconds=seconds, why=over.why))
+        log.info("blocks left quarantine: %s", shown(owner=owner, blocks=ended.blocks, seconds=seconds, why=ended.why))
 
     def tell(self) -> None:
-        """Whatever is left now stays for a while."""
-        for owner in self._untold:
+        """Log the new quarantines that are still in effect."""
+        for owner in self._unlogged:
             entered = self._all[owner]
             log.info("blocks entered quarantine: %s", shown(owner=owner, blocks=entered.blocks, why=entered.why))
-        self._untold.clear()
+        self._unlogged.clear()
 
     def grant_of(self, owner: OwnerId) -> GrantId | None:
-        """The grant under which a peer may still write the owner's blocks."""
+        """Return the grant under which a peer may still write the owner's blocks, if any."""
         entered = self._all.get(owner)
         return entered.grant if entered else None

@@ -1,4 +1,4 @@
-"""Parts of one prompt come from several neighbours at the same time, each by a grant of its own."""
+"""Assembles a prefix from stripes that several peers deliver concurrently, each under its own grant."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Reading"]
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _ReceivedStripe:
     first: int
     owner: OwnerId
     blocks: tuple[BlockId, ...]
@@ -23,8 +23,12 @@ class _Part:
 
 @dataclass(slots=True)
 class Reading:
-    """Blocks of ``keys`` beyond the first ``stored`` that have come, held until those before them have. ``until``: when whoever
-    waits for them gives up; ``namespace``: whose they are; ``asked``: how many times a neighbour was."""
+    """Holds the received stripes of ``keys[stored:]`` until their predecessors have arrived.
+
+    Attributes:
+        until: Deadline of the whole read.
+        asked: Number of peer requests made so far.
+    """
 
     store: Store
     keys: Sequence[BlockKey]
@@ -32,21 +36,21 @@ class Reading:
     until: float
     namespace: Namespace
     asked: int = 0
-    _parts: dict[int, _Part] = field(default_factory=dict)  # by the first block that they bring
+    _stripes: dict[int, _ReceivedStripe] = field(default_factory=dict)  # by index of the first transferred block
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
-        """``owner`` has blocks from the ``first``-th key on, of which so many were ``there``, until ``held`` is closed."""
-        self._parts[first + there] = _Part(first, owner, blocks, held)
+        """Add a stripe that starts at key ``first`` and had ``there`` blocks cached. Closing ``held`` releases it."""
+        self._stripes[first + there] = _ReceivedStripe(first, owner, blocks, held)
 
     def seal(self, stored: int) -> int:
-        """Let be found what continues the first ``stored`` blocks without a gap; how many are stored then."""
-        while (part := self._parts.get(stored)) is not None and self.store.blocks_of(part.owner) == part.blocks:
-            first, stored = stored, part.first + len(part.blocks)
-            before = self.keys[part.first - 1] if part.first else None
-            self.store.seal(part.owner, part.blocks[first - part.first :], self.keys[first:stored], before)
+        """Cache the stripes that continue the first ``stored`` blocks without a gap, and return the new prefix length."""
+        while (stripe := self._stripes.get(stored)) is not None and self.store.blocks_of(stripe.owner) == stripe.blocks:
+            first, stored = stored, stripe.first + len(stripe.blocks)
+            before = self.keys[stripe.first - 1] if stripe.first else None
+            self.store.seal(stripe.owner, stripe.blocks[first - stripe.first :], self.keys[first:stored], before)
         return stored
 
     def close(self) -> None:
-        """Let go of all blocks, the last ones first, as a pool wants it."""
-        for first in sorted(self._parts, reverse=True):
-            self._parts[first].held.close()
+        """Release the stripes from last to first, so that the pool evicts suffixes before prefixes."""
+        for first in sorted(self._stripes, reverse=True):
+            self._stripes[first].held.close()

@@ -1,4 +1,4 @@
-"""How many blocks a daemon has read from its neighbours, and why it could not. Pure."""
+"""Counts reads from peers by outcome. Pure."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ _COMPLETE = "complete"
 
 
 class Reads:
-    """Counts by outcome and path: a table whose size no peer can change."""
+    """Read and block counters by outcome and path. Both are enums, so the table is bounded."""
 
     def __init__(self) -> None:
         self._reads: Counter[tuple[str, Path | None]] = Counter()
         self._blocks: Counter[tuple[str, Path | None]] = Counter()
 
     def complete(self, path: Path, blocks: int) -> None:
-        """``blocks`` have come by ``path``."""
+        """Count a successful read."""
         self._reads[_COMPLETE, path] += 1
         self._blocks[_COMPLETE, path] += blocks
 
     def failed(self, reason: Reason) -> None:
-        """A neighbour could not be read."""
+        """Count a failed read."""
         self._reads[reason.value, None] += 1
 
     def counts(self) -> tuple[ReadCount, ...]:
-        """Those that are not 0, in a stable order."""
+        """Return the non-zero counters in a stable order."""
         return tuple(ReadCount(*kind, self._reads[kind], self._blocks[kind]) for kind in sorted(self._reads, key=str))

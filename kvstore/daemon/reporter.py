@@ -1,4 +1,4 @@
-"""Telling the directory what this node stores, so that others find it. Nothing here is waited for by anybody."""
+"""Reports a node's cached blocks to the directory in the background."""
 
 from __future__ import annotations
 
@@ -18,23 +18,22 @@ __all__ = ["CHECK_SECONDS", "Reporter"]
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS = 10.0
-"""Where nothing changes, the directory is asked so often whether it still knows everything."""
+"""Interval at which an unchanged inventory is compared with the directory's digest."""
 
 _REPORT_SECONDS = 1.0
 
 
 class Content(Protocol):
-    """A pool, as far as it is reported."""
+    """A set of cached blocks with a change journal."""
 
     def changes(self, position: int) -> Changes:
-        """As that of :class:`~kvferry.kvstore.pool.BlockPool`."""
+        """Return the journal entries after ``position``."""
 
 
 class Reporter:
-    """Follows the pool that ``content`` returns, None while there is none; another one makes another inventory.
+    """Reports the blocks of ``content()``, which returns None while there is no pool generation.
 
-    A directory that cannot be reached is logged once and tried for ever. One that has lost what it was told, or disagrees for
-    another reason, is told everything anew.
+    An unreachable directory is logged once and retried indefinitely. A new generation or a digest mismatch causes a full resync.
     """
 
     def __init__(self, directory: Directory, address: NodeAddress, content: Callable[[], Content | None]) -> None:
@@ -47,27 +46,27 @@ class Reporter:
     async def run(self) -> None:
         """Report until cancelled."""
         failing = False
-        quiet = 0.0
+        idle_seconds = 0.0
         while True:
-            self._follow()
-            if failing or quiet >= CHECK_SECONDS or not self._inventory.is_told:
-                quiet = 0.0
+            self._apply_journal()
+            if failing or idle_seconds >= CHECK_SECONDS or not self._inventory.is_told:
+                idle_seconds = 0.0
                 try:
-                    await self._tell()
+                    await self._sync()
                 except KvferryError as error:
                     if not failing:
-                        log.warning("cannot report what is stored here, trying on: %s", error)
+                        log.warning("cannot report the block inventory, retrying: %s", error)
                     failing = True
-                    if isinstance(error, OverloadedError):  # it is full, and will be for a while
+                    if isinstance(error, OverloadedError):  # The directory is full, so back off.
                         await asyncio.sleep(CHECK_SECONDS)
                 else:
                     if failing:
-                        log.info("what is stored here is reported again")
+                        log.info("inventory reporting resumed")
                     failing = False
             await asyncio.sleep(_REPORT_SECONDS)
-            quiet += _REPORT_SECONDS
+            idle_seconds += _REPORT_SECONDS
 
-    def _follow(self) -> None:
+    def _apply_journal(self) -> None:
         content = self._content()
         if content is None:
             return
@@ -75,8 +74,8 @@ class Reporter:
             self._followed, self._inventory = content, Inventory(self._address)
         self._inventory.follow(content.changes(self._inventory.position))
 
-    async def _tell(self) -> None:
-        """Report until the directory knows everything, or has lost even what was just told: it does not list this node yet."""
+    async def _sync(self) -> None:
+        """Send reports until the directory is in sync, or ignores a full resync because it does not list this node yet."""
         while True:
             report = self._inventory.report()
             agrees = self._inventory.answered(report, await self._directory.report(report))

@@ -1,7 +1,7 @@
-"""Blocks that a worker asks for and that its daemon has not stored are brought in from where they are: a disk, a neighbour.
+"""Fills cache misses from disk, peers and the object store before a worker receives its blocks.
 
-The request waits meanwhile, so this ends soon, whatever its sources suffer; what is missing then is computed. What is brought
-takes the place of blocks that the worker would have got anyway, so the pool gives no more than without it.
+The request waits, so restores have a short timeout and the worker computes whatever is still missing. Restored blocks take the
+place of blocks that the request would have allocated anyway.
 """
 
 from __future__ import annotations
@@ -21,38 +21,38 @@ from kvferry.types import OwnerId, request_of
 __all__ = ["MOST_SECONDS", "Restoring", "Source"]
 
 MOST_SECONDS = 4.0
-"""What a worker waits for its sources: half of what it gives its daemon to answer."""
+"""Total time for all sources: half of the worker's RPC timeout."""
 
 _MOST_AT_ONCE = 16
 _LEASE_SECONDS = MOST_SECONDS + 1.0
 
 
 class Source(Protocol):
-    """Where stored blocks are beside the arena."""
+    """A place outside the arena from which cached blocks can be restored."""
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
-        """Store blocks that continue the first ``stored`` of ``keys`` in the arena, under their keys, for ``namespace``.
+        """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
 
-        How many of ``keys`` are stored then: ``stored`` where it has none. Raises nothing that a source may suffer. It may be
-        cancelled, and leaves nothing half done then.
+        A failing source returns ``stored`` instead of raising. Cancellation must leave no partially written block cached.
         """
 
 
 class Restoring:
-    """Gives the worker its blocks, and asks ``sources``, in this order, for what is missing. Used in the event loop only."""
+    """Serves Acquire, trying ``sources`` in order for missing blocks. Event loop only."""
 
     def __init__(self, node: Node, sources: Sequence[Source]) -> None:
         self._node = node
         self._sources = sources
-        self._leases: dict[OwnerId, OwnerId] = {}  # of those who wait for blocks, which hold what is stored for them
-        self._patience: dict[OwnerId, asyncio.Timeout] = {}  # by lease
-        self._under_way: dict[BlockKey, asyncio.Future[None]] = {}  # by the first key that is being brought
+        self._leases: dict[OwnerId, OwnerId] = {}  # for each waiting owner, the lease on its cached prefix
+        self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # by lease
+        self._in_flight: dict[BlockKey, asyncio.Future[None]] = {}  # by the first key being restored
         self._numbers = count(1)
 
     async def acquire(self, request: Acquire) -> Acquired:
-        """As the store's, once the sources have brought what they have.
+        """Restore as much of the prefix as possible, then acquire the request's blocks.
 
-        Raises CancelledByCallerError where the owner lets go, or the worker leaves, before that.
+        Raises:
+            CancelledByCallerError: The owner was released or the worker detached in the meantime.
         """
         store, owner = self._node.life.store, request.owner
         if not self._sources or not request.keys or owner in self._leases or len(self._leases) >= _MOST_AT_ONCE:
@@ -60,60 +60,60 @@ class Restoring:
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(MOST_SECONDS) as self._patience[lease]:
+                async with asyncio.timeout(MOST_SECONDS) as self._timeouts[lease]:
                     await self._restore(lease, request)
             if self._leases.get(owner) != lease:
-                raise CancelledByCallerError(f"{owner} was given up", where=Where(stage=Stage.PREFILL))
+                raise CancelledByCallerError(f"{owner} was cancelled", where=Where(stage=Stage.PREFILL))
             return store.acquire(owner, request.keys, request.blocks, request.namespace)
         finally:
-            self._patience.pop(lease, None)
+            self._timeouts.pop(lease, None)
             store.release(lease)
             if self._leases.get(owner) == lease:
                 del self._leases[owner]
 
     def give_up(self, owner: OwnerId) -> None:
-        """``owner`` wants no blocks any more; one that waits for none is fine."""
-        patience = self._patience.get(self._leases.pop(owner, owner))
-        if patience is not None and not patience.expired():
-            patience.reschedule(0.0)
+        """Cancel the owner's pending acquisition, if any."""
+        timeout = self._timeouts.get(self._leases.pop(owner, owner))
+        if timeout is not None and not timeout.expired():
+            timeout.reschedule(0.0)
 
     def worker_left(self) -> None:
-        """Nobody wants blocks any more."""
+        """Cancel all pending acquisitions."""
         for owner in list(self._leases):
             self.give_up(owner)
 
     async def _restore(self, lease: OwnerId, request: Acquire) -> None:
-        """Hold by ``lease`` all of the request's blocks that are stored or can be brought."""
+        """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""
         keys, before = request.keys, -1
         while (stored := self._hold(lease, keys)) > before and self._has_room(request, stored):
-            other = self._under_way.get(keys[stored])
+            other = self._in_flight.get(keys[stored])
             if other is None:
-                await self._bring(lease, keys, stored, request.namespace)
+                await self._try_sources(lease, keys, stored, request.namespace)
                 return
             await asyncio.wait({other})
-            before = -1 if other.cancelled() else stored  # where it has found nothing, there is nothing
+            before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
 
-    async def _bring(self, lease: OwnerId, keys: Sequence[BlockKey], stored: int, namespace: Namespace) -> None:
+    async def _try_sources(self, lease: OwnerId, keys: Sequence[BlockKey], stored: int, namespace: Namespace) -> None:
         first = keys[stored]
-        over = self._under_way[first] = asyncio.get_running_loop().create_future()
+        done = self._in_flight[first] = asyncio.get_running_loop().create_future()
         try:
             for source in self._sources:
                 if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
                     stored = self._hold(lease, keys)
-            over.set_result(None)
+            done.set_result(None)
         finally:
-            del self._under_way[first]
-            over.cancel()
+            del self._in_flight[first]
+            done.cancel()
 
     def _hold(self, lease: OwnerId, keys: Sequence[BlockKey]) -> int:
-        """How many of ``keys`` are stored, which the lease holds from now on. Nothing comes between its two halves.
+        """Atomically replace the lease with one on the cached prefix of ``keys``, and return its length.
 
-        It counts as no use: that is the request's, when it gets its blocks.
+        The lease does not count as a cache hit. The request's own acquisition does.
         """
         self._node.life.store.release(lease, wanted=True)
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False))
 
     def _has_room(self, request: Acquire, stored: int) -> bool:
-        """Whether something is missing, and the worker can get its blocks now: else it asks again."""
+        """Return whether blocks are missing and the pool has room for the whole request."""
         missing = request.blocks - stored
         return stored < len(request.keys) and missing <= self._node.life.store.available

@@ -1,4 +1,4 @@
-"""What the daemon serves: to routers over TCP, to its worker over the unix socket."""
+"""The gRPC handlers of one pool: DaemonService for routers and peers, and AttachmentService for its worker."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ from kvferry.types import BlockId, OwnerId, decode_owner
 
 __all__ = ["DrainService", "NeighbourService", "RouterService", "WorkerService"]
 
-# A push without a deadline still ends: workers always set one, this is for people with grpcurl.
-_LONGEST_PUSH_SECONDS = 600.0
+# Timeout for calls without a deadline. Workers always set one, but tools such as grpcurl may not.
+_DEFAULT_PUSH_SECONDS = 600.0
 
 
 class RouterService:
-    """What routers ask of DaemonService."""
+    """The DaemonService methods for grants and status."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -62,7 +62,7 @@ class RouterService:
         where = Where(stage=Stage.GRANT, peer=str(node.address))
         if not worker.role.decodes:
             raise WrongRoleError(
-                f"{node.address} grants nothing", where=where, why="its worker only prefills", hint="Decode elsewhere."
+                f"{node.address} cannot open grants", where=where, why="its worker only runs prefill", hint="Use a decode instance."
             )
         if request.tokens > worker.context:
             raise InvalidRequestError(
@@ -76,9 +76,9 @@ class RouterService:
         return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
 
     async def revoke_grant(self, request: RevokeGrant, _: rpc.Call) -> Empty:
-        why = CancelledByCallerError("the router took the grant back", where=Where(stage=Stage.GRANT), why=request.why)
+        why = CancelledByCallerError("the router revoked the grant", where=Where(stage=Stage.GRANT), why=request.why)
         if not self._node.life.store.revoke(request.grant, request.epoch, why):
-            self._node.refusals.add(Port.CONTROL, Reason.STALE_GRANT)  # to the router it is as good
+            self._node.refusals.add(Port.CONTROL, Reason.STALE_GRANT)  # Counted, but the call succeeds: the grant is gone either way.
         return Empty()
 
     async def get_status(self, _: Empty, __: rpc.Call) -> NodeStatus:
@@ -86,7 +86,7 @@ class RouterService:
 
 
 class DrainService:
-    """What people, and daemons that drain, ask of DaemonService."""
+    """The DaemonService methods for draining and cache migration."""
 
     def __init__(self, drain: Drain, takeovers: Takeovers) -> None:
         self._drain = drain
@@ -103,7 +103,7 @@ class DrainService:
 
 
 class NeighbourService:
-    """What daemons that lack blocks, or think that we should have some, ask of DaemonService; and people who want them copied."""
+    """The DaemonService methods for remote reads and replication."""
 
     def __init__(self, lender: Lender, fetcher: Fetcher, replicas: Replicas) -> None:
         self._lender = lender
@@ -118,17 +118,17 @@ class NeighbourService:
         ]
 
     async def read_blocks(self, request: ReadBlocks, call: rpc.Call) -> BlocksRead:
-        return await self._lender.lend(request, _seconds(call))
+        return await self._lender.lend(request, _get_timeout(call))
 
     async def fetch_blocks(self, request: FetchBlocks, call: rpc.Call) -> int:
-        return await self._fetcher.fetch(request, _seconds(call))
+        return await self._fetcher.fetch(request, _get_timeout(call))
 
     def copy_prompt(self, request: CopyPrompt, call: rpc.Call) -> AsyncIterator[CopyProgress]:
         return self._replicas.copy_prompt(request, call.peer)
 
 
 class WorkerService:
-    """AttachmentService."""
+    """AttachmentService, which the worker calls over the pool's Unix socket."""
 
     def __init__(self, node: Node, restoring: Restoring, evictions: Evictions) -> None:
         self._node = node
@@ -159,7 +159,7 @@ class WorkerService:
             self._node.detach(attendance)
 
     async def acquire(self, request: Acquire, _: rpc.Call) -> Acquired:
-        self._node.require_giver(engine=False)  # one that lost its attachment may still ask
+        self._node.require_giver(engine=False)  # A worker may still call after another has replaced it.
         acquired = await self._restoring.acquire(request)
         self._node.pace.begin(request.owner, self._node.pushes.clock.now())
         self._node.lookups.answered(request.owner, request.namespace, request.keys)
@@ -169,8 +169,8 @@ class WorkerService:
         return self._node.life.store.extend(request.owner, request.blocks)
 
     async def seal(self, request: Seal, _: rpc.Call) -> Empty:
-        if any(len(key) != KEY_BYTES for key in request.keys):  # the directory would refuse all that is stored here
-            why = f"a block key has {KEY_BYTES} bytes, and one of these another number"
+        if any(len(key) != KEY_BYTES for key in request.keys):  # One bad key would make the directory reject the inventory.
+            why = f"every block key must have {KEY_BYTES} bytes"
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
         self._node.life.store.seal(request.owner, request.blocks, request.keys)
         self._node.pace.computed(request.owner, len(request.blocks), self._node.pushes.clock.now())
@@ -191,10 +191,10 @@ class WorkerService:
     async def push(self, opening: PushOpen, call: rpc.Call) -> HandoffReport:
         node = self._node
         node.require_giver(engine=bool(opening.blocks))
-        return await node.pushes.carry(node.life, node.bells, opening, _seconds(call))
+        return await node.pushes.carry(node.life, node.bells, opening, _get_timeout(call))
 
     async def receive(self, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
-        """The ticket for blocks that the engine chose; ends when they are filled, or cannot be written any more."""
+        """Yield a ticket for engine-allocated blocks. The stream ends when they are complete or can no longer be written."""
         node = self._node
         grant = node.receive(request)
         try:
@@ -207,7 +207,7 @@ class WorkerService:
         return self._evictions.follow()
 
 
-def _seconds(call: rpc.Call) -> float:
-    """How long pages may travel for this call."""
+def _get_timeout(call: rpc.Call) -> float:
+    """Return the transfer timeout for a call, in seconds."""
     timeout = call.remaining_seconds()
-    return _LONGEST_PUSH_SECONDS if timeout is None else timeout
+    return _DEFAULT_PUSH_SECONDS if timeout is None else timeout

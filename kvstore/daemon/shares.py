@@ -1,4 +1,4 @@
-"""Which neighbours are read for a prompt's blocks, and which part by each, so that the worker waits least. Pure."""
+"""Divides a remote read into stripes across peers so that the worker waits as little as possible. Pure."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from kvferry.node import NodeInfo
 
 __all__ = ["Offer", "Share", "shares"]
 
-# What another neighbour has to save. It cost 2 ms, over shared memory and TCP, where two gave 8 MiB that one could give as fast.
-_ANOTHER_SECONDS = 0.005
-_TICKS = 1_000_000  # a second; no block comes in less than one
+# Minimum saving that justifies one more peer. Each costs about 2 ms of overhead.
+_EXTRA_PEER_SECONDS = 0.005
+_TICKS = 1_000_000  # Ticks per second. A block takes at least one tick.
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """``peer`` has the first ``blocks`` blocks of a prompt, and gives one in ``seconds``.
+    """A peer that has the first ``blocks`` blocks of a prompt and delivers one block in ``seconds``.
 
-    ``near``: it is on the reader's machine, where two were no faster than one: they share its memory and cores.
+    ``near`` marks a peer on the reader's host. Such peers share memory bandwidth and cores, so a second one adds nothing.
     """
 
     peer: NodeInfo
@@ -32,7 +32,7 @@ class Offer:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """Blocks [first, end) of a prompt are read from ``peer``."""
+    """The blocks [first, end) to read from ``peer``."""
 
     peer: NodeInfo
     first: int
@@ -40,40 +40,42 @@ class Share:
 
 
 def shares(offers: Sequence[Offer], stored: int, computing: float, peers: int) -> tuple[Share, ...]:
-    """What follows the first ``stored`` blocks, read from up to ``peers`` peers at the same time, no two of them near.
+    """Return the consecutive stripes that minimize read time plus prefill time. Ties favor fewer peers, then earlier offers.
 
-    The shares follow each other, up to where one of the offers ends. What comes after that is computed, in ``computing`` seconds
-    a block: all of it where that is faster. Where ways are as fast, that with fewer peers counts, then that of earlier offers.
+    Args:
+        stored: Number of leading blocks that are cached locally.
+        computing: Prefill seconds per block, for the blocks after the last stripe.
+        peers: Maximum number of peers, of which at most one is on this host.
     """
     offers = [offer for offer in offers if offer.blocks > stored]
-    most = max((offer.blocks for offer in offers), default=stored)
+    longest = max((offer.blocks for offer in offers), default=stored)
     best: tuple[Share, ...] = ()
-    least = computing * (most - stored)
+    best_seconds = computing * (longest - stored)
     for count in range(1, min(peers, len(offers)) + 1):
-        asking = ASKING_SECONDS + _ANOTHER_SECONDS * (count - 1)
-        if least <= asking:
+        overhead = ASKING_SECONDS + _EXTRA_PEER_SECONDS * (count - 1)
+        if best_seconds <= overhead:
             break
-        for some in combinations(offers, count):
-            if sum(offer.near for offer in some) > 1:
+        for subset in combinations(offers, count):
+            if sum(offer.near for offer in subset) > 1:
                 continue
-            for end in sorted({offer.blocks for offer in some}):
-                reading, found = _divided(some, stored, end)
-                seconds = asking + reading + computing * (most - end)
-                if seconds < least:
-                    best, least = found, seconds
+            for end in sorted({offer.blocks for offer in subset}):
+                reading, found = _divide(subset, stored, end)
+                seconds = overhead + reading + computing * (longest - end)
+                if seconds < best_seconds:
+                    best, best_seconds = found, seconds
     return best
 
 
-def _divided(offers: Sequence[Offer], stored: int, end: int) -> tuple[float, tuple[Share, ...]]:
-    """Blocks [stored, end) so that the last of them comes as early as can be, and after how many seconds that is.
+def _divide(offers: Sequence[Offer], stored: int, end: int) -> tuple[float, tuple[Share, ...]]:
+    """Return the shortest time in seconds to read blocks [stored, end), and the stripes that achieve it.
 
-    Who has least takes the first ones: as many as it can give in that time.
+    Peers with shorter prefixes get the earlier stripes.
     """
     offers = sorted(offers, key=lambda offer: offer.blocks)
     paces = [(offer.blocks, max(1, round(offer.seconds * _TICKS))) for offer in offers]
 
     def ends(time: int) -> list[int]:
-        """Where the first begins, and how far each of them gets."""
+        """Return the stripe boundaries that the peers reach within ``time`` ticks."""
         at = [stored]
         for blocks, ticks in paces:
             at.append(min(at[-1] + time // ticks, blocks, end))

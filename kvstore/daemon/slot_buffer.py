@@ -1,7 +1,6 @@
-"""Memory between the arena and a disk, in which blocks lie as on the disk: one slot after the other.
+"""A staging buffer that holds blocks in their on-disk format, one per slot.
 
-In most layouts a block is many pages that lie far apart. A copy brings them together, so that a block is one request to the
-disk, at a place and of a size that O_DIRECT takes.
+In most layouts a block's pages are scattered. Gathering them makes each block one aligned I/O request, as O_DIRECT requires.
 """
 
 from __future__ import annotations
@@ -23,35 +22,35 @@ __all__ = ["SlotBuffer"]
 
 
 class SlotBuffer:
-    """``memory`` has ``slots`` slots of ``slot_bytes`` bytes for blocks of ``layout``, the pool's."""
+    """A page-aligned buffer, ``memory``, with ``slots`` slots of ``slot_bytes`` bytes for blocks of ``layout``."""
 
     def __init__(self, layout: Layout, slot_bytes: int, slots: int) -> None:
         self.memory: Bytes = np.frombuffer(mmap.mmap(-1, slots * slot_bytes), dtype=np.uint8)
         self._slot_bytes = slot_bytes
-        pool = replace(layout, windows=())  # all of a block is kept, not what one prompt looks at
+        pool = replace(layout, windows=())  # Copy whole blocks, regardless of sliding windows.
         order = (Axis.BLOCK, *(axis for axis in layout.order if axis is not Axis.BLOCK))
-        # What any block's runs of bytes are, as those of block 0 in slot 0.
+        # The plan for block 0 and slot 0. Other blocks differ only by an offset.
         self._runs = plan(pool, (BlockId(0),), replace(pool, blocks=1, order=order), (BlockId(0),))
         self._block_step = layout.strides[Axis.BLOCK]
 
     def fill(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
-        """Copy ``blocks`` out of ``pool``, to the first slots."""
-        there, here, lengths = self._places(blocks)
-        native.copy(self.memory, pool, here, there, lengths)
+        """Gather ``blocks`` from ``pool`` into the first slots."""
+        pool_offsets, slot_offsets, lengths = self._locate(blocks)
+        native.copy(self.memory, pool, slot_offsets, pool_offsets, lengths)
 
     def empty(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
-        """Copy what the first slots have to ``blocks`` of ``pool``."""
-        there, here, lengths = self._places(blocks)
-        native.copy(pool, self.memory, there, here, lengths)
+        """Scatter the first slots into ``blocks`` of ``pool``."""
+        pool_offsets, slot_offsets, lengths = self._locate(blocks)
+        native.copy(pool, self.memory, pool_offsets, slot_offsets, lengths)
 
     def over(self, memory: Bytes) -> SlotBuffer:
-        """The same with other ``memory``, to be emptied."""
+        """Return a buffer with the same format that is backed by ``memory``."""
         other = copy(self)
         other.memory = memory
         return other
 
-    def _places(self, blocks: Sequence[BlockId]) -> tuple[Offsets, Offsets, Offsets]:
-        """Offsets in the pool and here, and lengths."""
-        there = np.add.outer(np.array(blocks, np.int64) * self._block_step, self._runs.src_offsets)
-        here = np.add.outer(np.arange(len(blocks)) * self._slot_bytes, self._runs.dst_offsets)
-        return there.ravel(), here.ravel(), np.tile(self._runs.lengths, len(blocks))
+    def _locate(self, blocks: Sequence[BlockId]) -> tuple[Offsets, Offsets, Offsets]:
+        """Return the pool offsets, buffer offsets and lengths of the blocks' byte runs."""
+        pool_offsets = np.add.outer(np.array(blocks, np.int64) * self._block_step, self._runs.src_offsets)
+        slot_offsets = np.add.outer(np.arange(len(blocks)) * self._slot_bytes, self._runs.dst_offsets)
+        return pool_offsets.ravel(), slot_offsets.ravel(), np.tile(self._runs.lengths, len(blocks))

@@ -1,4 +1,4 @@
-"""The daemon's unix sockets: their names, the lock that keeps two daemons apart, and the end of what a dead one left."""
+"""Creates and locks a pool's private socket directory, and removes stale sockets."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from kvferry.errors import ConfigError
 
 __all__ = ["SocketDir"]
 
-_LONGEST_PATH = 107  # bytes that fit in a unix socket's address on Linux
+_MAX_PATH_BYTES = 107  # Linux's limit for a Unix socket path, in bytes.
 _PRIVATE = 0o700
 
 
 class SocketDir:
-    """``control``: gRPC for the worker; ``memory``: passes the arena to it; ``data``: pages of peers on this machine.
+    """A locked socket directory. Because of the lock, any socket found on opening is stale.
 
-    Holds a lock on the directory for as long as it is open, so every socket found in it at the start is a dead one's.
+    Attributes:
+        control: The gRPC socket for the worker.
+        memory: The socket that passes the arena to the worker.
+        data: The data-plane socket for peers on this host.
     """
 
     def __init__(self, path: Path) -> None:
-        """Raises ConfigError where the directory cannot be used, or another daemon uses it."""
+        """Open the directory. Raises ConfigError if it is unusable or another daemon has locked it."""
         self.path = path.absolute()
         self.control = self.path / "control.sock"
         self.memory = self.path / "memory.sock"
@@ -42,16 +45,16 @@ class SocketDir:
             raise
 
     def close(self) -> None:
-        """Remove the sockets and let go of the directory."""
+        """Remove the sockets and release the lock."""
         self._remove_sockets()
         os.close(self._lock)
 
     def _require_short_names(self) -> None:
         length = len(os.fsencode(self.control))
-        if length > _LONGEST_PATH:
+        if length > _MAX_PATH_BYTES:
             raise ConfigError(
                 f"--socket-dir {self.path} is too long",
-                why=f"{self.control} has {length} bytes, a unix socket's path at most {_LONGEST_PATH}",
+                why=f"{self.control} has {length} bytes, but a Unix socket path can have at most {_MAX_PATH_BYTES}",
                 hint="Choose a shorter directory.",
             )
 
@@ -59,9 +62,9 @@ class SocketDir:
         status = os.fstat(self._lock)
         if status.st_uid != os.getuid() or status.st_mode & 0o077:
             raise ConfigError(
-                f"--socket-dir {self.path} is open to others",
+                f"--socket-dir {self.path} is accessible to other users",
                 why=f"its mode is {stat.S_IMODE(status.st_mode):04o} and its owner is user {status.st_uid}",
-                hint=f"Let the daemon's own user have it alone: chmod 700 {self.path}",
+                hint=f"Make the daemon's user its owner and run: chmod 700 {self.path}",
             )
 
     def _take_lock(self) -> None:
@@ -77,4 +80,4 @@ class SocketDir:
             if path.is_socket():
                 path.unlink()
             elif path.exists():
-                raise ConfigError(f"{path} is in the way", why="it is no socket", hint="Move it elsewhere.")
+                raise ConfigError(f"cannot create the socket {path}", why="another kind of file exists there", hint="Move it elsewhere.")

@@ -1,4 +1,4 @@
-"""Which of the pages a worker announces its peer is owed. Pure."""
+"""Clips the page spans that a worker reports to the range of a grant. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["owed_part"]
 
 
 def owed_part(span: PagesReady, grant: Grant) -> PagesReady | None:
-    """``span`` cut to the tokens [cached_tokens, tokens) that ``grant`` takes; None where nothing is left."""
+    """Return ``span`` clipped to the grant's tokens [cached_tokens, tokens), or None if they do not overlap."""
     first = max(span.first_token, grant.cached_tokens)
     end = min(span.first_token + span.tokens, grant.tokens)
     if end <= first or not span.layers:

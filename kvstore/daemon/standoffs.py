@@ -1,10 +1,9 @@
-"""Who gives way where prompts and grants of several pools wait for each other's blocks.
+"""Breaks allocation deadlocks between nodes that both prefill and decode.
 
-A node that prefills and decodes may hold a grant for a prompt that waits elsewhere for the blocks of another grant, whose prompt
-waits here. Then one of the grants is taken back: its request starts again when there is room. Of two requests the one whose id is
-greater gives way, the same everywhere, so that in each circle of waiting requests somebody does, and never all
-(wound-wait, Rosenkrantz, Stearns and Lewis, 1978). Requests that an engine has not asked for yet wait for those before
-them, which the ids say nothing of: who has waited for long has any of the grants taken back.
+A node can hold a grant for a prefill that waits for blocks on another node, which in turn holds a grant for a prefill waiting
+here. One grant is then revoked and its request retried. All nodes preempt the request with the greater ID, so every cycle loses a
+member but never all of them (wound-wait; Rosenkrantz, Stearns and Lewis, 1978). IDs do not reflect the order of an engine's own
+queue, so after a longer wait any grant may be revoked.
 """
 
 from __future__ import annotations
@@ -17,24 +16,26 @@ from kvferry.types import OwnerId, request_of
 __all__ = ["PATIENCE_SECONDS", "Standoffs"]
 
 PATIENCE_SECONDS = 2.0
-"""Most that wait for less are not in a standoff: others compute before them."""
+"""Minimum wait before a deadlock is assumed. Shorter waits are usually ordinary queueing."""
 _LONG_SECONDS = 3 * PATIENCE_SECONDS
-_GIVEN_UP_SECONDS = 1.0
+_ABANDONED_SECONDS = 1.0
 
 
 class Standoffs:
-    """Who asks a pool for blocks in vain, and since when."""
+    """Tracks how long each owner's allocations have been failing."""
 
     def __init__(self) -> None:
-        self._asking: dict[OwnerId, tuple[float, float]] = {}
-        """when each was refused first, and last"""
+        self._failures: dict[OwnerId, tuple[float, float]] = {}
+        """The times of each owner's first and latest failure."""
 
     def refused(self, owner: OwnerId, blocks: int, waiting: Sequence[Grant], usable: int, now: float) -> Grant | None:
-        """``owner`` did not get ``blocks`` of the pool's ``usable`` ones; which of ``waiting``, the grants nobody has written to,
-        gives way, if any."""
-        self._asking = {who: times for who, times in self._asking.items() if now - times[1] <= _GIVEN_UP_SECONDS}
-        since, _ = self._asking.get(owner, (now, now))
-        self._asking[owner] = since, now
+        """Record a failed allocation of ``blocks`` blocks, and return the grant to revoke, if any.
+
+        ``waiting`` are the grants that have received no write, and ``usable`` is the pool's usable capacity.
+        """
+        self._failures = {other: times for other, times in self._failures.items() if now - times[1] <= _ABANDONED_SECONDS}
+        since, _ = self._failures.get(owner, (now, now))
+        self._failures[owner] = since, now
         if now - since < PATIENCE_SECONDS or blocks + sum(len(grant.blocks) for grant in waiting) <= usable:
             return None
         if now - since < _LONG_SECONDS:
@@ -42,5 +43,5 @@ class Standoffs:
         return max(waiting, key=lambda grant: len(grant.blocks), default=None)
 
     def served(self, owner: OwnerId) -> None:
-        """``owner`` has got its blocks."""
-        self._asking.pop(owner, None)
+        """Record a successful allocation."""
+        self._failures.pop(owner, None)

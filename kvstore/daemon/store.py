@@ -1,7 +1,6 @@
-"""Pool and grants of one layout behind one lock: what the event loop and the receiving side may do with blocks.
+"""Thread-safe access to the block pool and grants of one pool generation.
 
-Each method decides under the lock and carries out what the grant table answers; opening and closing a window is part of
-that, and does not block. Bytes are never moved under the lock.
+One lock covers both. Nothing under it blocks or copies KV.
 """
 
 from __future__ import annotations
@@ -76,17 +75,17 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# Grants that ended badly are remembered this long, so that who comes late to await one is told why.
-_REMEMBERED_FAILURES = 1024
-# A grant is taken back after this, whatever its opener asked for.
-_LONGEST_GRANT_SECONDS = 3600.0
+# Number of failed grants whose errors are kept for callers that await them late.
+_MAX_FAILURES = 1024
+# Upper bound on a grant's lifetime, whatever timeout was requested.
+_MAX_GRANT_SECONDS = 3600.0
 
 
-_FORGOTTEN = DeadlineExceededError("its time is over, and a peer may still be reading")
+_EXPIRED = DeadlineExceededError("the hold expired while a peer may still be reading")
 
 
 class GrantNumbers:
-    """Ids and epochs that no two grants of one incarnation share, and that a later incarnation hardly repeats."""
+    """Generates grant IDs and epochs. The random start makes collisions with an earlier incarnation unlikely."""
 
     def __init__(self, random: Random) -> None:
         self._grant = random.getrandbits(63)
@@ -99,24 +98,24 @@ class GrantNumbers:
 
 
 class Windows(Protocol):
-    """Where writes may land: the part of the native endpoint that a store uses. Neither call may block."""
+    """The native endpoint's write windows. Neither method may block."""
 
     def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
-        """Let writes of ``window`` and ``epoch`` land in these bytes of ``region``."""
+        """Allow writes tagged with ``window`` and ``epoch`` to the given extents of ``region``."""
 
     def close_window(self, window: int) -> bool:
-        """Let no new write land; whether none is landing now. Otherwise the store's :meth:`Store.quiet` is called later."""
+        """Reject new writes and return whether none is in flight. If one is, ``Store.quiet`` is called when it ends."""
 
 
 class Store:
-    """All blocks of one layout and model, which lie at the start of region ``region`` of ``windows``. Thread-safe.
+    """The blocks of one layout and fingerprint, located at the start of ``region``. Thread-safe.
 
-    A grant's window has the id of the grant. ``settled`` is called, from any thread and outside the lock, with each grant that
-    completes or fails, and again when the blocks of one that failed are free; with those whose layers somebody counts, also when
-    pages arrive.
-
-    ``checks`` is needed where pages are to be verified. With it, every block of a probe is, whatever ``verify`` says: a probe
-    shows that a path brings pages as they were sent. ``policy`` and ``quotas`` are the pool's.
+    Args:
+        settled: Called outside the lock, on any thread, when a grant completes or fails and when a failed grant's blocks are
+            freed. Inside :meth:`counting`, it is also called when pages arrive.
+        checks: Computes checksums, and is required for ``verify``. If given, probes are always fully verified.
+        policy: The eviction policy.
+        quotas: Maximum number of blocks per namespace.
     """
 
     def __init__(
@@ -146,15 +145,15 @@ class Store:
         self._pool = BlockPool(layout.blocks, policy, quotas)
         self._grants = GrantTable(layout)
         self._open: dict[OwnerId, Grant] = {}  # not adopted yet, by the owner of their blocks
-        self._standoffs = Standoffs()
+        self._deadlocks = Standoffs()
         self._quarantines = Quarantines()
         self._failures: OrderedDict[GrantId, KvferryError] = OrderedDict()
         self._counted: set[GrantId] = set()
 
-    # The worker's blocks.
+    # Blocks held by the worker.
 
     def acquire(self, owner: OwnerId, keys: Sequence[BlockKey], blocks: int, namespace: Namespace = NO_NAMESPACE) -> Acquired:
-        """As the pool's, bound to the worker's life. Who is refused for long may be in a standoff, which ends here."""
+        """Allocate blocks without a deadline, reusing the cached prefix. Repeated failures may preempt a deadlocked grant."""
         done: list[GrantId] = []
         try:
             with self._lock:
@@ -164,10 +163,10 @@ class Store:
                 except OutOfBlocksError:
                     done = self._end_standoff(owner, blocks, now)
                     raise
-                self._standoffs.served(owner)
+                self._deadlocks.served(owner)
                 return acquired
         finally:
-            self._tell(done)
+            self._notify(done)
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
         with self._lock:
@@ -175,7 +174,7 @@ class Store:
             return self._pool.extend(owner, blocks)
 
     def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None) -> None:
-        """As the pool's. With sliding windows nothing becomes findable: shorter prompts miss what a hand-off left out."""
+        """Cache blocks under ``keys``. With sliding windows nothing is cached, because hand-offs leave such blocks incomplete."""
         with self._lock:
             self._require_adopted(owner)
             if any(self.layout.windows):
@@ -184,53 +183,53 @@ class Store:
             self._pool.seal(owner, blocks, keys, after)
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
-        """Let go of what ``owner`` holds. A grant it has not adopted yet is taken back; a quarantine stands.
+        """Release the owner's blocks, or revoke its grant if not yet adopted. Quarantined blocks stay in quarantine.
 
-        ``wanted``: as the pool's.
+        ``wanted`` is passed to :meth:`BlockPool.release`.
         """
         with self._lock:
             self._pool.pass_time(self._clock.now())
             grant = self._open.get(owner)
             if grant is not None:
-                why = CancelledByCallerError(f"request {grant.request} was given up", where=Where(stage=Stage.DECODE))
+                why = CancelledByCallerError(f"request {grant.request} was cancelled", where=Where(stage=Stage.DECODE))
                 done = self._carry_out(self._grants.revoke(grant.grant, grant.epoch, why))
             else:
                 done = []
                 if not self._pool.is_quarantined(owner):
                     self._pool.release(owner, wanted=wanted)
-        self._tell(done)
+        self._notify(done)
 
     def is_quarantined(self, owner: OwnerId) -> bool:
-        """Whether a peer may still touch what the owner held."""
+        """Return whether a peer may still access the blocks that the owner held."""
         with self._lock:
             return self._pool.is_quarantined(owner)
 
     def blocks_of(self, owner: OwnerId) -> tuple[BlockId, ...]:
-        """Those that ``owner`` may read, or let a peer read: none of a quarantine. Raises StaleGrantError before its adoption."""
+        """Return the owner's blocks, or none if they are quarantined. Raises StaleGrantError before its grant is adopted."""
         with self._lock:
             self._require_adopted(owner)
             return () if self._pool.is_quarantined(owner) else self._pool.blocks_of(owner)
 
     def namespace_of(self, owner: OwnerId) -> Namespace:
-        """As the pool's."""
+        """Return the namespace for which the owner holds blocks."""
         with self._lock:
             return self._pool.namespace_of(owner)
 
     def quarantine(self, owner: OwnerId, why: KvferryError) -> None:
-        """Keep the owner's blocks, given up for ``why``, while a peer may still read them; one that holds none is fine."""
+        """Quarantine the owner's blocks, if it has any, because a peer may still read them."""
         with self._lock:
             if self._pool.blocks_of(owner) and not self._pool.is_quarantined(owner):
                 self._enter_quarantine(owner, why)
                 self._quarantines.tell()
 
     def release_quarantine(self, owner: OwnerId) -> None:
-        """No peer can read the owner's blocks any more; an owner that has none in quarantine is fine."""
+        """Free the owner's quarantined blocks, if any, once no peer can read them."""
         with self._lock:
             if self._pool.is_quarantined(owner):
                 self._leave_quarantine(owner)
 
     def worker_left(self, error: KvferryError) -> None:
-        """Fail all open grants with ``error``, since nobody will decode, and release all that is not in quarantine."""
+        """Fail all open grants with ``error`` and release all blocks that are not quarantined."""
         with self._lock:
             done = []
             for grant in list(self._open.values()):
@@ -238,34 +237,34 @@ class Store:
             for owner in self._pool.owners():
                 if not self._pool.is_quarantined(owner):
                     self._pool.release(owner)
-        self._tell(done)
+        self._notify(done)
 
-    # What is stored, and leases: held to be read by a peer.
+    # Cached blocks and leases.
 
     def ask(self, question: Callable[[BlockPool, float], T]) -> T:
-        """What ``question`` answers of the pool as it is now. It may change how long something is kept."""
+        """Call ``question(pool, now)`` under the lock and return its result. It may pin or evict blocks."""
         with self._lock:
             self._pool.pass_time(now := self._clock.now())
             return question(self._pool, now)
 
     @property
     def position(self) -> int:
-        """As that of :class:`~kvferry.kvstore.pool.BlockPool`."""
+        """The current position of the pool's journal."""
         with self._lock:
             return self._pool.position
 
     def changes(self, position: int) -> Changes:
-        """As the pool's."""
+        """Return the journal entries after ``position``."""
         with self._lock:
             return self._pool.changes(position)
 
     def stored_prompts(self, known: Collection[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
-        """As the pool's."""
+        """Return the key chains of the cached prefixes whose last key is not in ``known``."""
         with self._lock:
             return self._pool.stored_prompts(known)
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
-        """As the pool's."""
+        """Return the block cached under each key, or None for a miss."""
         with self._lock:
             return self._pool.find(keys)
 
@@ -278,55 +277,58 @@ class Store:
         *,
         counts: bool = True,
     ) -> tuple[BlockId, ...]:
-        """As the pool's, for ``seconds`` from now."""
+        """Lease the cached prefix of ``keys`` for ``seconds``. ``counts`` makes it a use for the eviction policy."""
         with self._lock:
             now = self._clock.now()
             return self._pool.lease(owner, keys, now + seconds, now, namespace, counts=counts)
 
     def renew(self, owner: OwnerId, seconds: float) -> None:
-        """As the pool's, for ``seconds`` from now."""
+        """Extend a lease until ``seconds`` from now."""
         with self._lock:
             self._pool.renew(owner, self._clock.now() + seconds)
 
     # Grants.
 
     def open_grant(self, request: OpenGrant, *, prefills_here: bool = False, counts: bool = True) -> Grant:
-        """Blocks for the whole prompt, held by the decode side of the request until its deadline, open to one writer.
+        """Allocate blocks for a whole prompt and let one peer write them until the deadline.
 
-        ``prefills_here``: prompts are computed in this pool too, and their blocks must not all wait for prompts from elsewhere.
-        Raises OutOfBlocksError, ProtocolError where the request holds blocks already, and VersionMismatchError where all pages
-        are to be compared and the caller cannot have that done.
+        ``prefills_here`` reserves half of the pool for local prefill.
+
+        Raises:
+            OutOfBlocksError: The pool has no room.
+            ProtocolError: The request already holds blocks.
+            VersionMismatchError: Full verification is required, but the caller does not support checksums.
         """
         owner = decode_owner(request.request)
         if self._checksum_every == CHECKSUM_EVERY[Verify.FULL] and not request.keeps_checksums:
             raise VersionMismatchError(
-                f"{request.request} gets no grant",
+                f"cannot open a grant for {request.request}",
                 where=Where(stage=Stage.GRANT),
-                why="all pages are compared here (--verify=full), and who asks is from before checksums",
+                why="this daemon runs with --verify=full, and the caller does not support checksums",
                 hint="Upgrade the router.",
             )
         with self._lock:
             if prefills_here:
                 self._require_room_to_prefill(owner, self.layout.blocks_for(request.tokens))
             now = self._clock.now()
-            deadline = now + min(request.timeout_seconds, _LONGEST_GRANT_SECONDS)
+            deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
             keys = request.keys[: request.tokens // self.layout.block_tokens]
             blocks = self.layout.blocks_for(request.tokens)
             got = self._pool.acquire(owner, keys, blocks, deadline, now, request.namespace, counts=counts)
             cached_tokens = got.cached_blocks * self.layout.block_tokens
-            every = self._checksums_of(request.request) if request.keeps_checksums else 0
+            every = self._get_checksum_interval(request.request) if request.keeps_checksums else 0
             grant, done = self._grant(request.request, got.blocks, request.tokens, cached_tokens, deadline, every)
-        self._tell(done)
+        self._notify(done)
         return grant
 
     def receive(self, request: Receive) -> Grant:
-        """As :meth:`open_grant`, for blocks that the engine chose. Raises ProtocolError where they are held or do not fit."""
+        """Open a grant on engine-allocated blocks. Raises ProtocolError if they are invalid or already held."""
         size, blocks, cached = self.layout.block_tokens, request.blocks, request.cached_tokens
         if len(blocks) != self.layout.blocks_for(request.tokens) or cached % size or cached >= request.tokens:
             raise ProtocolError(
                 f"{request.request} cannot be received",
                 where=Where(stage=Stage.GRANT),
-                why=f"{len(blocks)} blocks of {size} tokens do not fit {request.tokens} tokens, {cached} of them there already",
+                why=f"{len(blocks)} blocks of {size} tokens do not fit {request.tokens} tokens with {cached} cached",
             )
         if len(set(blocks)) < len(blocks) or max(blocks) >= self.layout.blocks:
             raise ProtocolError(
@@ -336,27 +338,27 @@ class Store:
             )
         with self._lock:
             now = self._clock.now()
-            deadline = now + min(request.timeout_seconds, _LONGEST_GRANT_SECONDS)
+            deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
             self._pool.claim(decode_owner(request.request), blocks[cached // size :], deadline, now)
-            every = self._checksums_of(request.request)
+            every = self._get_checksum_interval(request.request)
             grant, done = self._grant(request.request, blocks, request.tokens, cached, deadline, every)
-        self._tell(done)
+        self._notify(done)
         return grant
 
     def revoke(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> bool:
-        """Take a grant back. False, and no harm done, where it is over or was never given."""
+        """Revoke a grant. Return False if it has ended or is unknown."""
         with self._lock:
             try:
                 done = self._carry_out(self._grants.revoke(grant, epoch, error))
             except StaleGrantError:
                 return False
-        self._tell(done)
+        self._notify(done)
         return True
 
     def adopt(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...] | None:
-        """The blocks of a grant whose pages are all in, which are the worker's from now on; None while pages are missing.
+        """Pass a completed grant's blocks to the worker and return them, or return None if pages are missing.
 
-        Raises the error that ended the grant, or StaleGrantError.
+        Raises the grant's error if it failed, and StaleGrantError if it is unknown.
         """
         with self._lock:
             failure = self._failures.get(grant)
@@ -370,7 +372,7 @@ class Store:
 
     @contextmanager
     def counting(self, grant: GrantId) -> Iterator[None]:
-        """While somebody, and nobody else, asks :meth:`layers_in` of a grant again and again."""
+        """Call ``settled`` on every arrival for ``grant`` within this context. Supports one caller per grant."""
         self._counted.add(grant)
         try:
             yield
@@ -378,59 +380,59 @@ class Store:
             self._counted.discard(grant)
 
     def layers_in(self, grant: GrantId, epoch: Epoch) -> int:
-        """Of how many layers, counted from the first, all pages are in. Raises StaleGrantError where the grant is over."""
+        """Return the number of leading layers that are complete. Raises StaleGrantError if the grant has ended."""
         with self._lock:
             return self._grants.layers_in(grant, epoch)
 
     def expire(self, read: Collection[OwnerId] = ()) -> float | None:
-        """Take back every grant, and every block, whose time is over. Seconds until there may be more; None: not by itself.
+        """Reclaim expired grants and holds, and return the seconds until the next deadline, or None.
 
-        What an owner in ``read`` holds is still being read by a peer, and goes into quarantine.
+        Peers are still reading the blocks of the owners in ``read``, so those blocks enter quarantine.
         """
         with self._lock:
             now = self._clock.now()
             done = self._carry_out(self._grants.expire(now))
-            forgotten = self._pool.expire(now, read)
-            for owner in filter(self._pool.is_quarantined, forgotten):
-                self._quarantines.enter(owner, len(self._pool.blocks_of(owner)), _FORGOTTEN, now)
+            expired = self._pool.expire(now, read)
+            for owner in filter(self._pool.is_quarantined, expired):
+                self._quarantines.enter(owner, len(self._pool.blocks_of(owner)), _EXPIRED, now)
             self._quarantines.tell()
-            dues = [due for due in (self._grants.next_deadline(), self._pool.next_deadline()) if due is not None]
-        self._tell(done)
-        for owner in forgotten:
-            log.warning("blocks were swept whose owner let their time pass: %s", logs.shown(owner=owner))
-        return min(dues) - now if dues else None
+            deadlines = [due for due in (self._grants.next_deadline(), self._pool.next_deadline()) if due is not None]
+        self._notify(done)
+        for owner in expired:
+            log.warning("reclaimed the blocks of an expired hold: %s", logs.shown(owner=owner))
+        return min(deadlines) - now if deadlines else None
 
-    # The gate: what became of a peer's writes. Called by the receiving side.
+    # The receiver's Gate protocol. Events for grants that have ended are ignored.
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int) -> None:
-        """A write has landed whole; a grant that is over is fine."""
+        """Record a completed write."""
         with self._lock:
             done = self._carry_out(self._grants.arrived(grant, epoch, span, nbytes, self._clock.now()))
-        self._tell([*done, grant] if grant in self._counted else done)
+        self._notify([*done, grant] if grant in self._counted else done)
 
     def vouched(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where) -> None:
-        """The writer has told checksums of what it sent, or knows of none; a grant that is over is fine."""
+        """Record the writer's checksums. None means that it does not support them."""
         with self._lock:
             done = self._carry_out(self._grants.vouched(grant, epoch, checksums, writer, self._clock.now()))
-        self._tell(done)
+        self._notify(done)
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
-        """No write of the grant's window, which was closed before, is landing any more."""
+        """Record that no write to the grant's closed window is still in flight."""
         with self._lock:
             done = self._carry_out(self._grants.quiet(grant, epoch))
-        self._tell(done)
+        self._notify(done)
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> None:
-        """The writer gave up or is gone; a grant that is over is fine."""
+        """Fail a grant whose writer aborted or disconnected."""
         with self._lock:
             done = self._carry_out(self._grants.peer_failed(grant, epoch, error))
-        self._tell(done)
+        self._notify(done)
 
-    # What people see.
+    # Status.
 
     @property
     def available(self) -> int:
-        """As the pool's."""
+        """The number of blocks that can be allocated now."""
         with self._lock:
             return self._pool.available
 
@@ -443,27 +445,27 @@ class Store:
             return tuple(self._placed(holding) for holding in self._pool.holdings(self._clock.now()))
 
     def check_invariants(self) -> None:
-        """Raise AssertionError where pool, grants and this object's own books contradict each other."""
+        """Raise AssertionError if the pool or the grant table is inconsistent."""
         with self._lock:
             self._pool.check_invariants()
             self._grants.check_invariants()
 
     def _placed(self, holding: Holding) -> Holding:
-        """With the stage and the grant, as far as they are known here."""
+        """Return ``holding`` with its stage and grant, where known."""
         owner = holding.owner
         grant = self._open[owner].grant if owner in self._open else self._quarantines.grant_of(owner)
         request = request_of(owner)
         stages = {prefill_owner(request): Stage.PREFILL, decode_owner(request): Stage.DECODE}
         return replace(holding, stage=stages.get(owner) if grant is None else Stage.HANDOFF, grant=grant)
 
-    def _checksums_of(self, request: RequestId) -> int:
-        """Of which blocks its writer owes them; a probe is there to find out whether pages arrive as they were."""
+    def _get_checksum_interval(self, request: RequestId) -> int:
+        """Return the checksum interval in blocks for a request. Probes verify every block."""
         return 1 if self._checks is not None and is_probe(request) else self._checksum_every
 
     def _grant(
         self, request: RequestId, blocks: tuple[BlockId, ...], tokens: int, cached_tokens: int, deadline: float, every: int
     ) -> tuple[Grant, list[GrantId]]:
-        """A new grant over blocks that the decode side of the request holds, and what is to be told outside the lock."""
+        """Open a grant on blocks that the request already holds. Also return the grants to notify."""
         number, epoch = self._numbers.next()
         grant = Grant(number, epoch, request, blocks, tokens, cached_tokens, every)
         owner = decode_owner(request)
@@ -480,14 +482,14 @@ class Store:
         self._quarantines.leave(owner, self._clock.now())
 
     def _carry_out(self, commands: Iterable[Command]) -> list[GrantId]:
-        """Do what the grant table says, under the lock; the grants whose end or completion is to be told outside it."""
-        told = self._do(commands)
+        """Execute the grant table's commands, and return the grants to notify after the lock is released."""
+        changed = self._execute(commands)
         self._quarantines.tell()
-        return told
+        return changed
 
-    def _do(self, commands: Iterable[Command]) -> list[GrantId]:
-        """A grant that failed goes into quarantine first: its blocks are free when no write can land any more."""
-        told = []
+    def _execute(self, commands: Iterable[Command]) -> list[GrantId]:
+        """Execute commands. A failed grant's blocks stay in quarantine until no write can reach them."""
+        changed = []
         for command in commands:
             match command:
                 case OpenWindow(grant):
@@ -495,65 +497,65 @@ class Store:
                     self._windows.open_window(grant.grant, grant.epoch, self._region, owed.offsets, owed.lengths)
                 case CloseWindow(grant):
                     if self._windows.close_window(grant.grant):
-                        told += self._do(self._grants.quiet(grant.grant, grant.epoch))
+                        changed += self._execute(self._grants.quiet(grant.grant, grant.epoch))
                 case CheckPages(grant):
-                    assert self._checks is not None  # noqa: S101 - grants ask for checksums only then
+                    assert self._checks is not None  # noqa: S101 - otherwise no grant requests checksums
                     self._checks.start(grant.blocks, self.layout, grant, partial(self._checked, grant))
                 case Completed(grant):
-                    told.append(grant.grant)
+                    changed.append(grant.grant)
                 case Failed(grant, reason):
                     owner = decode_owner(grant.request)
                     error = reason.after(self._clock.now() - self._pool.held_since(owner))
                     del self._open[owner]
                     self._remember(grant.grant, error)
                     self._enter_quarantine(owner, error, grant.grant)
-                    told.append(grant.grant)
+                    changed.append(grant.grant)
                     level = logging.WARNING if isinstance(error, ChecksumMismatchError) else logging.INFO
                     log.log(level, "grant failed: %s", logs.shown(request=grant.request, grant=grant.grant, error=error))
                 case FreeBlocks(owner):
-                    told += filter(None, [self._quarantines.grant_of(owner)])
+                    changed += filter(None, [self._quarantines.grant_of(owner)])
                     self._leave_quarantine(owner)
-        return told
+        return changed
 
     def _checked(self, grant: Grant, checksums: Sequence[int]) -> None:
-        """The pages of a grant have these."""
+        """Compare the checksums of the received pages with the writer's."""
         with self._lock:
             done = self._carry_out(self._grants.checked(grant.grant, grant.epoch, checksums))
-        self._tell(done)
+        self._notify(done)
 
     def _require_room_to_prefill(self, owner: OwnerId, blocks: int) -> None:
-        """Two such pools full of grants would wait for each other's prompts until the grants' deadlines."""
+        """Limit open grants to half of the pool. Two pools full of grants would block each other's prefills."""
         waiting = sum(len(grant.blocks) for grant in self._open.values())
-        most = self.layout.blocks // 2
-        if waiting and waiting + blocks > most:
+        limit = self.layout.blocks // 2
+        if waiting and waiting + blocks > limit:
             raise OutOfBlocksError(
                 f"{owner} needs {blocks} blocks",
-                why=f"{waiting} wait for prompts from other nodes, and {most} may, since prompts are computed here too",
+                why=f"open grants hold {waiting} blocks, and a node that also runs prefill allows {limit}",
                 hint="Retry when other requests have ended.",
             )
 
     def _end_standoff(self, owner: OwnerId, blocks: int, now: float) -> list[GrantId]:
         waiting = [grant for grant in self._open.values() if self._grants.is_untouched(grant.grant, grant.epoch)]
-        gives_way = self._standoffs.refused(owner, blocks, waiting, self._pool.usable, now)
-        if gives_way is None:
+        victim = self._deadlocks.refused(owner, blocks, waiting, self._pool.usable, now)
+        if victim is None:
             return []
         error = OutOfBlocksError(
-            f"grant {gives_way.grant} gave way",
+            f"grant {victim.grant} was preempted",
             where=Where(stage=Stage.GRANT),
-            why=f"{request_of(owner)} waits for its blocks, and its own prompt had written nothing",
+            why=f"it had received no data, and {request_of(owner)} is waiting for its blocks",
             hint="Retry when other requests have ended.",
         )
-        return self._carry_out(self._grants.revoke(gives_way.grant, gives_way.epoch, error))
+        return self._carry_out(self._grants.revoke(victim.grant, victim.epoch, error))
 
     def _remember(self, grant: GrantId, error: KvferryError) -> None:
         self._failures[grant] = error
-        while len(self._failures) > _REMEMBERED_FAILURES:
+        while len(self._failures) > _MAX_FAILURES:
             self._failures.popitem(last=False)
 
-    def _tell(self, grants: Iterable[GrantId]) -> None:
+    def _notify(self, grants: Iterable[GrantId]) -> None:
         for grant in dict.fromkeys(grants):
             self._settled(grant)
 
     def _require_adopted(self, owner: OwnerId) -> None:
         if owner in self._open:
-            raise StaleGrantError(f"{owner} is not the worker's yet", why="its grant has not been awaited")
+            raise StaleGrantError(f"{owner} cannot use its blocks yet", why="its grant has not been awaited")

@@ -1,4 +1,4 @@
-"""Who can use the blocks that another daemon has stored. Pure."""
+"""Selects the peers with which a node can exchange cached blocks. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["can_use", "lenders", "same_blocks", "successors", "takers"]
 
 
 def successors(leaving: NodeInfo, listing: Iterable[NodeInfo]) -> list[NodeInfo]:
-    """Nodes of ``listing`` that stay, and whose worker :func:`can_use` what that of ``leaving`` has stored."""
+    """Return the nodes that are not draining and can use the cached blocks of ``leaving``."""
     ours = leaving.worker
     return [
         node
@@ -28,18 +28,17 @@ def successors(leaving: NodeInfo, listing: Iterable[NodeInfo]) -> list[NodeInfo]
 
 
 def lenders(reader: NodeInfo, replicas: Iterable[Replica], listing: Mapping[NodeAddress, NodeInfo]) -> list[tuple[NodeInfo, int]]:
-    """Of whom ``reader`` can read blocks, and how many: those with the most first, and of equals those on its machine.
+    """Return (peer, number of blocks) for the replicas that ``reader`` can read, including nodes without a worker.
 
-    Other equals keep their order. Whose worker is gone still has its blocks.
+    Longer prefixes come first, then peers on the reader's host. The sort is stable.
     """
     found = [(listing[each.address], each.blocks) for each in replicas if each.address in listing]
-    found = [one for one in found if one[0].address.node != reader.address.node and _readable(one[0], reader)]
+    found = [one for one in found if one[0].address.node != reader.address.node and _is_readable(one[0], reader)]
     return sorted(found, key=lambda one: (-one[1], one[0].endpoint.host != reader.endpoint.host))
 
 
 def takers(layout: Layout, fingerprint: Fingerprint, listing: Iterable[NodeInfo], have: Collection[NodeId]) -> list[NodeInfo]:
-    """Nodes that compute prompts, or store them for an engine, and would find blocks of this model; but for those that ``have``
-    them, or leave."""
+    """Return the compatible prefill and store nodes that could take a replica, excluding ``have`` and draining nodes."""
     return [
         info
         for info in listing
@@ -52,17 +51,14 @@ def takers(layout: Layout, fingerprint: Fingerprint, listing: Iterable[NodeInfo]
     ]
 
 
-def _readable(lender: NodeInfo, reader: NodeInfo) -> bool:
+def _is_readable(lender: NodeInfo, reader: NodeInfo) -> bool:
     if reader.worker is None:
         return False
     return lender.worker is None or same_blocks(reader.worker.layout, lender.worker.layout)
 
 
 def can_use(theirs: WorkerInfo, ours: WorkerInfo) -> bool:
-    """Whether ``theirs`` finds and reads stored blocks of ``ours``, and has use for them when that is gone.
-
-    One that only prefills has none for what one that only decodes has, nor the other way round.
-    """
+    """Return whether ``theirs`` can use blocks cached by ``ours``: same fingerprint and shard, and overlapping roles."""
     return (
         theirs.fingerprint == ours.fingerprint
         and same_blocks(theirs.layout, ours.layout)
@@ -75,10 +71,10 @@ def can_use(theirs: WorkerInfo, ours: WorkerInfo) -> bool:
 
 
 def same_blocks(theirs: Layout, ours: Layout) -> bool:
-    """Whether what one has stored under a key is what the other one needs under it, in pages that can be copied.
+    """Return whether two layouts hold the same data under a key, in pages that can be copied.
 
-    Keys bind the model and the block size; a rank holds its own share of the model. With sliding windows only what the end of a
-    prompt needs is moved, and a shorter prompt would find blocks with holes: such layouts keep their blocks.
+    Keys cover the model and block size but not the rank's shard. Layouts with sliding windows never match, because hand-offs skip
+    the pages outside the window.
     """
     return (
         theirs.block_tokens == ours.block_tokens

@@ -1,4 +1,4 @@
-"""Work that may take minutes, or for ever, in threads of its own."""
+"""Runs work that may block indefinitely on dedicated daemon threads."""
 
 from __future__ import annotations
 
@@ -14,52 +14,49 @@ __all__ = ["OwnThreads", "in_own_thread"]
 
 log = logging.getLogger(__name__)
 
-_AGAIN_SECONDS = 0.5
+_RETRY_SECONDS = 0.5
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
 def in_own_thread(work: Callable[[], R]) -> asyncio.Future[R]:
-    """What ``work`` returns. Unlike those of asyncio, its thread does not keep the process from ending, and has no other work."""
+    """Run ``work`` on a new thread. Unlike asyncio's executor, the thread does not delay process exit."""
     return asyncio.get_running_loop().run_in_executor(OwnThreads(), work)
 
 
 class OwnThreads(Executor):
-    """A new thread for each piece of work, which an event loop has begun. None keeps the process from ending.
-
-    While the machine gives no thread, work waits for one.
-    """
+    """An executor with one daemon thread per task. Submit from an event loop, which retries if no thread can be started."""
 
     def __init__(self) -> None:
         self._working: set[Future[Any]] = set()
 
     def is_quiet(self, seconds: float) -> bool:
-        """Whether all work that was begun ends within so many seconds, for which this waits."""
+        """Wait up to ``seconds`` for all submitted work, and return whether it has finished."""
         return not futures.wait(set(self._working), seconds).not_done
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         done: Future[R] = Future()
-        done.set_running_or_notify_cancel()  # who does not wait any more leaves it alone
+        done.set_running_or_notify_cancel()  # Running work cannot be cancelled.
         self._working.add(done)
         done.add_done_callback(self._working.discard)
 
         def run() -> None:
             try:
                 done.set_result(fn(*args, **kwargs))
-            except Exception as error:  # noqa: BLE001 - whoever waits has it
+            except Exception as error:  # noqa: BLE001 - passed to the future
                 done.set_exception(error)
 
-        self._begin(run)
+        self._start(run)
         return done
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         if wait:
             futures.wait(set(self._working))
 
-    def _begin(self, run: Callable[[], None]) -> None:
+    def _start(self, run: Callable[[], None]) -> None:
         try:
             threading.Thread(target=run, name="kvferry-own", daemon=True).start()
         except RuntimeError as error:
-            log.warning("work waits for a thread: %s. Raise the limit of processes.", error)
-            asyncio.get_running_loop().call_later(_AGAIN_SECONDS, self._begin, run)
+            log.warning("cannot start a thread, retrying: %s. Raise the process limit.", error)
+            asyncio.get_running_loop().call_later(_RETRY_SECONDS, self._start, run)

@@ -1,7 +1,6 @@
-"""The connector by which vLLM's engines hand the KV of prompts to each other through kvferry's daemons.
+"""The vLLM KV connector, which hands KV off between instances and shares it through the KV store.
 
-``connector`` is what vLLM loads; ``scheduler_side`` and ``worker_side`` are its two halves, which live in different processes;
-``orders``, ``outgoing``, ``params``, ``prefixes`` and ``views`` decide, and know nothing of vLLM.
+vLLM loads ``connector``, which delegates to ``scheduler_side`` in the scheduler process and to ``worker_side`` in each rank.
 """
 
 from __future__ import annotations
@@ -10,18 +9,18 @@ from importlib.metadata import PackageNotFoundError, version
 
 from kvferry.errors import ConfigError
 
-_KNOWN = ("0.31", "0.32")
+_SUPPORTED = ("0.31", "0.32")
 
 
-def _require_known() -> None:
-    """vLLM's contract with connectors changes between its minor versions, which would show as anything."""
+def _require_supported_vllm() -> None:
+    """Reject untested vLLM versions, because the connector API changes between minor releases."""
     try:
         installed = version("vllm")
-    except PackageNotFoundError:  # what needs no vLLM is used without it
+    except PackageNotFoundError:  # Some modules are used without vLLM.
         return
-    if ".".join(installed.split(".")[:2]) not in _KNOWN:
-        known = " and ".join(_KNOWN)
+    if ".".join(installed.split(".")[:2]) not in _SUPPORTED:
+        known = " and ".join(_SUPPORTED)
         raise ConfigError(f"kvferry's connector supports vLLM {known}, not {installed}", hint=f"Install one of {known}.")
 
 
-_require_known()
+_require_supported_vllm()

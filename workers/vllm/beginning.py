@@ -1,4 +1,4 @@
-"""The beginning of a prompt, which arrives from another engine while a step of this one computes the end (``sharing.py``)."""
+"""The worker side of split prefill: tracks a prefix that arrives layer by layer while the step computes the suffix."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ __all__ = ["Beginning"]
 
 
 class Beginning:
-    """One at a time. The engine's thread begins and waits, the event loop tells what has come.
+    """The one prefix in flight, if any; the object is truthy until its transfer ends.
 
-    It is true while more may come. Where that fails, the step goes on with what there is, and :meth:`take_lost` tells of it.
+    The engine thread waits and the event loop reports progress. After a failure the step continues on incomplete KV, and
+    :meth:`take_lost` reports it so that vLLM discards the result.
     """
 
     def __init__(self) -> None:
-        self._news = threading.Condition()
+        self._progress = threading.Condition()
         self._load: Load | None = None
         self._layers = 0
         self._lost: Load | None = None
@@ -32,48 +33,55 @@ class Beginning:
         return self._load is not None
 
     def begin(self, load: Load) -> None:
-        """The step that begins computes the rest of this prompt."""
-        with self._news:
+        """Start tracking the prefix of the prompt whose suffix this step computes."""
+        with self._progress:
             self._load, self._layers = load, 0
 
     def wait(self, layers: float, seconds: float) -> RequestId | None:
-        """Return when so many of the first layers are there, or no more will come; infinitely many never are. Names the request
-        where nothing has come for ``seconds``."""
-        with self._news:
+        """Block until the first ``layers`` layers have arrived or the transfer ends.
+
+        Args:
+            layers: Pass ``math.inf`` to wait for the end of the transfer.
+            seconds: Stall timeout, restarted whenever a layer arrives.
+
+        Returns:
+            The request ID if the transfer stalled, otherwise None.
+        """
+        with self._progress:
             while self._load is not None and self._layers < layers:
                 before = self._layers
-                self._news.wait(seconds)
+                self._progress.wait(seconds)
                 if self._load is not None and self._layers == before:
                     return self._load.request
         return None
 
     def take_lost(self) -> Load | None:
-        """The last one, where it has ended before all of it was there; told once."""
-        with self._news:
+        """Return and clear the last load if it failed."""
+        with self._progress:
             lost, self._lost = self._lost, None
         return lost
 
     def ended(self, request: RequestId, *, failed: bool) -> None:
-        """All of it is there, or no more will come. Of another request it is no news."""
-        with self._news:
+        """Record the end of a request's transfer. Other requests than the tracked one are ignored."""
+        with self._progress:
             if self._load is not None and self._load.request == request:
                 self._load, self._lost = None, self._load if failed else None
-                self._news.notify_all()
+                self._progress.notify_all()
 
     def give_up(self) -> None:
-        """The engine's KV has to leave the memory that it comes to."""
-        with self._news:
+        """Fail the tracked load, because the KV cache must leave the sidecar's arena."""
+        with self._progress:
             if self._load is not None:
                 self._load, self._lost = None, self._load
-                self._news.notify_all()
+                self._progress.notify_all()
 
     async def follow(self, attachment: Attachment, request: RequestId, grant: Grant) -> None:
-        """Count the layers that come. Why there are no more is told by the hand-off's end."""
+        """Follow the grant's progress. Errors are ignored here because the hand-off itself reports them."""
         wanted = AwaitGrant(grant.grant, grant.epoch)
         with suppress(KvferryError):
             async with aclosing(rpc.stream(attachment.channel, api.AWAIT_LAYERS, wanted, None, attachment.daemon)) as counts:
                 async for layers in counts:
-                    with self._news:
+                    with self._progress:
                         if self._load is not None and self._load.request == request:
                             self._layers = layers
-                            self._news.notify_all()
+                            self._progress.notify_all()

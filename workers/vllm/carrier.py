@@ -1,9 +1,7 @@
-"""The event loop of one rank's connector, in a thread of its own: tied to the daemon, asked for prompts by other engines, asking
-them.
+"""Runs one rank's hand-offs on an event loop in a background thread.
 
-The engine's thread calls the plain methods, once or a few times a step. None of them waits, but for the beginning of a prompt
-whose end the step computes, and for news where it computes nothing. The blocks of a prompt are vLLM's: it keeps them until the
-hand-off's end is reported, which is when no peer can write or read them any more.
+The engine thread calls the synchronous methods a few times per step. During steps, only split prefill and idle steps block. vLLM
+owns the blocks and keeps them until a hand-off is reported as finished, which happens only after no peer can access them.
 """
 
 from __future__ import annotations
@@ -45,25 +43,29 @@ __all__ = ["Carrier", "Ended"]
 
 log = logging.getLogger(__name__)
 
-# The receiving side ends a hand-off at its deadline. The sender's call lasts longer, so that its end says that nobody reads.
+# The receiver enforces the deadline. The sender's call lasts longer, so its end proves that reading has stopped.
 _GRACE_SECONDS = 30.0
 _STOP_SECONDS = 2.0
-# For a prompt that is still being computed, however long that takes; who asks both engines at once ends the request before.
-_EARLY_SECONDS = 300.0
-# An engine that only waits for prompts asks for them in one step after the other, and takes time from those that compute them.
-# With steps that wait, an answer of 16 tokens to a prompt of 300 took 88 ms instead of 95, and 75 instead of 83 (by hand, two
-# runs on two cores). A new request waits with such a step, so it is no longer than a short one that computes.
+# Timeout under concurrent dispatch, which includes the prefill. The router normally ends the request sooner.
+_CONCURRENT_SECONDS = 300.0
+# An engine that only waits for KV runs empty steps in a busy loop and takes CPU from prefill. Sleeping in them also delays new
+# requests, so the sleep is no longer than a short step.
 _IDLE_STEP_SECONDS = 0.005
-# All requests of an engine wait with a step that waits for a layer. Long steps of large models on CPUs take a second a layer.
+# Stall timeout of split prefill, which blocks the whole step. Large models on CPUs need about a second per layer.
 _LAYER_SECONDS = 10.0
-# Longer than any request. An engine that starts again usually has another address.
-_IDLE_SECONDS = 2 * _EARLY_SECONDS
+# Idle time after which a peer's channel is closed. It is longer than any call.
+_IDLE_SECONDS = 2 * _CONCURRENT_SECONDS
 
 
 @dataclass(slots=True)
 class Ended:
-    """Requests whose blocks no peer touches any more. ``failed``: those of ``received`` whose prompt has not come, or not all of
-    it; ``came``: how many others have; ``reports``: of all hand-offs that went through."""
+    """Finished transfers, whose blocks no peer accesses any more.
+
+    Attributes:
+        failed: The requests in ``received`` whose KV is incomplete.
+        came: Number of successful loads.
+        reports: One report per shard received.
+    """
 
     sent: set[RequestId] = field(default_factory=set)
     received: set[RequestId] = field(default_factory=set)
@@ -73,8 +75,13 @@ class Ended:
 
 
 class Carrier:
-    """The hand-offs of one rank of an engine, from :meth:`start` to :meth:`close`. ``worker`` says what it is, with the layout
-    that ``parts`` make of its KV cache; ``groups``: how many layers each has, where they are not all in one."""
+    """Sends and receives the KV of one rank, between :meth:`start` and :meth:`close`.
+
+    Args:
+        worker: The rank's description, with the layout of one head shard.
+        parts: The rank's head shards.
+        groups: Number of layers in each KV cache group. By default, all layers form one group.
+    """
 
     def __init__(
         self,
@@ -87,7 +94,7 @@ class Carrier:
         self.beginning = Beginning()
         self._settings = settings
         self._worker = worker
-        self._parts = parts
+        self._shards = parts
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="kvferry", daemon=True)
         self._server: grpc.aio.Server
@@ -95,18 +102,18 @@ class Carrier:
         self._clock = SystemClock()
         self._peers = Channels(self._clock, _IDLE_SECONDS)
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._lock = threading.Lock()  # guards what follows, and the doorbell
-        self._news = threading.Condition(self._lock)  # of prompts that the engine waits for
+        self._lock = threading.Lock()  # Guards the fields below and the doorbell.
+        self._progress = threading.Condition(self._lock)  # signalled when a load or split query finishes
         self.tie = Tie(self._loop, self._lock, self.beginning.give_up)
         self._outgoing = Outgoing(groups or (worker.layout.layers,), worker.layout.block_tokens, parts.own)
-        self._asked: set[RequestId] = set()  # of which it is being found out how much others compute
+        self._querying: set[RequestId] = set()  # split queries in flight
         self._loading: set[RequestId] = set()
-        self._left: set[RequestId] = set()  # those of them whose client has left
-        self._finished: set[RequestId] = set()  # by the engine, their blocks kept for a peer
-        self._kept: deque[tuple[float, RequestId]] = deque()  # the same, and until when
+        self._aborted: set[RequestId] = set()  # loads whose request was aborted
+        self._finished: set[RequestId] = set()  # finished requests whose blocks are kept for a peer
+        self._kept: deque[tuple[float, RequestId]] = deque()  # their expiry times, oldest first
         self._ended = Ended()
-        self._told: dict[RequestId, int] = {}  # how much of their prompts others compute
-        self._awaited: dict[RequestId, asyncio.Event] = {}  # by a peer that has asked early, by the prompt's name
+        self._split_points: dict[RequestId, int] = {}  # results of split queries, in tokens
+        self._awaited: dict[RequestId, asyncio.Event] = {}  # transfer IDs that a peer requested before their prefill
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -114,12 +121,12 @@ class Carrier:
         return self._loop
 
     def start(self) -> None:
-        """Serve other engines, and look for the daemon; returns when it is there, or is not within ``attach_seconds``."""
+        """Start the thread and wait up to ``attach_seconds`` for the sidecar."""
         self._thread.start()
         asyncio.run_coroutine_threadsafe(self._start(), self._loop).result()
 
     def close(self) -> None:
-        """Leave the daemon, which gives up every hand-off, and end the thread."""
+        """Detach from the sidecar, which aborts all hand-offs, and stop the thread."""
         if self._thread.is_alive():
             asyncio.run_coroutine_threadsafe(self._stop(), self._loop).result()
             self._loop.call_soon_threadsafe(self._loop.stop)
@@ -138,94 +145,94 @@ class Carrier:
         seconds = self._settings.attach_seconds if self.tie.attachment else 0
         asyncio.run_coroutine_threadsafe(self._attach(seconds), self._loop).result()
 
-    def begin(self, orders: Orders) -> None:
-        """A step begins."""
+    def begin(self, plan: Orders) -> None:
+        """Offer the prompts that this step completes, and withdraw or decline those that are no longer needed."""
         with self._lock:
-            for prompt in orders.prompts:
-                if self._outgoing.is_wanted(prompt.request):  # a preemption took the blocks that a peer is reading
-                    self._spawn(self._let_go(prompt.request, prefill_owner))
+            for prompt in plan.prompts:
+                if self._outgoing.is_wanted(prompt.request):  # Preemption freed the blocks that a peer is reading.
+                    self._spawn(self._abort(prompt.request, prefill_owner))
                 self._ended.sent.discard(prompt.request)
-                begun = self._awaited.pop(prompt.name, None)
-                if begun is not None:
-                    self._loop.call_soon_threadsafe(begun.set)
-            for request in (*self._outgoing.begin(orders.prompts), *orders.unwanted):
+                started = self._awaited.pop(prompt.name, None)
+                if started is not None:
+                    self._loop.call_soon_threadsafe(started.set)
+            for request in (*self._outgoing.begin(plan.prompts), *plan.unwanted):
                 self._drop(request)
-        for source in orders.declined:
-            for address in source.addresses[self._parts.rank :: self._parts.ranks]:  # it may have more ranks than this engine
+        for source in plan.declined:
+            for address in source.addresses[self._shards.rank :: self._shards.ranks]:  # The source may have more ranks.
                 self._spawn(self._decline(source.name, address))
 
     def load(self, loads: Collection[Load]) -> None:
-        """Bring these prompts here."""
+        """Start receiving KV from prefill instances."""
         with self._lock:
             self._loading.update(load.request for load in loads)
         for load in loads:
             if load.in_step:
                 self.beginning.begin(load)
             self._spawn(self._load(load))
-        if self.tie.is_lost:  # before the beginning was known, which would wait for the next step, and that for it
+        if self.tie.is_lost:  # The load would wait for the next step to move the KV, while this step waits for the load.
             self.beginning.give_up()
 
     def ask(self, prompts: Collection[Asked]) -> None:
-        """Find out how much of these other engines compute; :meth:`take_told` will tell. One rank asks for all."""
-        if self._parts.rank == 0:
+        """Query prefill instances for their split points. Only rank 0 sends the queries."""
+        if self._shards.rank == 0:
             with self._lock:
-                self._asked.update(asked.request for asked in prompts)
+                self._querying.update(asked.request for asked in prompts)
             for asked in prompts:
-                self._spawn(self._ask_how_much(asked))
+                self._spawn(self._query_split_point(asked))
 
     def take_told(self) -> dict[RequestId, int]:
-        """How many tokens of their prompts other engines compute, for requests of which they have said so since the last call."""
-        if not self._told:  # as after most steps
+        """Return and clear the split points received, as the number of tokens that the prefill instance computes."""
+        if not self._split_points:  # Avoid the lock in the common case.
             return {}
         with self._lock:
-            told, self._told = self._told, {}
+            told, self._split_points = self._split_points, {}
         return told
 
     def wait_for_layers(self, layers: float) -> None:
-        """Return when so many layers are there of the prompt whose end this step computes, or no more will come."""
+        """Block until ``layers`` layers of the split prefill's prefix have arrived, or its transfer has ended."""
         while (late := self.beginning.wait(layers, _LAYER_SECONDS)) is not None:
             told = logs.shown(request=late, seconds=_LAYER_SECONDS)
             log.warning("split prefill timed out waiting for a layer; recomputing the prefix: %s", told)
-            self._spawn(self._let_go(late, decode_owner))
+            self._spawn(self._abort(late, decode_owner))
 
     def take_lost(self) -> tuple[BlockId, ...]:
-        """Blocks that the step has read, to which the beginning of a prompt has not come, or not all of it."""
+        """Wait for the split prefill's transfer to end, and return the blocks that the step read but that are incomplete."""
         if self.beginning:
             self.wait_for_layers(inf)
         lost = self.beginning.take_lost()
         return lost.blocks[lost.cached_tokens // self._worker.layout.block_tokens :] if lost else ()
 
     def layer_written(self, group: int = 0) -> None:
-        """The next layer of a group is in the blocks."""
-        if not self._outgoing.ends_prompts:  # as in most steps
+        """Report that the next layer of a group has been computed."""
+        if not self._outgoing.ends_prompts:  # Avoid the lock in the common case.
             return
         with self._lock:
             self._ring(self._outgoing.layer_written(group))
 
     def end(self) -> None:
-        """The step is over."""
+        """Report that the step has computed all layers."""
         with self._lock:
             self._ring(self._outgoing.end())
 
     def wait_for_prompts(self) -> None:
-        """Return when there is something to take, soon at the latest; at once where nothing is to come."""
-        with self._news:
-            if (self._loading or self._asked) and not (self._ended.received or self._told):
-                self._news.wait(_IDLE_STEP_SECONDS)
+        """Wait briefly for a pending load or split query. Return immediately if there is none."""
+        with self._progress:
+            if (self._loading or self._querying) and not (self._ended.received or self._split_points):
+                self._progress.wait(_IDLE_STEP_SECONDS)
 
     def take_ended(self, finished: Collection[str]) -> Ended:
-        """What has ended since the last call; ``finished``: requests that the engine is through with since then."""
+        """Return and clear the finished transfers. ``finished`` lists the requests that vLLM finished since the last call."""
         with self._lock:
             for request in map(RequestId, finished):
-                self._asked.discard(request)
+                self._querying.discard(request)
                 if request in self._outgoing:
                     self._finished.add(request)
                     self._kept.append((self._clock.now() + self._settings.keep_seconds, request))
                 elif request in self._ended.sent:
                     self._finished.add(request)
                 elif request in self._loading:
-                    self._left.add(request)
-                    self._spawn(self._let_go(request, decode_owner))
+                    self._aborted.add(request)
+                    self._spawn(self._abort(request, decode_owner))
             while self._kept and self._kept[0][0] <= self._clock.now():
                 self._expire(self._kept.popleft()[1])
             sent = self._ended.sent & self._finished
@@ -237,25 +244,25 @@ class Carrier:
     # --- the event loop -----------------------------------------------------------------------------------------------
 
     async def hand_over(self, request: HandOver, call: rpc.Call) -> HandoffReport:
-        """Serves other engines. The hand-off goes on when the caller leaves: its grant ends it then."""
+        """Serve HandOver. If the caller disconnects, the transfer continues until its grant ends."""
         seconds = call.remaining_seconds() or self._settings.load_seconds
         if request.early:
-            await self._begun(request.request, seconds)
+            await self._wait_for_prefill(request.request, seconds)
             seconds = min(seconds, self._settings.load_seconds)
         sending = asyncio.ensure_future(self._send(request, seconds + _GRACE_SECONDS))
         self._track(sending)
-        sending.add_done_callback(_hear)
+        sending.add_done_callback(_retrieve_exception)
         return await asyncio.shield(sending)
 
     async def decline(self, name: RequestId, _: rpc.Call) -> Empty:
-        """Serves other engines, and routers."""
+        """Serve Decline: release KV that no decode instance will request."""
         with self._lock:
-            self._turn_down(name)
+            self._withdraw(name)
         return Empty()
 
     async def await_prompt(self, name: RequestId, call: rpc.Call) -> int:
-        """Serves other engines."""
-        await self._begun(name, call.remaining_seconds() or self._settings.load_seconds)
+        """Serve AwaitPrompt: return the split point once the last prefill step has started."""
+        await self._wait_for_prefill(name, call.remaining_seconds() or self._settings.load_seconds)
         with self._lock:
             return self._outgoing.tokens(name)
 
@@ -299,72 +306,72 @@ class Carrier:
         if hasattr(self, "_server"):
             await self._server.stop(0)
 
-    async def _let_go(self, request: RequestId, side: Callable[[RequestId], OwnerId]) -> None:
-        """Have the daemon end the hand-offs of a prompt. Where it does not, whoever waits for their ends sees to it."""
-        for name in self._parts.names(request):
+    async def _abort(self, request: RequestId, side: Callable[[RequestId], OwnerId]) -> None:
+        """Ask the sidecar to abort a request's hand-offs. If that fails, the tasks that await them clean up."""
+        for name in self._shards.names(request):
             await self.tie.release(side(name))
 
-    async def _begun(self, name: RequestId, seconds: float) -> None:
-        """Wait until this engine has begun with the end of a prompt; at once where it never will, or has.
+    async def _wait_for_prefill(self, name: RequestId, seconds: float) -> None:
+        """Wait until the last prefill step of a transfer has started, unless it was declined.
 
-        A peer that gives up before that does not ask again.
+        On timeout or cancellation the transfer is declined, because the peer does not retry.
         """
         with self._lock:
             if not self._outgoing.may_come(name):
                 return
-            begun = self._awaited.setdefault(name, asyncio.Event())
+            started = self._awaited.setdefault(name, asyncio.Event())
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await begun.wait()
+                    await started.wait()
         finally:
-            if not begun.is_set():
+            if not started.is_set():
                 with self._lock:
-                    self._turn_down(name)
+                    self._withdraw(name)
 
     async def _send(self, wanted: HandOver, seconds: float) -> HandoffReport:
-        with self._lock:  # which the engine needs too, to take another attachment, whose doorbell does not know the number
+        with self._lock:  # Keeps the engine from switching to a session whose doorbell does not know this push.
             attachment = self.tie.current()
-            push, part = attachment.new_push(), wanted.part - self._parts.first
+            push, shard = attachment.new_push(), wanted.part - self._shards.first
             grant, size = wanted.ticket.grant, self._worker.layout.block_tokens
-            there = grant.cached_tokens // size
-            lacks = -(-grant.tokens // size) - there
-            request, blocks, written = self._outgoing.open(wanted.request, push, there, lacks, part, wanted.digest)
+            num_cached = grant.cached_tokens // size
+            num_missing = -(-grant.tokens // size) - num_cached
+            request, blocks, written = self._outgoing.open(wanted.request, push, num_cached, num_missing, shard, wanted.digest)
             self._ring(written)
-        owner = prefill_owner(self._parts.names(request)[part])
-        opening = PushOpen(push, owner, wanted.ticket, self._parts.blocks(blocks, part))
+        owner = prefill_owner(self._shards.names(request)[shard])
+        opening = PushOpen(push, owner, wanted.ticket, self._shards.blocks(blocks, shard))
         try:
             report = await attachment.push(opening, seconds)
-        except KvferryError:  # the caller need not wait
-            self._track(asyncio.ensure_future(self._end_failed(attachment, owner, request, part)))
+        except KvferryError:  # Report the error now and clean up in the background.
+            self._track(asyncio.ensure_future(self._end_failed(attachment, owner, request, shard)))
             raise
-        self._sent(request, part)
+        self._sent(request, shard)
         return report
 
-    async def _end_failed(self, attachment: Attachment, owner: OwnerId, request: RequestId, part: int) -> None:
+    async def _end_failed(self, attachment: Attachment, owner: OwnerId, request: RequestId, shard: int) -> None:
         await self.tie.untouched(attachment, owner)
-        self._sent(request, part)
+        self._sent(request, shard)
 
-    def _sent(self, request: RequestId, part: int) -> None:
-        """No peer reads this part of a prompt any more."""
+    def _sent(self, request: RequestId, shard: int) -> None:
+        """Record that no peer reads this shard any more."""
         with self._lock:
-            if self._outgoing.ended(request, part):
-                self._give_back(request)
+            if self._outgoing.ended(request, shard):
+                self._release(request)
 
     async def _load(self, load: Load) -> None:
-        parts = [asyncio.ensure_future(self._receive(load, part)) for part in range(self._parts.own)]
+        parts = [asyncio.ensure_future(self._receive(load, shard)) for shard in range(self._shards.own)]
         try:
             await asyncio.gather(*parts)
             error: Exception | None = None
-        except Exception as caught:  # the task's edge: the engine waits for its end, whatever it is
+        except Exception as caught:  # The engine waits for a result, whatever the failure.
             error = caught
-            sources = {address for address, _ in self._parts.sources(load.source.addresses)}
+            sources = {address for address, _ in self._shards.sources(load.source.addresses)}
             for source in sources:
                 self._track(asyncio.ensure_future(self._decline(load.source.name, source)))
-            if not all(part.done() for part in parts):
-                await self._let_go(load.request, decode_owner)
+            if not all(shard.done() for shard in parts):
+                await self._abort(load.request, decode_owner)
                 await asyncio.gather(*parts, return_exceptions=True)
-            if load.request not in self._left:
+            if load.request not in self._aborted:
                 told = logs.shown(request=load.request, source=", ".join(sorted(sources)), why=error)
                 log.warning("hand-off failed; recomputing the prompt: %s", told, exc_info=not isinstance(error, KvferryError))
         with self._lock:
@@ -373,53 +380,53 @@ class Carrier:
                 self._ended.came += 1
             if not load.in_step:
                 self._ended.received.add(load.request)
-                if error is not None and load.request not in self._left:
+                if error is not None and load.request not in self._aborted:
                     self._ended.failed.add(load.request)
-            self._left.discard(load.request)
-            self._news.notify()
+            self._aborted.discard(load.request)
+            self._progress.notify()
         self.beginning.ended(load.request, failed=error is not None)
 
-    async def _ask_how_much(self, asked: Asked) -> None:
+    async def _query_split_point(self, asked: Asked) -> None:
         tokens, address = 0, asked.source.addresses[0]
-        try:  # where it does not say so, the prompt is asked for as a whole, and that tells what is wrong
+        try:  # On failure the whole prompt is requested, and that hand-off reports the cause.
             tokens = await rpc.call(
-                self._peers.to(address), api.AWAIT_PROMPT, asked.source.name, _EARLY_SECONDS, f"engine at {address}"
+                self._peers.to(address), api.AWAIT_PROMPT, asked.source.name, _CONCURRENT_SECONDS, f"engine at {address}"
             )
         except KvferryError as error:
             log.debug("the prefill instance did not report its split point: %s", logs.shown(request=asked.request, why=error))
-        finally:  # the request waits for this
+        finally:  # The request cannot be scheduled without a result.
             with self._lock:
-                self._asked.discard(asked.request)
-                self._told[asked.request] = tokens
-                self._news.notify()
+                self._querying.discard(asked.request)
+                self._split_points[asked.request] = tokens
+                self._progress.notify()
 
-    async def _receive(self, load: Load, part: int) -> None:
-        """Returns when one of our parts of the prompt is in its blocks; raises why not, once no peer can write there."""
+    async def _receive(self, load: Load, shard: int) -> None:
+        """Receive one head shard. On failure, raise only after no peer can write its blocks."""
         tokens = len(load.blocks) * self._worker.layout.block_tokens
-        seconds = _EARLY_SECONDS if load.source.early else self._settings.load_seconds
-        name = self._parts.names(load.request)[part]
-        wanted = Receive(name, tokens, self._parts.blocks(load.blocks, part), load.cached_tokens, seconds)
+        seconds = _CONCURRENT_SECONDS if load.source.early else self._settings.load_seconds
+        name = self._shards.names(load.request)[shard]
+        wanted = Receive(name, tokens, self._shards.blocks(load.blocks, shard), load.cached_tokens, seconds)
         attachment = self.tie.current()
         refusals: list[KvferryError] = []
-        asking: list[asyncio.Task[None]] = []
+        calls: list[asyncio.Task[None]] = []
         try:
             async with aclosing(rpc.stream(attachment.channel, api.RECEIVE, wanted, None, attachment.daemon)) as tickets:
-                async for ticket in tickets:  # the one; the stream ends when the pages are in
-                    asking.append(asyncio.ensure_future(self._ask(load, part, ticket, seconds, refusals)))
-                    self._track(asking[-1])
+                async for ticket in tickets:  # One ticket; the stream ends when all pages have arrived.
+                    calls.append(asyncio.ensure_future(self._request_shard(load, shard, ticket, seconds, refusals)))
+                    self._track(calls[-1])
                     if load.in_step:
                         self._track(asyncio.ensure_future(self.beginning.follow(attachment, load.request, ticket.grant)))
         except Exception as error:
-            for task in asking:
-                task.cancel()  # that engine may be waiting too
+            for task in calls:
+                task.cancel()  # The prefill instance may still be waiting for the prompt.
             await self.tie.untouched(attachment, decode_owner(name))
             if refusals and isinstance(error, KvferryError):
                 raise refusals[0] from None
             raise
 
-    async def _ask(self, load: Load, part: int, ticket: Ticket, seconds: float, refusals: list[KvferryError]) -> None:
-        """Have one of our parts of the prompt sent; where that fails, say why in ``refusals`` and take the grant back."""
-        address, theirs = self._parts.sources(load.source.addresses)[part]
+    async def _request_shard(self, load: Load, shard: int, ticket: Ticket, seconds: float, refusals: list[KvferryError]) -> None:
+        """Request one shard from the prefill instance. On failure, append the error to ``refusals`` and revoke the grant."""
+        address, theirs = self._shards.sources(load.source.addresses)[shard]
         wanted = HandOver(load.source.name, ticket, load.source.early, theirs, load.digest)
         await self._peers.close_idle(())
         try:
@@ -435,35 +442,35 @@ class Carrier:
         if request in self._outgoing and self._outgoing.close(request):
             told = logs.shown(request=request, seconds=self._settings.keep_seconds)
             log.warning("releasing KV that no decode instance requested in time: %s", told)
-            self._give_back(request)
+            self._release(request)
 
     async def _decline(self, name: RequestId, address: str) -> None:
-        """Where the engine does not hear it, it keeps the prompt for ``keep_seconds``."""
+        """Tell a prefill instance to release a prompt's KV. If the call fails, it does so after ``keep_seconds``."""
         with suppress(KvferryError):
             await rpc.call(self._peers.to(address), api.DECLINE, name, self._settings.load_seconds, f"engine at {address}")
 
-    def _turn_down(self, name: RequestId) -> None:
-        """Nobody will ask for that prompt, whether it is here already or not."""
+    def _withdraw(self, name: RequestId) -> None:
+        """Withdraw a transfer, whether or not its prefill has started."""
         request = self._outgoing.find(name)
         if request is not None:
             self._drop(request)
             return
         self._outgoing.decline(name)
-        begun = self._awaited.pop(name, None)
-        if begun is not None:
-            begun.set()  # it will not
+        started = self._awaited.pop(name, None)
+        if started is not None:
+            started.set()  # Wake the waiter so that it fails.
 
     def _drop(self, request: RequestId) -> None:
-        """Nobody will ask for it; where somebody has, its hand-off ends by itself."""
+        """Stop offering a request's KV. Hand-offs in flight run to their end."""
         if self._outgoing.close(request):
-            self._give_back(request)
+            self._release(request)
 
-    def _give_back(self, request: RequestId) -> None:
+    def _release(self, request: RequestId) -> None:
         self._outgoing.forget(request)
         self._ended.sent.add(request)
 
     def _ring(self, rings: Iterable[Ring]) -> None:
-        """A full doorbell loses pages, and the hand-off's deadline then ends it."""
+        """Write doorbell records. If the ring is full they are lost, and the hand-off fails at its deadline."""
         if self.tie.attachment is None:
             return
         ring = self.tie.attachment.doorbell.ring
@@ -474,7 +481,7 @@ class Carrier:
                 ring(push, pages.first_layer, pages.layers, pages.first_token, pages.tokens, Kind.PAGES)
 
     def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
-        """From any thread."""
+        """Start a task from any thread."""
         self._loop.call_soon_threadsafe(lambda: self._track(asyncio.ensure_future(work)))
 
     def _track(self, task: asyncio.Task[Any]) -> None:
@@ -482,7 +489,7 @@ class Carrier:
         task.add_done_callback(self._tasks.discard)
 
 
-def _hear(task: asyncio.Task[Any]) -> None:
-    """Why it failed is known to its caller, or to nobody, where that has left; asyncio would log it as a defect."""
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    """Mark a task's exception as retrieved, so that asyncio does not log it after the caller has disconnected."""
     if not task.cancelled():
         task.exception()

@@ -1,7 +1,6 @@
-"""What vLLM loads: ``--kv-transfer-config '{"kv_connector": "KvferryConnector", "kv_role": "kv_both",
-"kv_connector_module_path": "kvferry.workers.vllm.connector", "kv_connector_extra_config": {"socket_dir": DIR}}'``.
+"""The class that vLLM loads for ``--kv-transfer-config '{"kv_connector": "KvferryConnector", "kv_role": "kv_both"}'``.
 
-The methods are vLLM's contract (``KVConnectorBase_V1`` of vLLM 0.32); each passes on to one of the two sides.
+It implements ``KVConnectorBase_V1`` by delegating to the scheduler side or the worker side.
 """
 
 from __future__ import annotations
@@ -67,8 +66,8 @@ def _use_vllm_log_handlers() -> None:
         ours.setLevel(vllms.level)
 
 
-def _window(spec: KVCacheSpec) -> int | None:
-    """How many tokens one attends to; None: all before it. Raises ConfigError where vLLM keeps other KV."""
+def _get_window(spec: KVCacheSpec) -> int | None:
+    """Return a group's sliding window in tokens, or None for full attention. Raises ConfigError for other cache types."""
     if isinstance(spec, UniformTypeKVCacheSpecs):
         spec = next(iter(spec.kv_cache_specs.values()))
     if isinstance(spec, SlidingWindowSpec):
@@ -82,8 +81,8 @@ def _window(spec: KVCacheSpec) -> int | None:
     )
 
 
-def _event(change: Change, block_tokens: int, kind: str) -> KVCacheEvent:
-    """As vLLM tells of a block of its own, but for where it lies. ``kind``: of attention."""
+def _to_kv_event(change: Change, block_tokens: int, kind: str) -> KVCacheEvent:
+    """Convert a store change into a vLLM KV event with the medium CPU. ``kind`` is the attention type."""
     name = maybe_convert_block_hash(BlockHash(change.name))
     if isinstance(change, EvictedBlock):
         return BlockRemoved(block_hashes=[name], medium=MEDIUM_CPU, group_idx=0)
@@ -105,8 +104,13 @@ def _event(change: Change, block_tokens: int, kind: str) -> KVCacheEvent:
 
 @dataclass
 class StepMetadata(KVConnectorMetadata):
-    """From the scheduler side to the worker side, with each step. ``orders``: None where there are none, as it mostly is;
-    ``is_idle``: the step computes nothing."""
+    """Sent from the scheduler to each rank with every step.
+
+    Attributes:
+        orders: The step's transfers, or None in the common case that it has none.
+        is_idle: Whether the step computes no tokens.
+        num_requests: Number of unfinished requests in the engine.
+    """
 
     orders: Orders | None
     is_idle: bool
@@ -115,7 +119,7 @@ class StepMetadata(KVConnectorMetadata):
 
 @dataclass
 class Endpoint(KVConnectorHandshakeMetadata):
-    """From the worker side to the scheduler side, once: where other engines ask for prompts."""
+    """Sent from each rank to the scheduler at start-up. ``address`` is where decode instances request the rank's KV."""
 
     address: str
     weights: tuple[WeightReport, ...] = ()
@@ -123,8 +127,14 @@ class Endpoint(KVConnectorHandshakeMetadata):
 
 @dataclass
 class Found(KVConnectorWorkerMetadata):
-    """From the worker side to the scheduler side, after a step: how many blocks of prompts the stores of some ranks have, None
-    where one is of no use; how many ``tokens`` of prompts other engines compute; and what has changed in the stores."""
+    """Sent from the ranks to the scheduler after a step.
+
+    Attributes:
+        blocks: Per request, each rank's number of stored blocks, or None if its store cannot serve the request.
+        tokens: Split points reported by prefill instances.
+        changes: Blocks added to or evicted from the stores.
+        sidecars: The new status of each rank whose sidecar changed.
+    """
 
     blocks: dict[RequestId, tuple[int | None, ...]]
     tokens: dict[RequestId, int]
@@ -132,7 +142,7 @@ class Found(KVConnectorWorkerMetadata):
     weights: tuple[WeightReport, ...] = ()
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> Found:
-        """``other`` is what other ranks say."""
+        """Merge in the report of other ranks."""
         if not isinstance(other, Found):
             raise TypeError(f"cannot aggregate worker metadata of type {type(other).__name__}")
         requests = {*self.blocks, *other.blocks}
@@ -141,7 +151,7 @@ class Found(KVConnectorWorkerMetadata):
 
 
 class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
-    """Hands prompts' KV from one vLLM to another through the kvferry daemons beside them."""
+    """Transfers KV between vLLM instances through their kvferry sidecars."""
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -162,7 +172,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
                 hint="Use tensor parallelism only.",
             )
         groups = kv_cache_config.kv_cache_groups
-        windows = tuple(_window(group.kv_cache_spec) for group in groups)
+        windows = tuple(_get_window(group.kv_cache_spec) for group in groups)
         self._layers = [group.layer_names for group in groups]
         self._settings = settings_of(transfer.kv_connector_extra_config, ranks)
         if self._settings.store_dir is not None and windows != (None,):
@@ -170,7 +180,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
         self._worker: WorkerSide
-        self._orders = NO_ORDERS  # of the worker's current step
+        self._plan = NO_ORDERS  # the current step's plan, on the worker side
         self._stats: Stats | None = None
         self._block_tokens = vllm_config.cache_config.block_size
         self._kind = get_kv_cache_spec_kind(groups[0].kv_cache_spec).value
@@ -194,12 +204,12 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     @staticmethod
     def is_on_gpu(vllm_config: VllmConfig) -> bool:
-        """Whether daemons cannot reach the memory of this engine."""
+        """Return whether the KV cache is in device memory, which the sidecar cannot access."""
         return str(vllm_config.device_config.device_type) != "cpu"
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:
-        """One that :func:`~kvferry.workers.vllm.views.layout_of` knows; on CPUs there is no other."""
+        """Request the HND layout on GPUs. The CPU backend has no other."""
         return "HND" if cls.is_on_gpu(vllm_config) else None
 
     # --- the scheduler side -------------------------------------------------------------------------------------------
@@ -209,7 +219,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduler.update_weights(report for endpoint in metadata.values() for report in endpoint.weights)
 
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
-        """Of CPUs too."""
+        """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
         self._scheduler.use(gpu_block_pool)
 
     def on_new_request(self, request: Request) -> None:
@@ -229,9 +239,9 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         failed = connector_output.failed_recving or ()
         self._scheduler.late(failed)
-        late = len(failed) + bool(connector_output.invalid_block_ids)  # at any rank
-        if late:
-            self._stats = lost(late)
+        num_failed = len(failed) + bool(connector_output.invalid_block_ids)
+        if num_failed:
+            self._stats = lost(num_failed)
         if connector_output.invalid_block_ids:
             self._scheduler.forget_end()
         self._scheduler.sent(connector_output.finished_sending or ())
@@ -243,8 +253,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
                 self._scheduler.update_weights(reports)
 
     def take_events(self) -> Iterable[KVCacheEvent]:
-        """Of the store, which vLLM publishes with those of its own cache."""
-        return [_event(change, self._block_tokens, self._kind) for change in self._scheduler.told.take()]
+        """Return the store's KV events, which vLLM publishes with its own."""
+        return [_to_kv_event(change, self._block_tokens, self._kind) for change in self._scheduler.told.take()]
 
     def reset_cache(self) -> bool:
         """Have the weights checked again. Stored blocks stay: their keys name the weights that computed them."""
@@ -267,11 +277,11 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
-        self._orders = self._worker.prepare(connector_metadata.orders or NO_ORDERS, connector_metadata.weights)
-        self._worker.begin(self._orders, is_idle=connector_metadata.is_idle)
+        self._plan = self._worker.prepare(connector_metadata.orders or NO_ORDERS, connector_metadata.weights)
+        self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
 
     def start_load_kv(self, forward_context: object, **_: object) -> None:
-        """Loads have begun with the step: vLLM mostly asks for them after its forward pass."""
+        """Do nothing. Loads start when the metadata is bound, because vLLM usually calls this after the forward pass."""
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         self._worker.wait_for_layer(layer_name)
@@ -280,7 +290,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.layer_written(layer_name)
 
     def wait_for_save(self) -> None:
-        self._worker.end(self._orders)
+        self._worker.end(self._plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         ended, fetched = self._worker.take_ended(finished_req_ids)
@@ -288,22 +298,22 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         return KVConnectorTransferResults(set(ended.sent), set(ended.received), set(ended.failed))
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """Of a prompt whose end this step has computed; all others are reported as requests."""
+        """Return the incomplete blocks of a split prefill. Other load failures are reported per request."""
         return set(self._worker.carrier.take_lost())
 
     def get_kv_connector_stats(self) -> Stats | None:
-        """Of the step that has just ended: each rank's own, and the scheduler side's, which vLLM adds up."""
+        """Return and clear this process's counters. vLLM sums those of the scheduler and all ranks."""
         stats, self._stats = self._stats, None
         if self.role is KVConnectorRole.SCHEDULER and (count := self._scheduler.take_num_unidentified()):
             stats = unidentified(count).aggregate(stats or Stats({}))
         return None if stats is None or stats.is_empty() else stats
 
     def build_connector_worker_meta(self) -> Found | None:
-        found, told, changes = self._worker.take_found(), self._worker.carrier.take_told(), self._worker.take_changes()
+        found, split_points, changes = self._worker.take_found(), self._worker.carrier.take_told(), self._worker.take_changes()
         weights = self._worker.weights.take_reports()
-        if not (found or told or changes or weights):
+        if not (found or split_points or changes or weights):
             return None
-        return Found({request: (blocks,) for request, blocks in found.items()}, told, changes, weights)
+        return Found({request: (blocks,) for request, blocks in found.items()}, split_points, changes, weights)
 
     # --- vLLM's log and metrics ---------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""On which cores the engine's thread polls for work."""
+"""Confines an idle engine thread's busy-polling to one CPU core."""
 
 from __future__ import annotations
 
@@ -9,30 +9,28 @@ __all__ = ["Cores"]
 
 
 class Cores:
-    """Of the thread that calls the methods.
+    """Controls the CPU affinity of the calling thread.
 
-    vLLM's polls for a second after each step, and on a small machine takes the core on which another engine's scheduler runs.
-    So while it has nothing to compute it is on the last of its cores, where those of other engines are too. On two cores, an
-    answer of 16 tokens to a prompt of 300 took 72 ms instead of 86, of which 2.6 instead of 3.3 for each token after the first
-    (by hand, medians of 14 rounds of 20).
+    vLLM polls for a second after each step, which on a small host competes with other engines. Idle engines therefore share the
+    last core. On two cores this cuts the time per output token by about a fifth.
     """
 
     def __init__(self) -> None:
-        self._own: set[int] | None = None  # while it is on the last of them
+        self._original: set[int] | None = None  # the original affinity, while confined
 
     def rest(self) -> None:
-        """There is nothing to compute."""
-        if self._own is None:
+        """Confine the thread to its last core."""
+        if self._original is None:
             own = os.sched_getaffinity(0)
-            self._move({max(own)})
-            self._own = own
+            self._set_affinity({max(own)})
+            self._original = own
 
     def work(self) -> None:
-        """A step computes, wherever there is room."""
-        if self._own is not None:
-            self._move(self._own)
-            self._own = None
+        """Restore the original affinity."""
+        if self._original is not None:
+            self._set_affinity(self._original)
+            self._original = None
 
-    def _move(self, cores: set[int]) -> None:
-        with suppress(OSError):  # the machine has taken them away, and has put the thread on others
+    def _set_affinity(self, cores: set[int]) -> None:
+        with suppress(OSError):  # The cpuset has changed, and the kernel has already moved the thread.
             os.sched_setaffinity(0, cores)

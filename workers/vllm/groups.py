@@ -1,9 +1,8 @@
-"""Which blocks of a prompt cross where a model's layers do not all attend alike, and in which order. Pure.
+"""Selects and orders the blocks to transfer for models with several KV cache groups. Pure.
 
-vLLM puts layers that attend alike into groups of equally many. A block belongs to one group at a time and has the KV of its
-layers, so a prompt has blocks in each: in a group whose layers see the latest tokens alone, vLLM keeps only its last ones. The
-receiving engine lacks the last blocks of each group, equally many, or all where there are fewer. Both engines put first what it
-has, group by group, then what it lacks. So a prompt is one run of tokens to the daemons, as it is with one group.
+vLLM groups layers by attention type. A prompt has separate blocks in each group, and a sliding-window group keeps only the last
+ones. The receiver lacks the same number of trailing blocks in every group, or all of a shorter group. Both engines list the
+cached blocks of all groups first and the missing ones after them, so the sidecars see one contiguous token range.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ __all__ = ["Groups", "Lacking", "lacking"]
 
 @dataclass(frozen=True, slots=True)
 class Groups:
-    """``windows``: for each group, how many tokens one attends to, itself included; None: all before it."""
+    """The engine's KV cache groups. ``windows`` has each group's sliding window in tokens, or None for full attention."""
 
     block_tokens: int
     windows: tuple[int | None, ...] = (None,)
 
     def tokens(self, prompt_tokens: int) -> int:
-        """How many tokens of a prompt cross.
+        """Return the number of prompt tokens to transfer.
 
-        vLLM computes the last one again where it has all. It then keeps what the token after that attends to, which with a window
-        is one token less than is needed: so the last one does not cross.
+        With sliding windows the last token is left out. vLLM recomputes it after a full hit, but would keep only the window of
+        the following token, which is one token short.
         """
         return prompt_tokens - any(self.windows)
 
     def blocks(self, held: Sequence[Sequence[int]], prompt_tokens: int) -> tuple[tuple[BlockId, ...], ...]:
-        """Those that cross, of all that a request has in each group; some may be for its answer."""
+        """Return each group's blocks to transfer, given all blocks that the request holds."""
         tokens = self.tokens(prompt_tokens)
         end = -(-tokens // self.block_tokens)
         firsts = (0 if window is None else max(0, tokens + 1 - window) // self.block_tokens for window in self.windows)
@@ -41,8 +40,12 @@ class Groups:
 
 @dataclass(frozen=True, slots=True)
 class Lacking:
-    """``blocks``: all that cross, in their common order; the first ``there`` are there already. ``spans``: for each group, the
-    first of its blocks that are lacking, and how many these are."""
+    """A prompt's blocks in transfer order.
+
+    Attributes:
+        there: Number of leading blocks that the receiver has cached.
+        spans: For each group, the index of its first missing block and the number missing.
+    """
 
     blocks: tuple[BlockId, ...]
     there: int
@@ -50,7 +53,7 @@ class Lacking:
 
 
 def lacking(groups: Sequence[Sequence[BlockId]], last: int) -> Lacking:
-    """Where of each of the ``groups`` the ``last`` blocks are lacking."""
+    """Order the blocks for a receiver that lacks the ``last`` trailing blocks of each group."""
     counts = [min(last, len(blocks)) for blocks in groups]
     there = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[: len(blocks) - count]]
     rest = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[len(blocks) - count :]]

@@ -1,8 +1,7 @@
-"""The KV cache of an engine on a GPU, and memory of the host that is like it: what crosses goes by way of that.
+"""Stages a GPU KV cache through host memory, which is all that the sidecar can access.
 
-Daemons move what is in memory of the host. A block has the same place in both, so all that is said of who may touch the engine's
-blocks, and when, is true of the host's. They are copied when a step has filled them for others, and when others have filled them
-for this engine. Both wait for all that the GPU was told to do, so that no block is read or written too early.
+A block has the same offset on both sides, so the ownership rules of device blocks also protect their host copies. Blocks are
+copied out after the step that fills them, and in after they arrive. Both directions synchronize the device.
 """
 
 from __future__ import annotations
@@ -18,15 +17,19 @@ from kvferry.workers.vllm.orders import Orders
 
 __all__ = ["Mirror"]
 
-# What is copied at once lies in the GPU's memory a second time, of which engines leave little.
+# Each copy needs a temporary device buffer of this size, and engines leave little device memory free.
 _MOST_BYTES = 16 << 20
 
 
 class Mirror:
-    """``caches``: the engine's layers by their names, each ``[blocks, heads, tokens, content]``, views of one storage;
-    ``groups``: the names of those that attend alike (``groups.py``).
+    """A host buffer with the layout of the device's KV cache. ``host`` has its view for each layer. Engine thread only.
 
-    host: the same of the host's memory. Used by the engine's thread. Raises ConfigError where the host has less.
+    Args:
+        caches: Each layer's ``[blocks, heads, tokens, content]`` view of one storage, by name.
+        groups: The layer names of each KV cache group.
+
+    Raises:
+        ConfigError: The host buffer cannot be allocated.
     """
 
     def __init__(self, caches: Mapping[str, torch.Tensor], groups: Sequence[Collection[str]], block_tokens: int) -> None:
@@ -47,35 +50,35 @@ class Mirror:
         }
         self._groups = [[(cache, self.host[name]) for name, cache in caches.items() if name in group] for group in groups]
         self._block_tokens = block_tokens
-        self._crossing: dict[RequestId, tuple[BlockId, ...]] = {}
+        self._in_transfer: dict[RequestId, tuple[BlockId, ...]] = {}
 
     @property
     def crossing(self) -> list[BlockId]:
-        """Blocks that others read or fill in the host's memory. All else there means nothing."""
-        return list(chain.from_iterable(self._crossing.values()))
+        """The blocks in transfer. The rest of the host buffer is undefined."""
+        return list(chain.from_iterable(self._in_transfer.values()))
 
     def begin(self, orders: Orders) -> None:
-        """Prompts are about to come here."""
+        """Record the blocks that the step's loads and store reads will fill."""
         for load in orders.loads:
-            self._crossing[load.request] = load.blocks[load.cached_tokens // self._block_tokens :]
+            self._in_transfer[load.request] = load.blocks[load.cached_tokens // self._block_tokens :]
         for part in orders.stored.fetches:
-            self._crossing[part.request] = part.blocks
+            self._in_transfer[part.request] = part.blocks
 
     def end(self, orders: Orders) -> None:
-        """A step is over, and others are to have some of what it has filled."""
-        self._crossing |= {prompt.request: tuple(chain.from_iterable(prompt.blocks)) for prompt in orders.prompts}
-        kept = chain.from_iterable(part.blocks for part in orders.stored.keeps)  # of models with one group
+        """Copy the blocks that the step filled for hand-offs or the store to the host."""
+        self._in_transfer |= {prompt.request: tuple(chain.from_iterable(prompt.blocks)) for prompt in orders.prompts}
+        kept = chain.from_iterable(part.blocks for part in orders.stored.keeps)  # The store supports only one group.
         for number, layers in enumerate(self._groups):
             blocks = chain.from_iterable(prompt.blocks[number] for prompt in orders.prompts)
-            # The rest of a block's room is left as it is: where a group has fewer layers than others, it has crossed already.
+            # Copy only this group's layers. The padding layers of a smaller group may already have been sent.
             self._copy(layers, chain(blocks, kept), to_host=True)
 
     def ended(self, requests: Iterable[RequestId], came: Iterable[RequestId]) -> None:
-        """Nobody else touches the blocks of these ``requests`` any more. For those in ``came`` they are filled."""
-        largest = max(self._groups, key=len)  # whose layers are all that a block has room for
-        self._copy(largest, chain.from_iterable(self._crossing.get(request, ()) for request in came), to_host=False)
+        """Stop tracking ``requests``, after copying the received blocks of those in ``came`` to the device."""
+        largest = max(self._groups, key=len)  # Its layers cover a whole block.
+        self._copy(largest, chain.from_iterable(self._in_transfer.get(request, ()) for request in came), to_host=False)
         for request in requests:
-            self._crossing.pop(request, None)
+            self._in_transfer.pop(request, None)
 
     @staticmethod
     def _copy(layers: Iterable[tuple[torch.Tensor, torch.Tensor]], blocks: Iterable[BlockId], *, to_host: bool) -> None:
@@ -83,18 +86,18 @@ class Mirror:
         if not len(index):
             return
         with torch.inference_mode():
-            _wait()
+            _synchronize()
             for cache, host in layers:
-                for here in torch.split(index, max(1, _MOST_BYTES // cache[0].nbytes)):
-                    there = here.to(cache.device)
+                for host_ids in torch.split(index, max(1, _MOST_BYTES // cache[0].nbytes)):
+                    device_ids = host_ids.to(cache.device)
                     if to_host:
-                        host[here] = cache[there].to(host.device)
+                        host[host_ids] = cache[device_ids].to(host.device)
                     else:
-                        cache[there] = host[here].to(cache.device)
-            _wait()
+                        cache[device_ids] = host[host_ids].to(cache.device)
+            _synchronize()
 
 
-def _wait() -> None:
-    """Until the GPU has done all that it was told to."""
+def _synchronize() -> None:
+    """Wait for all queued device work."""
     if torch.accelerator.is_available():
         torch.accelerator.synchronize()

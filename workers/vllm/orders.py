@@ -1,4 +1,4 @@
-"""What the connector's scheduler side tells its worker side with each step of the engine. Pure."""
+"""The transfers that the scheduler side assigns to the ranks for one engine step. Pure."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _DIGEST_BYTES = 16
 
 
 def digest_of(tokens: Sequence[int] | None) -> bytes:
-    """Of a prompt's tokens; None: it has none, but embeddings.
+    """Hash a prompt's token IDs; pass None for a prompt of embeddings.
 
-    Each engine makes them of the same request, and may come to others: chat templates write today's date.
+    Two engines can tokenize one request differently, for example if the chat template includes the date.
     """
     return blake2b(array("I", tokens or ()).tobytes(), digest_size=_DIGEST_BYTES).digest()
 
@@ -35,10 +35,13 @@ class Adapter:
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
-    """This step computes the rest of a prompt that another engine will ask for.
+    """A prompt whose prefill this step completes, and whose KV a decode instance will request.
 
-    name: by which it will; blocks: hold all of its tokens in order, for each group of layers (``groups.py``); digest: of the
-    tokens (:func:`digest_of`); tokens: how many they are, where another engine computes more of it, else 0.
+    Attributes:
+        name: The transfer ID by which it is requested.
+        blocks: Its blocks in token order, for each KV cache group.
+        digest: Identifies its tokens and other inputs.
+        tokens: The split point under split prefill, otherwise 0.
     """
 
     request: RequestId
@@ -51,10 +54,13 @@ class Prompt:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A prompt that another engine computes, or its beginning, is to be brought here.
+    """KV to receive from a prefill instance.
 
-    source: who computes it; blocks: hold what that has of it, in the order of ``groups.py``; cached_tokens: in the first of them,
-    which are there already; digest: of its tokens; in_step: the step that begins computes the rest of the prompt.
+    Attributes:
+        blocks: The destination blocks, in the order that ``groups.py`` defines.
+        cached_tokens: Number of leading tokens that are already present.
+        digest: Identifies the prompt's tokens and other inputs.
+        in_step: Whether this step computes the suffix while the KV arrives.
     """
 
     request: RequestId
@@ -68,10 +74,13 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Orders:
-    """``unwanted``: requests of an earlier :class:`Prompt` that ended badly, so that nobody will ask for them.
+    """The connector's work for one step.
 
-    ``declined``: prompts of other engines that are not needed here after all; ``stored``: what the store is to do; ``asked``: of
-    whom it is to be found out how much of a prompt they compute.
+    Attributes:
+        unwanted: Requests that were offered earlier but then aborted.
+        declined: Remote prompts whose KV this engine will not request.
+        stored: Operations on the KV store.
+        asked: Split points to query.
     """
 
     prompts: tuple[Prompt, ...] = ()

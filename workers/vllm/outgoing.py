@@ -1,8 +1,8 @@
-"""Prompts that this engine computes for others, and what the daemon is to be told of their pages. Pure.
+"""Tracks the KV that a prefill rank offers, and produces the doorbell records for its hand-offs. Pure.
 
-A prompt is known from the step on that computes its end, since all of its blocks are there then. Layers that were written before
-a peer has asked for it are announced at once, the rest one by one: also of tokens that the step finds in the prefix cache, since
-another prompt of the same step may compute them. Peers may ask for its heads in several parts (``parts.py``).
+A prompt is offered from its last prefill step on, when all its blocks are allocated. Layers computed before the peer's request
+are reported at once and the rest one by one. That includes prefix cache hits, which another request in the same step may still be
+computing. Each head shard is a separate hand-off.
 """
 
 from __future__ import annotations
@@ -21,27 +21,26 @@ from kvferry.workers.vllm.orders import Prompt
 
 __all__ = ["Outgoing", "Ring"]
 
-_MOST_OVER = 4096
+_MAX_ENDED = 4096
 
 
 class Ring(NamedTuple):
-    """Pages of a push that are written; None: all have been announced."""
+    """A doorbell record. ``pages`` is None for the final record of a push."""
 
     push: int
     pages: PagesReady | None
 
 
 class _Push(NamedTuple):
-    """``spans``: for each group, the first block of it that the peer lacks, and how many."""
+    """An open push. ``spans`` has the first missing block and the number missing, for each group."""
 
     number: int
     spans: tuple[tuple[int, int], ...]
 
 
 @dataclass(slots=True, eq=False)
-class _Known:
-    """``blocks``: of each group; ``pushes``: of the parts that peers read, by their number; ``over``: those that
-    they have read; ``is_closed``: nobody will ask for others."""
+class _Offer:
+    """An offered prompt. ``pushes`` has the shards in flight and ``over`` the finished ones; ``is_closed`` rejects others."""
 
     request: RequestId
     name: RequestId
@@ -55,162 +54,167 @@ class _Known:
 
 
 class Outgoing:
-    """The prompts of one rank of an engine, whose heads are so many ``parts``. A step is :meth:`begin`, :meth:`layer_written` for
-    each layer, :meth:`end`.
+    """The offered prompts of one rank. For each step call :meth:`begin`, :meth:`layer_written` per layer, and :meth:`end`.
 
-    ``groups``: how many layers each has (``groups.py``); a block has room for those of the largest.
+    Args:
+        groups: Number of layers in each KV cache group. Blocks are sized for the largest.
+        parts: Number of head shards on this rank.
     """
 
     def __init__(self, groups: Sequence[int], block_tokens: int, parts: int = 1) -> None:
         self._parts = parts
         self._groups = groups
-        self._room = max(groups)
+        self._max_layers = max(groups)
         self._block_tokens = block_tokens
-        self._known: dict[RequestId, _Known] = {}
-        self._named: dict[RequestId, _Known] = {}  # by what peers call them
-        self._over: dict[RequestId, bool] = {}
-        """The latest names that nothing is known of any more; true: it is not to be kept if it comes."""
-        self._step: list[_Known] = []
-        self._written = [0] * len(groups)  # layers of this step
+        self._offers: dict[RequestId, _Offer] = {}
+        self._named: dict[RequestId, _Offer] = {}  # by transfer ID
+        self._ended: dict[RequestId, bool] = {}
+        """Recently ended transfer IDs. True marks one that was declined before its prefill."""
+        self._step: list[_Offer] = []
+        self._written = [0] * len(groups)  # layers computed in this step, per group
 
     def __contains__(self, request: RequestId) -> bool:
-        return request in self._known
+        return request in self._offers
 
     @property
     def requests(self) -> list[RequestId]:
         """The requests whose KV is on offer or being sent."""
-        return list(self._known)
+        return list(self._offers)
 
     @property
     def ends_prompts(self) -> bool:
-        """Whether the step computes the end of such a prompt."""
+        """Whether the current step completes an offered prompt."""
         return bool(self._step)
 
     def find(self, name: RequestId) -> RequestId | None:
-        """The request that peers call so; None where no such prompt is known."""
-        known = self._named.get(name)
-        return known.request if known else None
+        """Return the request with the transfer ID ``name``, or None."""
+        offer = self._named.get(name)
+        return offer.request if offer else None
 
     def tokens(self, name: RequestId) -> int:
-        """How many are computed here of the prompt that peers call so; 0: all, or it is not known."""
-        known = self._named.get(name)
-        return known.tokens if known else 0
+        """Return a transfer's split point, or 0 if it is not split or is unknown."""
+        offer = self._named.get(name)
+        return offer.tokens if offer else 0
 
     def may_come(self, name: RequestId) -> bool:
-        """Whether a prompt of that name may still begin here."""
-        return name not in self._named and name not in self._over
+        """Return whether the transfer has been neither offered nor ended."""
+        return name not in self._named and name not in self._ended
 
     def decline(self, name: RequestId) -> None:
-        """Nobody will ask for it if it comes."""
+        """Mark a transfer as unwanted before its prefill."""
         if self.may_come(name):
-            self._note_over(name, unwanted=True)
+            self._record_end(name, unwanted=True)
 
     def is_wanted(self, request: RequestId) -> bool:
-        """Whether peers read this prompt."""
-        known = self._known.get(request)
-        return known is not None and bool(known.pushes)
+        """Return whether a peer is reading the request's KV."""
+        offer = self._offers.get(request)
+        return offer is not None and bool(offer.pushes)
 
     def begin(self, prompts: Iterable[Prompt]) -> list[RequestId]:
-        """A step computes the rest of these prompts, some again after a preemption. Returns those that were declined before."""
+        """Offer the prompts that this step completes, possibly again after preemption. Return those already declined."""
         self._written = [0] * len(self._written)
         self._step = []
         declined = []
         for prompt in prompts:
-            before = self._known.get(prompt.request)
-            if self._over.pop(prompt.name, False) or (before is not None and before.is_closed):
+            before = self._offers.get(prompt.request)
+            if self._ended.pop(prompt.name, False) or (before is not None and before.is_closed):
                 declined.append(prompt.request)
-            known = _Known(prompt.request, prompt.name, prompt.blocks, prompt.digest, prompt.tokens)
-            self._known[prompt.request] = self._named[prompt.name] = known
-            self._step.append(known)
+            offer = _Offer(prompt.request, prompt.name, prompt.blocks, prompt.digest, prompt.tokens)
+            self._offers[prompt.request] = self._named[prompt.name] = offer
+            self._step.append(offer)
         return declined
 
     def layer_written(self, group: int = 0) -> list[Ring]:
-        """The next layer of a group is written. Those of a draft model come after the last, and are nobody's."""
+        """Return the records for a group's next layer. Extra layers, such as a draft model's, are ignored."""
         if self._written[group] == self._groups[group]:
             return []
         layer = self._written[group]
         self._written[group] += 1
-        return [ring for known in self._step for push in known.pushes.values() for ring in self._pages(push, group, layer, 1)]
+        return [ring for offer in self._step for push in offer.pushes.values() for ring in self._pages(push, group, layer, 1)]
 
     def end(self) -> list[Ring]:
-        """The step is over, and every layer written."""
-        pushes = [push for known in self._step for push in known.pushes.values()]
+        """Finish the step and return the remaining records of its pushes."""
+        pushes = [push for offer in self._step for push in offer.pushes.values()]
         rings = [
             ring
             for push in pushes
             for group, written in enumerate(self._written)
             for ring in self._pages(push, group, written, self._groups[group] - written)
         ]
-        for known in self._step:
-            known.written = True
+        for offer in self._step:
+            offer.written = True
         self._step = []
         return rings + [Ring(push.number, None) for push in pushes]
 
     def open(
         self, name: RequestId, push: int, there: int, lacks: int, part: int = 0, digest: bytes = b""
     ) -> tuple[RequestId, tuple[BlockId, ...], list[Ring]]:
-        """A peer asks for a part of a prompt, of which it has ``there`` blocks and ``lacks`` others; the request it is of, its
-        blocks, and what is written already. ``digest``: of the prompt's tokens as the peer has them; one of version 0.1
-        tells none.
+        """Open the push of shard ``part`` to a peer that has ``there`` blocks cached and needs ``lacks`` more.
 
-        Raises ProtocolError where it is not known, was asked for before, or has other tokens or blocks.
+        ``digest`` is the peer's prompt digest; version 0.1 sends none.
+
+        Returns:
+            The request, its blocks in transfer order, and the records for the layers computed so far.
+
+        Raises:
+            ProtocolError: The transfer is unknown or was already requested, or the prompts differ.
         """
-        known = self._named.get(name)
+        offer = self._named.get(name)
         if not 0 <= part < self._parts:
             hint = "The router must forward kv_transfer_params unchanged, and all engines need the same max_tp_size."
             raise _refused(name, "the requested KV heads belong to another rank", hint)
-        if known is None or known.is_closed or part in known.pushes or part in known.over:
-            gone = known is None or known.is_closed
+        if offer is None or offer.is_closed or part in offer.pushes or part in offer.over:
+            gone = offer is None or offer.is_closed
             why = "it was never computed here, or has been released" if gone else "another engine has requested it"
             raise _refused(name, why)
-        if mismatch := find_mismatch(known.digest, digest):
+        if mismatch := find_mismatch(offer.digest, digest):
             raise _refused(name, mismatch.why, mismatch.hint)
-        crossing = _lacking(known.blocks, lacks)
-        if (crossing.there, len(crossing.blocks)) != (there, there + lacks):
-            count = sum(map(len, known.blocks))
+        order = _order_blocks(offer.blocks, lacks)
+        if (order.there, len(order.blocks)) != (there, there + lacks):
+            count = sum(map(len, offer.blocks))
             why = f"{lacks} of {there + lacks} blocks were requested, but the prompt has {count} in {len(known.blocks)} groups"
             raise _refused(name, why)
-        known.pushes[part] = opened = _Push(push, crossing.spans)
-        written = self._groups if known.written else self._written
+        offer.pushes[part] = opened = _Push(push, order.spans)
+        written = self._groups if offer.written else self._written
         rings = [ring for group, layers in enumerate(written) for ring in self._pages(opened, group, 0, layers)]
-        for group, layers in enumerate(self._groups):  # the rest of a block's room has nothing, and is owed all the same
-            rings += self._pages(opened, group, layers, self._room - layers)
-        return known.request, crossing.blocks, rings + [Ring(push, None)] * known.written
+        for group, layers in enumerate(self._groups):  # The grant also covers the padding layers of smaller groups.
+            rings += self._pages(opened, group, layers, self._max_layers - layers)
+        return offer.request, order.blocks, rings + [Ring(push, None)] * offer.written
 
     def ended(self, request: RequestId, part: int = 0) -> bool:
-        """A peer reads a part no more; whether nobody will read any other of the prompt either."""
-        known = self._known.get(request)
-        if known is None:
+        """Record the end of a shard's push, and return whether the request's blocks can be released."""
+        offer = self._offers.get(request)
+        if offer is None:
             return True
-        known.pushes.pop(part, None)
-        known.over.add(part)
-        return not known.pushes and (known.is_closed or len(known.over) == self._parts)
+        offer.pushes.pop(part, None)
+        offer.over.add(part)
+        return not offer.pushes and (offer.is_closed or len(offer.over) == self._parts)
 
     def close(self, request: RequestId) -> bool:
-        """Nobody will ask for a part that is not being read; whether none is."""
-        known = self._known.get(request)
-        if known is not None:
-            known.is_closed = True
-        return known is None or not known.pushes
+        """Reject further pushes of a request, and return whether none is in flight."""
+        offer = self._offers.get(request)
+        if offer is not None:
+            offer.is_closed = True
+        return offer is None or not offer.pushes
 
     def forget(self, request: RequestId) -> None:
-        """Nobody will ask for it any more; one that is not known is fine."""
-        known = self._known.pop(request, None)
-        if known is None:
+        """Remove a request's offer, if it has one."""
+        offer = self._offers.pop(request, None)
+        if offer is None:
             return
-        if self._named.get(known.name) is known:  # another request may have the same name
-            del self._named[known.name]
-            self._note_over(known.name, unwanted=False)
-        if known in self._step:
-            self._step.remove(known)
+        if self._named.get(offer.name) is offer:  # Another request may have reused the transfer ID.
+            del self._named[offer.name]
+            self._record_end(offer.name, unwanted=False)
+        if offer in self._step:
+            self._step.remove(offer)
 
-    def _note_over(self, name: RequestId, *, unwanted: bool) -> None:
-        self._over[name] = unwanted
-        if len(self._over) > _MOST_OVER:
-            del self._over[next(iter(self._over))]
+    def _record_end(self, name: RequestId, *, unwanted: bool) -> None:
+        self._ended[name] = unwanted
+        if len(self._ended) > _MAX_ENDED:
+            del self._ended[next(iter(self._ended))]
 
     def _pages(self, push: _Push, group: int, first_layer: int, layers: int) -> list[Ring]:
-        """Layers of what a peer lacks in a group."""
+        """Return the record for a range of layers of a group's missing blocks, unless it is empty."""
         first, blocks = push.spans[group]
         size = self._block_tokens
         return [Ring(push.number, PagesReady(first_layer, layers, first * size, blocks * size))] if layers and blocks else []
@@ -220,8 +224,8 @@ def _refused(name: RequestId, why: str, hint: str = "") -> ProtocolError:
     return ProtocolError(f"cannot hand off the KV of request {name}", where=Where(stage=Stage.HANDOFF), why=why, hint=hint)
 
 
-def _lacking(blocks: Sequence[Sequence[BlockId]], lacks: int) -> Lacking:
-    """Where a peer lacks so many blocks of all groups together, or a few more: that says how many of each."""
+def _order_blocks(blocks: Sequence[Sequence[BlockId]], lacks: int) -> Lacking:
+    """Order the blocks for the shortest per-group suffix that covers at least ``lacks`` blocks in total."""
     lengths = [len(group) for group in blocks]
     last = bisect_left(range(max(lengths)), lacks, key=lambda last: sum(min(last, length) for length in lengths))
     return lacking(blocks, last)

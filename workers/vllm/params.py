@@ -1,10 +1,7 @@
-"""``kv_transfer_params``: what the prefill side's answer says, and the client or router puts into the request to decode. Pure.
+"""Reads and writes ``kv_transfer_params``, which the router copies from the prefill response to the decode request. Pure.
 
-They have the shape of NIXL's, so that routers made for it can drive a pair of ours.
-
-A router that knows where the prefill engine's connector listens may ask both engines at once, so that KV crosses while the prompt
-is computed: it makes up a ``transfer_id`` and puts it into both requests. With ``may_share`` in both, the prefill engine may
-leave the end of the prompt to the other (``sharing.py``).
+The fields follow NixlConnector's, so routers built for it work unchanged. For concurrent dispatch, a router puts its own
+``transfer_id`` into both requests. ``may_share`` in both additionally allows split prefill.
 """
 
 from __future__ import annotations
@@ -21,8 +18,16 @@ __all__ = ["Source", "name_for_others", "source_of", "told_by"]
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Who computes a prompt. engine: its id; addresses: HOST:PORT of its connector, for each of its ranks; name: what to ask it
-    for; early: it may not have begun; tokens: how many of the first it computes, 0 for all; may_share: it has yet to say so."""
+    """The prefill instance that has a prompt's KV.
+
+    Attributes:
+        engine: Its engine ID.
+        addresses: The HOST:PORT of ConnectorService for each rank. Ranks that share a sidecar repeat its address.
+        name: The transfer ID.
+        early: Whether the prefill may not have started yet.
+        tokens: The split point, or 0 for the whole prompt.
+        may_share: Whether the split point must still be queried.
+    """
 
     engine: str
     addresses: tuple[str, ...]
@@ -33,16 +38,17 @@ class Source:
 
 
 def name_for_others(params: Mapping[str, Any] | None, request: RequestId) -> RequestId | None:
-    """By which name another engine will ask for the KV of this request's prompt; None where none will."""
+    """Return the transfer ID of a prefill request, or None if no decode instance will request its KV."""
     if not params or not params.get("do_remote_decode"):
         return None
     return RequestId(str(params.get("transfer_id") or request))
 
 
 def source_of(params: Mapping[str, Any] | None) -> Source | None:
-    """Where to get this request's prompt from; None where it is to be computed here.
+    """Return the source of a decode request's KV, or None for local prefill.
 
-    Raises InvalidRequestError, naming the field, where a prompt is to be got and it is not said from where.
+    Raises:
+        InvalidRequestError: A required field is missing or has the wrong type.
     """
     if not params or not params.get("do_remote_prefill"):
         return None
@@ -50,11 +56,11 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
     name = "transfer_id" if early else "remote_request_id"
     others, tokens = params.get("remote_other_ranks", []), params.get("remote_tokens")
     may_share = early and params.get("may_share") is True
-    told = {"remote_other_ranks": isinstance(others, list) and all(isinstance(address, str) for address in others)}
+    valid = {"remote_other_ranks": isinstance(others, list) and all(isinstance(address, str) for address in others)}
     for field, kind in (("remote_engine_id", str), (name, str), ("remote_host", str), ("remote_port", int)):
-        told[field] = isinstance(params.get(field), kind)
-    for field, is_told in told.items():
-        if not is_told:
+        valid[field] = isinstance(params.get(field), kind)
+    for field, is_valid in valid.items():
+        if not is_valid:
             raise InvalidRequestError(
                 f"kv_transfer_params has no {field}",
                 where=Where(stage=Stage.DECODE),
@@ -63,15 +69,12 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
                 field=field,
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)
-    tokens = tokens if isinstance(tokens, int) and not early else 0  # of an earlier prompt, where this one is still to come
+    tokens = tokens if isinstance(tokens, int) and not early else 0  # Under concurrent dispatch it is left over from another prompt.
     return Source(params["remote_engine_id"], addresses, RequestId(params[name]), early, tokens, may_share)
 
 
 def told_by(source: Source, blocks: list[int]) -> dict[str, Any]:
-    """What the answer to a prefill request says, for :func:`source_of` on the other side; routers look at the rest.
-
-    ``shares_prompts`` is for them too: whether ``may_share`` would change anything.
-    """
+    """Return the ``kv_transfer_params`` of a prefill response. ``shares_prompts`` tells routers that split prefill works."""
     first, *others = source.addresses
     host, _, port = first.rpartition(":")
     return {

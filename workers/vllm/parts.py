@@ -1,7 +1,7 @@
-"""Which heads of a rank go to which rank of another engine that has more or fewer ranks. Pure.
+"""Maps KV heads between engines with different tensor-parallel sizes. Pure.
 
-All KV heads of a model are cut into as many equal parts as the engine with the most ranks has ranks. Who has several of them
-hands each over by itself. In vLLM's memory the heads of a block lie one after the other, so a block with n parts is n small ones.
+The heads are divided into ``max_tp_size`` equal shards, and each shard is handed off separately. vLLM stores a block's heads
+consecutively, so a block of n shards can be treated as n smaller blocks.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ __all__ = ["Parts", "parts_of"]
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """Those of one ``rank`` of ``ranks``, of which each has ``own``.
+    """The head shards of one rank.
 
-    is_cut: False where engines of equally many ranks alone hand over to each other, and a rank's heads are one part.
+    Attributes:
+        ranks: The engine's tensor-parallel size.
+        own: Number of shards per rank.
+        is_cut: Whether ``max_tp_size`` is set. If not, each rank is one shard and peers must have the same size.
     """
 
     rank: int = 0
@@ -29,18 +32,15 @@ class Parts:
     is_cut: bool = False
 
     def fit(self, ranks: int) -> bool:
-        """Whether an engine of so many ranks has the same parts, or some of them together."""
+        """Return whether an engine with ``ranks`` ranks can exchange these shards."""
         return ranks == self.ranks or (self.is_cut and ranks > 0 and self.ranks * self.own % ranks == 0)
 
     def layout(self, whole: Layout) -> Layout:
-        """That of a pool in which each block has one part, as if these were all heads of the model.
-
-        Raises LayoutMismatchError where the parts of a block do not lie side by side.
-        """
+        """Return the layout in which each block is one shard. Raises LayoutMismatchError if shards are not contiguous."""
         if not self.is_cut:
             return whole
-        lie_together = whole.order[:3] == (Axis.LAYER, Axis.BLOCK, Axis.HEAD)
-        if whole.kind is Kind.LATENT or whole.head_copies > 1 or whole.heads % self.own or not lie_together:
+        is_contiguous = whole.order[:3] == (Axis.LAYER, Axis.BLOCK, Axis.HEAD)
+        if whole.kind is Kind.LATENT or whole.head_copies > 1 or whole.heads % self.own or not is_contiguous:
             raise LayoutMismatchError(
                 "max_tp_size (most_ranks) cannot be used with this model",
                 where=Where(stage=Stage.ATTACH),
@@ -50,20 +50,20 @@ class Parts:
         return replace(whole, heads=whole.heads // self.own, blocks=whole.blocks * self.own, tp_rank=0, tp_size=1)
 
     def blocks(self, blocks: Sequence[BlockId], part: int) -> tuple[BlockId, ...]:
-        """Where one of our parts of these blocks is, in that layout."""
+        """Return the IDs, in the shard layout, of the local shard ``part`` of ``blocks``."""
         return tuple(BlockId(block * self.own + part) for block in blocks)
 
     @property
     def first(self) -> int:
-        """What other engines call our first part: parts are numbered over all ranks, and one that is not cut has no number."""
+        """The engine-wide index of this rank's first shard, or 0 without ``max_tp_size``."""
         return self.rank * self.own if self.is_cut else 0
 
     def names(self, request: RequestId) -> tuple[RequestId, ...]:
-        """What the hand-offs of our parts of a request's prompt are called."""
+        """Return the request ID of each local shard's hand-off."""
         return (request,) if self.own == 1 else tuple(RequestId(f"{request}#{part}") for part in range(self.own))
 
     def sources(self, addresses: Sequence[str]) -> list[tuple[str, int]]:
-        """For each of our parts, who has it in an engine whose ranks have these ``addresses``, and its number over all ranks."""
+        """Return the source address and engine-wide index of each local shard, given the addresses of the source's ranks."""
         if not self.is_cut:
             return [(addresses[self.rank], 0)]
         theirs = self.ranks * self.own // len(addresses)
@@ -71,7 +71,7 @@ class Parts:
 
 
 def parts_of(rank: int, ranks: int, most_ranks: int) -> Parts:
-    """``most_ranks``: of all engines that hand over to each other; 0 where all have equally many. Raises ConfigError."""
+    """Return a rank's shards. ``most_ranks`` is ``max_tp_size``, or 0 if unset. Raises ConfigError if it does not fit."""
     if not most_ranks:
         return Parts(rank, ranks)
     if most_ranks < ranks or most_ranks % ranks:

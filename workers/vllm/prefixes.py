@@ -1,7 +1,7 @@
-"""What the store has of the prompts that an engine computes, as its scheduler sees it. Pure.
+"""Plans the KV store's lookups, reads and writes on the scheduler side. Pure.
 
-The store is a pool of its own, behind another daemon: its blocks outlive the engine, and others find them there. A prompt's full
-blocks are fetched from it where they are stored, and kept in it as steps fill them.
+The store is a separate sidecar pool that outlives the engine. A prompt's full blocks are read from it on a hit, and written to it
+as steps compute them.
 """
 
 from __future__ import annotations
@@ -17,8 +17,12 @@ __all__ = ["NOTHING", "Find", "Part", "Prefixes", "StoreOrders"]
 
 @dataclass(frozen=True, slots=True)
 class Find:
-    """The store is to hold what it has of a prompt, and room for the rest. token_ids: of the prompt's full blocks; names: vLLM's
-    hashes of these, where somebody wants to know what is stored (``events.py``)."""
+    """Looks up a prompt, holds its stored prefix and reserves room for the rest.
+
+    Attributes:
+        token_ids: The tokens of the prompt's full blocks.
+        names: vLLM's hashes of those blocks, if KV events are enabled.
+    """
 
     request: RequestId
     namespace: Namespace
@@ -29,7 +33,7 @@ class Find:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The engine's ``blocks`` for a prompt, from its ``first``-th one on."""
+    """The engine's ``blocks`` for a prompt, starting at block index ``first``."""
 
     request: RequestId
     first: int
@@ -38,8 +42,13 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class StoreOrders:
-    """``over``: requests that need the store no more, to be told first; ``fetches`` are to be filled from it; ``keeps`` are
-    filled by this step, and go there."""
+    """The store operations of one step.
+
+    Attributes:
+        fetches: Blocks to read from the store.
+        keeps: Blocks that the step computes, to be written to the store.
+        over: Requests to release before the other operations.
+    """
 
     finds: tuple[Find, ...] = ()
     fetches: tuple[Part, ...] = ()
@@ -52,9 +61,14 @@ NOTHING = StoreOrders()
 
 @dataclass(slots=True)
 class _Prompt:
-    """``full``: its full blocks; ``answers``: how many of them the stores of the ranks had, of those that have said so;
-    ``stored``: how many all of them have, None until all have said so; ``computed``: how many the engine had when it asked
-    last."""
+    """A prompt's progress, in blocks.
+
+    Attributes:
+        full: Number of full blocks.
+        answers: The stored prefix length of each rank that has responded.
+        stored: The prefix length that all ranks have, or None until all have responded.
+        computed: The prefix length in vLLM's own cache at the last query.
+    """
 
     full: int
     answers: list[int] = field(default_factory=list)
@@ -63,33 +77,30 @@ class _Prompt:
 
 
 class Prefixes:
-    """Requests from :meth:`is_new` to :meth:`ended`; a request that it does not know has nothing stored.
-
-    Each of the engine's ``ranks`` has a store of its own, for its part of every block.
-    """
+    """Tracks requests from :meth:`is_new` to :meth:`ended`. Each of the ``ranks`` ranks stores its own shard of every block."""
 
     def __init__(self, block_tokens: int, ranks: int = 1) -> None:
         self._block_tokens = block_tokens
         self._ranks = ranks
         self._prompts: dict[RequestId, _Prompt] = {}
-        self._finds: list[Find] = []
+        self._lookups: list[Find] = []
         self._fetches: list[Part] = []
-        self._keeps: list[Part] = []
-        self._over: list[RequestId] = []
+        self._writes: list[Part] = []
+        self._releases: list[RequestId] = []
 
     def is_new(
         self, request: RequestId, namespace: Namespace, token_ids: Sequence[int], names: Sequence[bytes] = (), weights: str = ""
     ) -> None:
-        """A request has come, with this prompt. ``names``: of its full blocks."""
+        """Queue the lookup for a new request. ``names`` are vLLM's hashes of its full blocks."""
         full = len(token_ids) // self._block_tokens
         if full:
             self._prompts[request] = _Prompt(full)
-            self._finds.append(
+            self._lookups.append(
                 Find(request, namespace, tuple(token_ids[: full * self._block_tokens]), tuple(names[:full]), weights)
             )
 
     def found(self, stored: Mapping[RequestId, Collection[int | None]]) -> None:
-        """The stores of some ranks have so many blocks of these prompts; None: one is of no use for it, or not any more."""
+        """Apply the ranks' lookup results. None from any rank ends the request's use of the store."""
         for request, answers in stored.items():
             prompt = self._prompts.get(request)
             if prompt is None:
@@ -102,12 +113,12 @@ class Prefixes:
                 prompt.stored = min(prompt.answers)
 
     def lacks(self, request: RequestId) -> bool:
-        """Whether the store is to get more of this prompt."""
+        """Return whether some of the prompt's full blocks still have to be stored."""
         prompt = self._prompts.get(request)
         return prompt is not None and prompt.stored is not None and prompt.stored < prompt.full
 
     def stored_beyond(self, request: RequestId, tokens: int) -> int | None:
-        """How many tokens the store has after the first ``tokens``, which fill whole blocks here; None: ask again."""
+        """Return the number of stored tokens after the block-aligned first ``tokens``, or None while the lookup is pending."""
         prompt = self._prompts.get(request)
         if prompt is None:
             return 0
@@ -115,32 +126,32 @@ class Prefixes:
         return None if prompt.stored is None else max(0, prompt.stored - prompt.computed) * self._block_tokens
 
     def fetch(self, request: RequestId, tokens: int, blocks: Sequence[BlockId]) -> None:
-        """Bring ``tokens`` tokens from the store, after those that were computed; ``blocks`` are for the whole prompt."""
+        """Queue a read of the ``tokens`` tokens after the locally cached prefix. ``blocks`` cover the whole prompt."""
         first = self._prompts[request].computed
         self._fetches.append(Part(request, first, tuple(blocks[first : first + tokens // self._block_tokens])))
 
     def computes(self, request: RequestId, tokens: int, blocks: Sequence[BlockId]) -> None:
-        """With this step the first ``tokens`` tokens of the request are in its ``blocks``."""
+        """Queue writes for the blocks that are full once this step has computed the first ``tokens`` tokens."""
         prompt = self._prompts.get(request)
         if prompt is None or prompt.stored is None:
             return
         filled = min(tokens // self._block_tokens, prompt.full)
         if filled > prompt.stored:
-            self._keeps.append(Part(request, prompt.stored, tuple(blocks[prompt.stored : filled])))
+            self._writes.append(Part(request, prompt.stored, tuple(blocks[prompt.stored : filled])))
             prompt.stored = filled
 
     def ended(self, request: RequestId) -> None:
-        """The request is over, or needs the store no more."""
+        """Release a request that has finished or no longer uses the store."""
         if self._prompts.pop(request, None) is None:
             return
-        unsaid = [find for find in self._finds if find.request == request]
-        if unsaid:  # the store need not hear of it
-            self._finds.remove(unsaid[0])
+        unsent = [find for find in self._lookups if find.request == request]
+        if unsent:  # The lookup was never sent.
+            self._lookups.remove(unsent[0])
         else:
-            self._over.append(request)
+            self._releases.append(request)
 
     def orders(self) -> StoreOrders:
-        """What has come up since the last call."""
-        orders = StoreOrders(tuple(self._finds), tuple(self._fetches), tuple(self._keeps), tuple(self._over))
-        self._finds, self._fetches, self._keeps, self._over = [], [], [], []
+        """Return and clear the queued operations."""
+        orders = StoreOrders(tuple(self._lookups), tuple(self._fetches), tuple(self._writes), tuple(self._releases))
+        self._lookups, self._fetches, self._writes, self._releases = [], [], [], []
         return orders

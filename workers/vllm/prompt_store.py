@@ -1,8 +1,7 @@
-"""The connector's tie to the store: a daemon of its own, whose pool keeps the blocks of prompts for all engines of the model.
+"""One rank's client for the KV store, which copies blocks between the engine's KV cache and the sidecar's store pool.
 
-The engine's KV cache lies elsewhere, so blocks are copied between the two. For as long as a request runs, the store holds what it
-had of its prompt, and room for the rest: a block is copied there at the end of the step that fills it, and can be found then.
-Without the store, or where that has no room, prompts are computed as ever.
+While a request runs, the store holds its cached prefix and room for the rest of the prompt. Each block is copied and cached at
+the end of the step that fills it. If the store is unavailable or full, requests run without it.
 """
 
 from __future__ import annotations
@@ -37,17 +36,17 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 Pages = npt.NDArray[np.uint8]
-"""[layers, blocks, bytes of a layer's part of a block], where they lie."""
+"""A view of a pool with the shape [layers, blocks, bytes per layer and block]."""
 
-# The store may bring blocks from its disk or its neighbours first, and gives that up after 4 s.
+# Longer than the 4 s that the store may spend restoring blocks from disk or peers.
 _CALL_SECONDS = 6.0
-# As long as an idle step waits for prompts (carrier.py). The store answers from memory in a millisecond or two.
+# How long an idle step waits for pending calls, which normally take 1 to 2 ms.
 _SETTLE_SECONDS = 0.005
 _FOLLOW_AGAIN_SECONDS = 1.0
 
 
 def pages_of(memory: npt.NDArray[np.uint8], layout: Layout) -> Pages:
-    """The pages of a pool that lies at the start of ``memory``."""
+    """Return a view of the pool at the start of ``memory``."""
     sizes = {Axis.LAYER: layout.layers, Axis.BLOCK: layout.blocks}
     outer = [axis for axis in layout.order if axis in sizes]
     pages = memory[: layout.pool_bytes].reshape(*(sizes[axis] for axis in outer), -1)
@@ -56,7 +55,7 @@ def pages_of(memory: npt.NDArray[np.uint8], layout: Layout) -> Pages:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """Requests whose blocks have come from the store; or, where they are in ``lost``, have not."""
+    """The ``requests`` whose store reads have finished. ``lost`` is the subset that failed."""
 
     requests: frozenset[RequestId] = frozenset()
     lost: frozenset[RequestId] = frozenset()
@@ -67,8 +66,7 @@ NOTHING_FETCHED = Fetched()
 
 @dataclass(slots=True)
 class _Held:
-    """A prompt's blocks in the store, by its keys. The first ``written`` have their content, the first ``stored`` can be found.
-    ``named``: as events have them."""
+    """A prompt's store blocks. The first ``written`` are filled, the first ``stored`` are sealed; ``named`` has their events."""
 
     keys: list[BlockKey]
     blocks: tuple[BlockId, ...]
@@ -78,10 +76,14 @@ class _Held:
 
 
 class PromptStore:
-    """The engine's thread calls the plain methods; only :meth:`keep` takes as long as copying does.
+    """The store client. The engine thread calls its public methods; within a step only :meth:`keep` blocks for a copy.
 
-    ``worker``: what the store is told of who uses it; ``loop``: runs its calls; ``copying`` is held while a page is copied, and
-    is to be held by whoever moves the KV cache. ``follows``: somebody wants to know what is stored.
+    Args:
+        worker: The description to attach with.
+        loop: The event loop for RPCs.
+        copying: Held during each block copy. Hold it to move the KV cache.
+        follows: Whether to track the store's contents for KV events.
+        locate: Finds the store pool in a sidecar with several pools; see ``keep_attached``.
     """
 
     def __init__(
@@ -97,30 +99,30 @@ class PromptStore:
         self._worker = worker
         self._loop = loop
         self._copying = copying
-        self._lock = threading.Lock()  # guards what engine and loop tell each other
-        self._tie: Attachment | None = None
-        self._pages: Pages | None = None  # of the store
+        self._lock = threading.Lock()  # Guards the results that the loop passes to the engine thread.
+        self._session: Attachment | None = None
+        self._pages: Pages | None = None  # the store's pool
         self._engine: Pages | None = None
         self._held: dict[RequestId, _Held] = {}
         self._found: dict[RequestId, int | None] = {}
         self._fetched: set[RequestId] = set()
         self._lost: set[RequestId] = set()
         self._follows = follows
-        self._known = Known()
-        self._is_followed = False  # the store says what it evicts
+        self._tracker = Known()
+        self._is_followed = False  # whether the store reports evictions
         self._following: asyncio.Task[None] | None = None
-        self._calls: dict[RequestId, asyncio.Task[None]] = {}  # the last of each request: they come one after the other
+        self._calls: dict[RequestId, asyncio.Task[None]] = {}  # the tail of each request's chain of calls
         self._attached = asyncio.Event()
         self._attaching: asyncio.Task[None]
         loop.call_soon_threadsafe(self._attach)
 
     @property
     def is_there(self) -> bool:
-        """Whether the store serves this engine at present."""
-        return self._tie is not None
+        """Whether the store is attached."""
+        return self._session is not None
 
     def close(self) -> None:
-        """Leave the store, which lets go of what it held for this engine."""
+        """Detach from the store, which releases this engine's holds."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._cancel)
 
@@ -135,61 +137,58 @@ class PromptStore:
             self._fetched |= fetches
             self._lost |= fetches
         for request in (*fetches, *(find.request for find in orders.finds), *(part.request for part in orders.keeps)):
-            self._is_lost(request)
+            self._mark_lost(request)
 
     def use(self, memory: npt.NDArray[np.uint8]) -> None:
-        """The engine's KV cache lies there from now on. Called with ``copying`` held."""
+        """Set the memory of the engine's KV cache. The caller must hold ``copying``."""
         self._engine = pages_of(memory, self._worker.layout)
 
     def find(self, wanted: Iterable[Find]) -> None:
-        """Ask for these prompts; :meth:`take_found` will tell."""
+        """Start lookups. :meth:`take_found` returns the results."""
         for find in wanted:
             self._call(find.request, self._find(find))
 
     def fetch(self, parts: Iterable[Part]) -> None:
-        """Fill the engine's blocks with what is stored; :meth:`take_fetched` will tell."""
+        """Start copying stored blocks into the engine's cache. :meth:`take_fetched` returns the results."""
         for part in parts:
             self._call(part.request, self._fetch(part))
 
     def keep(self, parts: Iterable[Part]) -> None:
-        """Store these blocks, which the engine has filled. They may change when this returns."""
+        """Copy computed blocks into the store. The engine may reuse them when this returns."""
         for part in parts:
             blocks = self._copy(part, to_engine=False)
             if blocks is None:
-                self._is_lost(part.request)
+                self._mark_lost(part.request)
             elif blocks:
                 self._call(part.request, self._seal(part, blocks))
 
     def let_go(self, requests: Iterable[RequestId]) -> None:
-        """These requests are over."""
+        """Release the store blocks of finished requests."""
         for request in requests:
             self._call(request, self._release(request))
 
     def take_found(self) -> dict[RequestId, int | None]:
-        """How many blocks of a prompt are stored, for each that was asked for and answered since the last call.
-
-        None where the store does not hold it: there was no room, or it is gone.
-        """
+        """Return and clear the lookup results: the number of stored blocks, or None if the store cannot serve the request."""
         with self._lock:
             found, self._found = self._found, {}
         return found
 
     def take_fetched(self) -> Fetched:
-        """What :meth:`fetch` has done since the last call."""
+        """Return and clear the finished reads."""
         with self._lock:
             fetched = Fetched(frozenset(self._fetched), frozenset(self._lost))
             self._fetched, self._lost = set(), set()
         return fetched
 
     def take_changes(self) -> tuple[Change, ...]:
-        """What has come to the store and gone from it since the last call, of the blocks that :meth:`find` has named."""
+        """Return and clear the changes for KV events."""
         with self._lock:
-            return self._known.take()
+            return self._tracker.take()
 
     def settle(self) -> None:
-        """Return when the store has answered all calls, soon at the latest, where somebody wants to know what is stored.
+        """Wait briefly for pending calls if KV events are enabled.
 
-        A step that computes nothing may be the last for long, and what came after it would be told with the next.
+        Events are published only with a step, and an idle step may be the last for a long time.
         """
         if self._follows:
             asyncio.run_coroutine_threadsafe(self._settled(), self._loop).result()
@@ -213,12 +212,12 @@ class PromptStore:
         if self._calls:
             await asyncio.wait(self._calls.values(), timeout=_CALL_SECONDS)
         with self._lock:
-            self._known.lost()
+            self._tracker.lost()
         if fingerprint == self._worker.fingerprint:
             return
         seconds = _CALL_SECONDS if self.is_there else 0
         self._cancel()
-        await self._leave()  # does not yield, so copying stops before the store sees the attachment end
+        await self._unmap()  # does not yield, so copying stops before the store sees the attachment end
         await asyncio.wait([self._attaching])
         self._worker = replace(self._worker, fingerprint=fingerprint)
         self._attach()
@@ -233,128 +232,128 @@ class PromptStore:
 
     async def _on_attached(self, attachment: Attachment) -> None:
         with self._copying:
-            self._tie, self._pages = attachment, pages_of(attachment.arena.array, attachment.attached.layout)
+            self._session, self._pages = attachment, pages_of(attachment.arena.array, attachment.attached.layout)
         self._attached.set()
         self._is_followed = self._follows
         if self._follows:
             self._following = asyncio.create_task(self._follow(attachment))
 
-    async def _follow(self, tie: Attachment) -> None:
-        """Hear what the store evicts, for as long as it is there."""
+    async def _follow(self, session: Attachment) -> None:
+        """Follow the store's evictions until the session ends."""
         try:
             while True:
-                async with aclosing(rpc.stream(tie.channel, api.AWAIT_EVICTIONS, Empty(), None, tie.daemon)) as evictions:
+                async with aclosing(rpc.stream(session.channel, api.AWAIT_EVICTIONS, Empty(), None, session.daemon)) as evictions:
                     async for keys in evictions:
-                        self._hear(keys)
+                        self._apply_evictions(keys)
                 await asyncio.sleep(_FOLLOW_AGAIN_SECONDS)
         except PeerUnavailableError:
-            pass  # the attachment ends too, and tells of it
+            pass  # The Attach stream reports the loss.
         except KvferryError as error:
             log.warning("KV events omit the store, because its daemon does not report evictions: %s", error)
             self._is_followed = False
             with self._lock:
-                self._known.lost()
+                self._tracker.lost()
 
-    def _hear(self, evicted: Sequence[BlockKey]) -> None:
-        """The first time nothing is named, and all may be gone that no request holds."""
+    def _apply_evictions(self, evicted: Sequence[BlockKey]) -> None:
+        """Apply a batch of evictions. The empty first batch means that any block that is not held may be gone."""
         held = {key for prompt in self._held.values() for key in prompt.keys[: prompt.stored]}
         with self._lock:
-            self._known.evicted(evicted or self._known.keys, held)
+            self._tracker.evicted(evicted or self._tracker.keys, held)
 
     async def _on_lost(self, _: PeerUnavailableError) -> None:
-        await self._leave()
+        await self._unmap()
 
     async def _find(self, find: Find) -> None:
-        worker, tie, stored = self._worker, self._tie, None
+        worker, session, stored = self._worker, self._session, None
         try:
-            if tie is None:
+            if session is None:
                 return
             extra_keys = [find.weights.encode()] if find.weights else []
             keys = block_keys(find.namespace, worker.fingerprint, worker.layout.block_tokens, find.token_ids, extra_keys)
-            got = await self._ask(tie, api.ACQUIRE, Acquire(prefill_owner(find.request), tuple(keys), len(keys), find.namespace))
+            got = await self._request(session, api.ACQUIRE, Acquire(prefill_owner(find.request), tuple(keys), len(keys), find.namespace))
             with self._copying:
-                if got is not None and self._tie is tie:
+                if got is not None and self._session is session:
                     stored = got.cached_blocks
                     held = self._held[find.request] = _Held(keys, got.blocks, stored, blocks_of(find))
-                    self._has(held, stored)
-        finally:  # the request waits for this
+                    self._mark_stored(held, stored)
+        finally:  # The request cannot be scheduled without a result.
             with self._lock:
                 self._found[find.request] = stored
 
     async def _fetch(self, part: Part) -> None:
-        come: tuple[BlockId, ...] | None = None
+        copied: tuple[BlockId, ...] | None = None
         try:
-            come = await asyncio.to_thread(self._copy, part, to_engine=True)
-        finally:  # the request waits for this
-            if come is None:
-                self._is_lost(part.request)
+            copied = await asyncio.to_thread(self._copy, part, to_engine=True)
+        finally:  # The request cannot be scheduled without a result.
+            if copied is None:
+                self._mark_lost(part.request)
             with self._lock:
                 self._fetched.add(part.request)
-                if come is None:
+                if copied is None:
                     self._lost.add(part.request)
 
-    def _is_lost(self, request: RequestId) -> None:
-        """The store does not hold it any more: without this the engine would ask for it again."""
+    def _mark_lost(self, request: RequestId) -> None:
+        """Tell the scheduler to stop using the store for a request, so that it does not retry the read."""
         with self._lock:
             self._found[request] = None
 
     async def _seal(self, part: Part, blocks: tuple[BlockId, ...]) -> None:
-        tie, held = self._tie, self._held.get(part.request)
-        if tie is None or held is None:
+        session, held = self._session, self._held.get(part.request)
+        if session is None or held is None:
             return
         end = part.first + len(part.blocks)
         keys = held.keys[end - len(blocks) : end]
-        answer = await self._ask(tie, api.SEAL, Seal(prefill_owner(part.request), blocks, tuple(keys)))
-        if answer is not None and self._tie is tie and end - len(blocks) <= held.stored:
-            self._has(held, end)
+        response = await self._request(session, api.SEAL, Seal(prefill_owner(part.request), blocks, tuple(keys)))
+        if response is not None and self._session is session and end - len(blocks) <= held.stored:
+            self._mark_stored(held, end)
 
-    def _has(self, held: _Held, blocks: int) -> None:
-        """So many of a prompt's blocks can be found now."""
+    def _mark_stored(self, held: _Held, blocks: int) -> None:
+        """Record that the first ``blocks`` blocks of a prompt are cached."""
         if self._is_followed:
             with self._lock:
-                self._known.stored(held.keys[held.stored : blocks], held.named[held.stored : blocks])
+                self._tracker.stored(held.keys[held.stored : blocks], held.named[held.stored : blocks])
         held.stored = blocks
 
     async def _release(self, request: RequestId) -> None:
         with self._copying:
             self._held.pop(request, None)
-        if self._tie is not None:
-            await self._ask(self._tie, api.RELEASE, prefill_owner(request))
+        if self._session is not None:
+            await self._request(self._session, api.RELEASE, prefill_owner(request))
 
-    async def _ask(self, tie: Attachment, method: rpc.Rpc[Any, R], request: object) -> R | None:
-        """None where the store refuses, or is gone. One that does not answer is left, as nobody knows what it will still do."""
+    async def _request(self, session: Attachment, method: rpc.Rpc[Any, R], request: object) -> R | None:
+        """Call the store and return None on failure. A timeout ends the session, because the store's state is then unknown."""
         try:
-            return await rpc.call(tie.channel, method, request, _CALL_SECONDS, tie.daemon)
+            return await rpc.call(session.channel, method, request, _CALL_SECONDS, session.daemon)
         except DeadlineExceededError:
-            await self._leave()  # before it hears of it and gives the blocks to others
-            await tie.channel.close()
+            await self._unmap()  # Stop copying before the store sees the disconnect and reuses the blocks.
+            await session.channel.close()
         except KvferryError as error:
             log.debug("the KV store refused a request: %s", logs.shown(method=method.method, why=error))
         return None
 
-    async def _leave(self) -> None:
-        """Once this returns, nothing is copied to or from the store's memory."""
+    async def _unmap(self) -> None:
+        """Unmap the store. No copy accesses its memory after this returns."""
         with self._copying:
-            tie, self._tie, self._pages = self._tie, None, None
+            session, self._session, self._pages = self._session, None, None
             self._held.clear()
         with self._lock:
-            self._known.lost()
-        if tie is not None:
-            tie.arena.close()
+            self._tracker.lost()
+        if session is not None:
+            session.arena.close()
 
     def _copy(self, part: Part, *, to_engine: bool) -> tuple[BlockId, ...] | None:
-        """Copy the blocks one by one, one way or the other: the store's that were; None where it does not hold all any more.
+        """Copy blocks one at a time, and return the store blocks copied, or None if they are no longer held.
 
-        What it has already is not copied there again: the store of another rank had less.
+        Writes skip blocks that this rank already stores, which happens when another rank had a shorter prefix.
         """
         copied: list[BlockId] = []
-        for place, ours in enumerate(part.blocks, part.first):
+        for index, ours in enumerate(part.blocks, part.first):
             with self._copying:
                 held = self._held.get(part.request)
                 if held is None or self._pages is None or self._engine is None:
                     return None
-                theirs, is_stored = held.blocks[place], place < held.written
-                if place > held.written or (to_engine and not is_stored):
+                theirs, is_stored = held.blocks[index], index < held.written
+                if index > held.written or (to_engine and not is_stored):
                     return None
                 if to_engine:
                     self._engine[:, ours] = self._pages[:, theirs]
@@ -367,21 +366,21 @@ class PromptStore:
         return tuple(copied)
 
     def _call(self, request: RequestId, call: Coroutine[Any, Any, None]) -> None:
-        """From any thread: after the request's other calls."""
+        """Schedule ``call`` after the request's earlier calls. Thread-safe."""
 
-        async def in_turn(before: asyncio.Task[None] | None) -> None:
+        async def run_after(before: asyncio.Task[None] | None) -> None:
             if before is not None:
                 await before
             try:
                 await call
-            except Exception:  # the task's edge: the request's next calls are to come all the same
+            except Exception:  # The request's later calls must still run.
                 log.exception("KV store call failed: %s", logs.shown(request=request))
 
         def begin() -> None:
-            task = self._calls[request] = asyncio.ensure_future(in_turn(self._calls.get(request)))
-            task.add_done_callback(over)
+            task = self._calls[request] = asyncio.ensure_future(run_after(self._calls.get(request)))
+            task.add_done_callback(on_done)
 
-        def over(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             if self._calls.get(request) is task:
                 del self._calls[request]
 

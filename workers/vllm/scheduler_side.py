@@ -1,4 +1,4 @@
-"""The half of the connector that lives in vLLM's scheduler: which prompts come from elsewhere, and which are for others."""
+"""The connector's scheduler side, which decides what KV each request receives, offers and stores."""
 
 from __future__ import annotations
 
@@ -37,23 +37,26 @@ __all__ = ["SchedulerSide"]
 
 log = logging.getLogger(__name__)
 
-_GOOD_ENDS = (RequestStatus.FINISHED_STOPPED, RequestStatus.FINISHED_LENGTH_CAPPED)
+_SUCCESS_STATUSES = (RequestStatus.FINISHED_STOPPED, RequestStatus.FINISHED_LENGTH_CAPPED)
 
 
-class _Coming(NamedTuple):
-    """So many ``tokens`` of a prompt are to be here; in_step: while the rest is computed."""
+class _PlannedLoad(NamedTuple):
+    """A planned load of a prompt's first ``tokens`` tokens. With ``in_step``, the suffix is computed while they arrive."""
 
     tokens: int
     in_step: bool
 
 
 class SchedulerSide:
-    """``engine``: the id of this engine, which computes at most ``step_tokens`` tokens at once; ``parts``: those of its first
-    rank; ``addresses``: of its ranks, known once the worker sides serve other engines.
+    """The connector's state in vLLM's scheduler.
 
-    ``prefixes``: what a store has of the prompts that are computed here; it knows of none without one. ``told``: which of their
-    blocks somebody knows to be there, where ``has_events``. ``shares``: how much other engines compute of prompts; none, unless
-    a step ``can_wait`` for layers.
+    Args:
+        engine: This engine's ID.
+        parts: The head shards of rank 0.
+        step_tokens: Maximum number of tokens per step.
+        has_store: Whether a separate store daemon is configured. A sidecar's own store is reported by the ranks.
+        has_events: Whether KV events are enabled.
+        can_wait: Whether a step can wait for individual layers, as split prefill requires.
     """
 
     def __init__(
@@ -79,37 +82,36 @@ class SchedulerSide:
         self._has_events = has_events
         self.shares = Shares()
         self._step_tokens = step_tokens
-        # What a store is to keep has to be computed beside it.
         self._may_share = can_wait and not has_store and parts.ranks == parts.own == 1 and groups.windows == (None,)
-        self._cut: set[RequestId] = set()  # requests whose prompts other engines go on with
-        self._coming: dict[RequestId, _Coming] = {}
-        self._present: dict[RequestId, Request] = {}  # all requests
-        self._late: set[RequestId] = set()  # those whose prompt has not come, which go behind all others once
-        self._unsure: tuple[BlockId, ...] = ()  # of the last request whose beginning was to come within a step
+        self._cut: set[RequestId] = set()  # requests whose suffix the decode instance computes
+        self._planned: dict[RequestId, _PlannedLoad] = {}
+        self._present: dict[RequestId, Request] = {}  # all unfinished requests
+        self._failed_loads: set[RequestId] = set()  # requests whose load failed, to be skipped once
+        self._unverified: tuple[BlockId, ...] = ()  # blocks that depend on the last split prefill's prefix
         self._has_store = has_store
-        self._requests: dict[RequestId, Request] = {}  # that are computed here, and stored
+        self._requests: dict[RequestId, Request] = {}  # requests that use the store
         self._groups = groups
         self._engine = engine
-        self._parts = parts
-        self._names: dict[RequestId, tuple[RequestId, Request]] = {}  # requests for others, and what these call them
-        self._known: dict[RequestId, tuple[tuple[BlockId, ...], ...]] = {}  # prompts that the worker side hands over
+        self._shards = parts
+        self._names: dict[RequestId, tuple[RequestId, Request]] = {}  # prefill requests with their transfer IDs
+        self._offered: dict[RequestId, tuple[tuple[BlockId, ...], ...]] = {}  # the blocks on offer
         self._pool: BlockPool
-        self._held: dict[RequestId, list[KVCacheBlock]] = {}  # by us, while a peer may read them
+        self._held: dict[RequestId, list[KVCacheBlock]] = {}  # extra references while a peer may read
         self._loads: list[Load] = []
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
 
     def use(self, pool: BlockPool) -> None:
-        """The engine's blocks."""
+        """Bind vLLM's block pool."""
         self._pool = pool
         intercept(pool, "reset_prefix_cache", self._reset_prefix_cache)
 
     def is_new(self, request: Request) -> None:
-        """A request has come."""
+        """Register a new request."""
         own = RequestId(request.request_id)
         self._present[own] = request
         name = name_for_others(request.kv_transfer_params, own)
-        # One that goes on here may be preempted, and its blocks then hold other KV while a peer reads them.
+        # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
         if name is not None and request.max_tokens == 1:
             self._names[own] = name, request
         if self.weights.is_checking:
@@ -133,35 +135,35 @@ class SchedulerSide:
         return count
 
     def tokens_elsewhere(self, request: Request, computed: int) -> tuple[int | None, bool]:
-        """How many tokens after the first ``computed`` another engine or the store has; None: that is not known yet. And whether
-        the request is to wait until they are here."""
+        """Return the number of external tokens after ``computed`` (None if not known yet), and whether they load asynchronously.
+        """
         own, source = RequestId(request.request_id), self._source(request)
         if self.weights.is_checking:
             return None, False
-        if own in self._late:
-            self._late.remove(own)
+        if own in self._failed_loads:
+            self._failed_loads.remove(own)
             return None, False
         if source is None:
-            self._leave_end(own, request, computed)
+            self._split_prompt(own, request, computed)
             stored = self.prefixes.stored_beyond(own, computed)
             return stored, bool(stored)
         if self._weight_salt(own) is None:
             return 0, False
-        there = self.shares.tokens(own, source)
-        if there is None:
+        split_point = self.shares.tokens(own, source)
+        if split_point is None:
             return None, False
         whole = self._groups.tokens(request.num_prompt_tokens)
-        end = min(there or whole, whole)
+        end = min(split_point or whole, whole)
         tokens = max(0, end - computed)
-        # Other requests would wait with the step. Two engines that compute prompts for each other would do so for ever.
+        # Waiting inside a step blocks all other requests, and could deadlock two engines that prefill for each other.
         is_alone = self._present.keys() == {own} and self._may_share
-        # What comes into a block is a whole one, and would undo what the step writes there.
+        # Transfers write whole blocks, so an unaligned prefix would overwrite the step's output.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
-        self._coming[own] = _Coming(end, in_step)
+        self._planned[own] = _PlannedLoad(end, in_step)
         return tokens, bool(tokens) and not in_step
 
     def placed(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
-        """The request has ``blocks``, and ``tokens`` of its prompt are to be brought there."""
+        """Plan the load of ``tokens`` external tokens into the request's newly allocated ``blocks``."""
         source = self._source(request)
         if source is None:
             if tokens:
@@ -169,34 +171,33 @@ class SchedulerSide:
                 self.prefixes.fetch(RequestId(request.request_id), tokens, held)
             return
         own = RequestId(request.request_id)
-        request.kv_transfer_params["do_remote_prefill"] = False  # once: after a preemption it is computed here
+        request.kv_transfer_params["do_remote_prefill"] = False  # After a preemption the prompt is recomputed locally.
         self.shares.ended(own)
         if not tokens:
             self._declined.append(source)
             return
-        end, in_step = self._coming.pop(own)
+        end, in_step = self._planned.pop(own)
         size = self._groups.block_tokens
-        last = -(-tokens // size)  # what is there fills whole blocks
+        last = -(-tokens // size)  # The cached prefix is block-aligned.
         is_whole = end == self._groups.tokens(request.num_prompt_tokens)
         crossing = request.num_prompt_tokens if is_whole else end
         load = lacking(self._groups.blocks(blocks.get_block_ids(), crossing), last)
         digest = self._digest(request, crossing)
         self._loads.append(Load(own, source, load.blocks, load.there * size, digest, in_step, _adapter(request)))
         if in_step:
-            self._unsure = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
+            self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
 
     def late(self, requests: Iterable[str]) -> None:
-        """Their prompts have not come, and are computed here.
+        """Make requests whose loads failed yield their place in the queue once.
 
-        vLLM lets them go first, since they had blocks. To compute a prompt may take more than to receive it, where layers see the
-        latest tokens alone: while others that wait have the rest, none of them would ever go on.
+        vLLM schedules them first. With sliding windows, recomputing can need more blocks than receiving, so they could deadlock
+        with waiting requests that hold the rest.
         """
-        self._late.update(own for own in map(RequestId, requests) if own in self._present)  # some have been given up meanwhile
+        self._failed_loads.update(own for own in map(RequestId, requests) if own in self._present)  # Some may have been aborted.
 
     def forget_end(self) -> None:
-        """The beginning of a prompt has not come to the step that computed its end. vLLM has both in its cache already, where the
-        next request would find them if this one left before it has computed them again."""
-        self._pool.evict_blocks(set(self._unsure))
+        """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache."""
+        self._pool.evict_blocks(set(self._unverified))
 
     def forget_store(self) -> None:
         """Stop using the store for the rest of this engine's life."""
@@ -205,16 +206,16 @@ class SchedulerSide:
         self._release_store()
 
     def orders(self, step: SchedulerOutput) -> Orders:
-        """What the worker side is to do with this step."""
+        """Return the ranks' work for this step."""
         prompts = []
         for own, (name, request) in self._names.items():
             first, prompt = request.num_computed_tokens, request.num_prompt_tokens
-            # Again where it was preempted: the blocks are others then.
+            # After a preemption this offers the prompt again, with its new blocks.
             if first < prompt <= first + step.num_scheduled_tokens.get(own, 0):
                 blocks = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(own))
                 shared = prompt if own in self._cut else 0
                 prompts.append(Prompt(own, name, blocks, self._digest(request, prompt), shared, _adapter(request)))
-                self._known[own] = blocks
+                self._offered[own] = blocks
         for own, request in self._requests.items():
             if own in step.num_scheduled_tokens and self.prefixes.lacks(own):
                 [held] = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(own))
@@ -226,33 +227,33 @@ class SchedulerSide:
         return orders
 
     def finished(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
-        """Whether the worker side will say when the blocks are free, and what the answer tells of them."""
+        """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
         source = self._source(request)
-        if source is not None:  # its client left before it had blocks
+        if source is not None:  # The request was aborted before allocation.
             self._declined.append(source)
         own = RequestId(request.request_id)
         self._present.pop(own, None)
         self._deferred.pop(own, None)
         self._stale.discard(own)
         self.shares.ended(own)
-        self._coming.pop(own, None)
-        self._late.discard(own)
+        self._planned.pop(own, None)
+        self._failed_loads.discard(own)
         is_cut = own in self._cut
         self._cut.discard(own)
         if self._requests.pop(own, None) is not None:
             self.prefixes.ended(own)
         name, _ = self._names.pop(own, (own, None))
-        if own not in self._known:
+        if own not in self._offered:
             return False, None
-        self._hold(own, self._known.pop(own), blocks)
-        if request.status not in _GOOD_ENDS:
+        self._hold(own, self._offered.pop(own), blocks)
+        if request.status not in _SUCCESS_STATUSES:
             self._unwanted.append(own)
             return True, None
         tokens = request.num_prompt_tokens if is_cut else 0
         return True, told_by(Source(self._engine, self.addresses, name, tokens=tokens, may_share=self._may_share), blocks[0])
 
     def sent(self, requests: Iterable[str]) -> None:
-        """No peer reads their prompts any more."""
+        """Drop the extra block references of requests whose hand-offs have ended."""
         for own in map(RequestId, requests):
             if own in self._held:
                 self._pool.free_blocks(self._held.pop(own))
@@ -299,34 +300,34 @@ class SchedulerSide:
         self._requests.clear()
 
     def _hold(self, own: RequestId, crossing: tuple[tuple[BlockId, ...], ...], blocks: tuple[list[int], ...]) -> None:
-        """vLLM has just given up what the next token would not attend to. With a window, that may be a block that crosses."""
+        """Take references on offered blocks that vLLM has just freed because they left the sliding window."""
         if not any(self._groups.windows):
             return
         left = set(chain.from_iterable(blocks))
-        given_up = [self._pool.blocks[block] for block in chain.from_iterable(crossing) if block not in left]
-        if given_up:
-            self._pool.touch(given_up)
-            self._held[own] = given_up
+        freed = [self._pool.blocks[block] for block in chain.from_iterable(crossing) if block not in left]
+        if freed:
+            self._pool.touch(freed)
+            self._held[own] = freed
 
     def _source(self, request: Request) -> Source | None:
-        """Who has the prompt that this request brings along; None where that is nobody, or its parts are others than ours."""
+        """Return the source of a request's KV, or None if it has none or the source is unusable."""
         try:
             source = source_of(request.kv_transfer_params)
         except InvalidRequestError as error:
             log.warning("recomputing the prompt of request %s: %s", request.request_id, error)
             request.kv_transfer_params["do_remote_prefill"] = False
             return None
-        if source is None or self._parts.fit(len(source.addresses)):
+        if source is None or self._shards.fit(len(source.addresses)):
             return source
-        why = f"the prefill instance has {len(source.addresses)} ranks and this engine has {self._parts.ranks}"
+        why = f"the prefill instance has {len(source.addresses)} ranks and this engine has {self._shards.ranks}"
         hint = "Use the same --tensor-parallel-size or set max_tp_size on both, and forward kv_transfer_params unchanged."
         log.warning("recomputing the prompt of request %s: %s. %s", request.request_id, why, hint)
         request.kv_transfer_params["do_remote_prefill"] = False
         self._declined.append(source)
         return None
 
-    def _leave_end(self, own: RequestId, request: Request, computed: int) -> None:
-        """Compute no more of a prompt than is to be computed here, where another engine may go on with it."""
+    def _split_prompt(self, own: RequestId, request: Request, computed: int) -> None:
+        """Truncate a prefill request at its split point, if split prefill applies."""
         params = request.kv_transfer_params
         if own not in self._names or not params.pop("may_share", False) or not self._may_share or not _has_plain_prompt(request):
             return
@@ -356,7 +357,7 @@ def _adapter(request: Request) -> Adapter | None:
 
 
 def _cut(request: Request, tokens: int) -> None:
-    """Let its prompt end there, for the scheduler and for the step that computes it. vLLM has no name for that."""
+    """Truncate a request's prompt to ``tokens`` tokens. vLLM has no API for this."""
     del request._all_token_ids[tokens:]
     request.prompt_token_ids = request.prompt_token_ids[:tokens]
     request.num_prompt_tokens = tokens
@@ -365,7 +366,7 @@ def _cut(request: Request, tokens: int) -> None:
 
 
 def _has_plain_prompt(request: Request) -> bool:
-    """Whether its tokens are all that the KV of its prompt depends on."""
+    """Return whether the prompt's KV depends only on its token IDs."""
     return (
         request.prompt_token_ids is not None
         and request.prompt_embeds is None

@@ -1,7 +1,7 @@
-"""Prompts that two engines compute together. Pure.
+"""The scheduler side of split prefill, in which two instances compute one prompt. Pure.
 
-The prefill engine computes the beginning. When it comes to the last step of that, the decode engine begins with the end. Of that
-a layer needs the same layer of the beginning, and none after it: that one arrives while the layers before it are computed.
+The decode instance starts on the suffix when the prefill instance starts its last step on the prefix. Each suffix layer needs
+only the same layer of the prefix, which arrives while the earlier layers are computed.
 """
 
 from __future__ import annotations
@@ -15,60 +15,63 @@ from kvferry.workers.vllm.params import Source
 
 __all__ = ["Asked", "Shares", "beginning_of"]
 
-# The prefill engine computes so much of what both could. Then neither takes longer than this part of what one alone would take,
-# whether all tokens cost the same or each as much as there are before it: x = 1 - x².
-_FIRST = (5**0.5 - 1) / 2
+# The prefill instance's fraction x of the overlapped tokens. With x = 1 - x², neither side takes more than x of the unsplit time,
+# whether the cost per token is constant or grows with its position.
+_PREFILL_FRACTION = (5**0.5 - 1) / 2
 
 
 def beginning_of(tokens: int, known: int, step: int, block: int) -> int:
-    """How many of a prompt's ``tokens`` the prefill engine computes, where it has the first ``known`` of them; all of them where
-    the prompt is not to be shared.
+    """Return how many of a prompt's ``tokens`` the prefill instance computes; all of them if splitting does not pay.
 
-    An engine computes at most ``step`` tokens at once. The other one begins with the last of its steps: before that it would have
-    to wait for whole steps. Less than half a step is not worth it.
+    Only the last prefill step overlaps with the suffix, and less than half a step is never split.
+
+    Args:
+        known: Number of leading tokens that are cached.
+        step: Maximum number of tokens per step.
+        block: Tokens per block.
     """
     if tokens - known < step / 2:
         return tokens
-    alone = known + max(0, ceil((tokens - known) / step) - 2) * step
-    end = ceil((alone + min(step, _FIRST * (tokens - alone))) / block) * block
-    end = end if end <= alone + step else end - block
+    overlap_start = known + max(0, ceil((tokens - known) / step) - 2) * step
+    end = ceil((overlap_start + min(step, _PREFILL_FRACTION * (tokens - overlap_start))) / block) * block
+    end = end if end <= overlap_start + step else end - block
     return end if known < end < tokens else tokens
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """How much of this request's prompt ``source`` computes is to be found out."""
+    """A query to ``source`` for the split point of a request."""
 
     request: RequestId
     source: Source
 
 
 class Shares:
-    """How much of their prompts other engines compute, for requests of this one until :meth:`ended`."""
+    """The split points of a decode instance's requests."""
 
     def __init__(self) -> None:
         self._tokens: dict[RequestId, int | None] = {}
-        self._asked: list[Asked] = []
+        self._queries: list[Asked] = []
 
     def tokens(self, request: RequestId, source: Source) -> int | None:
-        """How many tokens ``source`` computes, 0: all; None: it has not said so yet."""
+        """Return the split point, 0 if the prompt is not split, or None while the query is pending."""
         if not source.may_share:
             return source.tokens
         if request not in self._tokens:
             self._tokens[request] = None
-            self._asked.append(Asked(request, source))
+            self._queries.append(Asked(request, source))
         return self._tokens[request]
 
     def told(self, tokens: Mapping[RequestId, int]) -> None:
-        """What other engines have said; of a request that has ended it is no news."""
+        """Record query results, ignoring requests that have ended."""
         self._tokens.update((request, count) for request, count in tokens.items() if request in self._tokens)
 
     def ended(self, request: RequestId) -> None:
-        """It is not to be asked for any more."""
+        """Remove a request and its unsent query."""
         self._tokens.pop(request, None)
-        self._asked = [asked for asked in self._asked if asked.request != request]
+        self._queries = [asked for asked in self._queries if asked.request != request]
 
     def take_asked(self) -> tuple[Asked, ...]:
-        """What has come up since the last call."""
-        asked, self._asked = self._asked, []
+        """Return and clear the queries to send."""
+        asked, self._queries = self._queries, []
         return tuple(asked)

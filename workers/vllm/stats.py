@@ -1,4 +1,4 @@
-"""What vLLM's own log and metrics tell of prompts that came from elsewhere."""
+"""The connector's counters in vLLM's log and Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
 
 
 class Stats(KVConnectorStats):
-    """``data``: counts by name, of all that has ended since they were taken last."""
+    """Counter increments since the last collection, by name, in ``data``."""
 
     def reset(self) -> None:
         self.data: dict[str, Any] = {}
@@ -24,7 +24,7 @@ class Stats(KVConnectorStats):
         return Stats(dict(Counter(self.data) + Counter(other.data)))
 
     def reduce(self) -> dict[str, int | float]:
-        """For the log."""
+        """Return the summary for vLLM's periodic log line."""
         moved, seconds = self.data.get("received_bytes", 0), self.data.get("transfer_seconds", 0)
         return {
             "prompts received": self.data.get("received_prompts", 0),
@@ -40,7 +40,7 @@ class Stats(KVConnectorStats):
 
 
 def lost(prompts: int) -> Stats:
-    """Of prompts that were to come, and of which some part did not."""
+    """Count requests whose KV could not be loaded completely."""
     return Stats({"lost_prompts": prompts})
 
 
@@ -50,9 +50,9 @@ def unidentified(num_prompts: int) -> Stats:
 
 
 def stats_of(came: int, reports: Collection[HandoffReport], fetched: int, rank: int) -> Stats:
-    """Of so many prompts that came to this rank, by the hand-offs of ``reports``, and of those from the store.
+    """Count one rank's ``came`` hand-offs and ``fetched`` store reads.
 
-    Bytes and seconds are those of all ranks; prompts are counted once, by the first.
+    Every rank adds its bytes and seconds, but only rank 0 counts requests.
     """
     counts = {
         "received_prompts": 0 if rank else came,
@@ -74,7 +74,7 @@ _COUNTERS = {
 
 
 class Metrics(KVConnectorPromMetrics):
-    """``vllm:kvferry_…_total`` at the server's /metrics, by vLLM's own labels."""
+    """Exports ``vllm:kvferry_*_total`` with vLLM's own labels."""
 
     def __init__(self, config: Any, types: Any, labelnames: list[str], labels: dict[int, list[object]]) -> None:
         super().__init__(config, types, labelnames, labels)

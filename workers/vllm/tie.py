@@ -1,7 +1,7 @@
-"""The tie of an engine to its daemon, in whose memory its KV lies, as the engine's thread and the event loop see it.
+"""Coordinates moving the engine's KV cache into and out of the sidecar's arena.
 
-A daemon comes and goes as it likes, and the engine's KV moves between two steps. Until it has left the memory of a daemon that is
-lost, that one may still write there.
+The sidecar can appear or disappear at any time, but the KV cache moves only between steps. A lost sidecar may still write to its
+arena, so blocks in transfer cannot be reused until the cache has left it.
 """
 
 from __future__ import annotations
@@ -24,10 +24,13 @@ log = logging.getLogger(__name__)
 
 
 class Tie:
-    """``lock`` is held where one attachment gives way to another, and by whoever must not see that happen; ``lost`` is called
-    when a daemon is gone.
+    """A rank's connection to its sidecar, shared by the engine thread and the event loop.
 
-    attachment: the one in whose memory the engine's KV lies; None: it is in the engine's own.
+    ``attachment`` is the session whose arena holds the KV cache, or None while the cache is in private memory.
+
+    Args:
+        lock: Held while ``attachment`` changes.
+        lost: Called when a session ends.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, lock: threading.Lock, lost: Callable[[], None]) -> None:
@@ -35,21 +38,21 @@ class Tie:
         self._loop = loop
         self._lock = lock
         self._lost = lost
-        self._daemon: Attachment | None = None  # to the one that is there now
-        self._offered: Attachment | None = None  # the last one that the engine was told of, and may be moving to
-        self._there = asyncio.Event()
-        self._moved = asyncio.Event()  # the engine's KV, out of the memory where it lies
+        self._live: Attachment | None = None  # the live session
+        self._offered: Attachment | None = None  # the session that the engine may be moving to
+        self._is_attached = asyncio.Event()
+        self._moved = asyncio.Event()  # set when the KV cache leaves its current memory
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
 
     def daemon(self) -> Attachment | None:
-        """In whose memory the engine's KV is to lie from the next step on; None: in its own, as no daemon is there."""
+        """Return the session whose arena the next step should use, or None for private memory."""
         with self._lock:
-            self._offered = self._daemon
+            self._offered = self._live
             return self._offered
 
     def use(self, attachment: Attachment | None) -> None:
-        """The engine's KV lies there now, each block where it was."""
+        """Record that the KV cache has moved to the arena of ``attachment``, and unmap the previous one."""
         with self._lock:
             before, self.attachment = self.attachment, attachment
             moved, self._moved = self._moved, asyncio.Event()
@@ -59,14 +62,14 @@ class Tie:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the engine's KV is about to move."""
+        """Whether the KV cache must move before the next step."""
         with self._lock:
-            return self._daemon is not self.attachment
+            return self._live is not self.attachment
 
     # --- the event loop -----------------------------------------------------------------------------------------------
 
     async def keep(self, socket_dir: Path, worker: WorkerInfo) -> None:
-        """Attach to the daemon there again and again, until cancelled or refused."""
+        """Stay attached to the sidecar until cancelled or rejected."""
         try:
             await keep_attached(socket_dir, worker, self._on_attached, self._on_lost)
         except KvferryError as error:
@@ -74,33 +77,33 @@ class Tie:
 
     async def detach(self) -> None:
         """Forget the current attachment after :meth:`keep` was cancelled; :meth:`wait` then waits for the next one."""
-        self._there.clear()
+        self._is_attached.clear()
         await self._on_lost(None)
 
     async def wait(self) -> None:
-        """Return when there has been a daemon."""
-        await self._there.wait()
+        """Wait for the first session."""
+        await self._is_attached.wait()
 
     def current(self) -> Attachment:
-        """Raises PeerUnavailableError while the engine's KV is in no daemon's memory."""
+        """Return the session that holds the KV cache. Raises PeerUnavailableError if there is none."""
         if self.attachment is None:
             raise PeerUnavailableError("the engine has no daemon attached", where=Where(stage=Stage.HANDOFF))
         return self.attachment
 
     async def release(self, owner: OwnerId) -> None:
-        """Have the daemon end a hand-off. Where it does not, whoever waits for its end sees to it."""
+        """Ask the sidecar to abort a hand-off. If that fails, the task that awaits the hand-off cleans up."""
         with suppress(KvferryError):
             await self.current().release(owner)
 
     async def untouched(self, attachment: Attachment, owner: OwnerId) -> None:
-        """After a hand-off has failed: wait until the daemon cannot touch its blocks any more.
+        """Wait until the sidecar can no longer access the blocks of a failed hand-off.
 
-        One that does not answer may be stopped, and would go on when it wakes. The engine's KV has to leave its memory first.
+        An unresponsive sidecar may resume later, so in that case this waits until the KV cache has left its arena.
         """
         try:
             await attachment.release(owner)
         except KvferryError:
-            await attachment.channel.close()  # whatever it was, the attachment ends, and the KV moves
+            await attachment.channel.close()  # Ending the session makes the next step move the cache.
             with self._lock:
                 moved = self._moved if attachment is self.attachment else None
             if moved is not None:
@@ -108,13 +111,13 @@ class Tie:
 
     async def _on_attached(self, attachment: Attachment) -> None:
         with self._lock:
-            self._daemon = attachment
-        self._there.set()
+            self._live = attachment
+        self._is_attached.set()
 
     async def _on_lost(self, _: PeerUnavailableError | None) -> None:
-        """The engine goes on in memory of its own, and computes every prompt itself."""
+        """Drop the session. The engine continues in private memory with local prefill."""
         with self._lock:
-            lost, self._daemon = self._daemon, None
+            lost, self._live = self._live, None
             unused = lost is not None and lost is not self.attachment and lost is not self._offered
         self._lost()
         if lost is not None and unused:

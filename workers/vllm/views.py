@@ -1,8 +1,7 @@
-"""How vLLM's KV cache lies in its one storage, as a layout. Pure.
+"""Derives a layout from the tensor views of vLLM's KV cache. Pure.
 
-Each layer is a view ``[blocks, heads, tokens, content]``. On CPUs a head's part of a block is all of its keys, then all of its
-values, and the kernels pack the keys among themselves. So only whole blocks of one size mean anything elsewhere: hand-offs
-round prompts up to them, and the fingerprint's dtype names the packing.
+Each layer is a view ``[blocks, heads, tokens, content]``. On CPUs, each head of a block holds all its keys, packed by the kernel,
+followed by all its values. Only whole blocks of equal size can therefore be transferred, and the fingerprint names the packing.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _ORDERS = ((Axis.LAYER, Axis.BLOCK, *_PAGE), (Axis.BLOCK, Axis.LAYER, *_PAGE))
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """One layer's part of the storage: ``offset`` and ``strides`` in bytes, ``shape`` (blocks, heads, tokens, content)."""
+    """One layer's view of the storage. ``offset`` and ``strides`` are in bytes; ``shape`` is (blocks, heads, tokens, content)."""
 
     offset: int
     shape: tuple[int, ...]
@@ -29,14 +28,16 @@ class View:
 
 
 def layout_of(groups: Sequence[Sequence[View]], dtype: DType, *, latent: bool = False) -> Layout:
-    """The layout of a pool whose layers are the views of each of the ``groups``, first layer first, from the storage's start on.
+    """Return the layout that matches each group's views, given in layer order.
 
-    Groups lie in the same memory, since a block belongs to one of them; some may have fewer layers. ``latent``: the content is a
-    latent (MLA), not keys and values. Raises LayoutMismatchError for what no layout describes.
+    Groups overlay the same memory and may have different numbers of layers. ``latent`` marks an MLA cache.
+
+    Raises:
+        LayoutMismatchError: No supported layout matches.
     """
     views = max(groups, key=len)
     if len({view.shape for group in groups for view in group}) != 1 or len(views[0].shape) != 4:
-        raise _unknown("its layers have different shapes")
+        raise _unsupported("its layers have different shapes")
     blocks, heads, tokens, content = views[0].shape
     for order in _ORDERS:
         layout = Layout(
@@ -50,21 +51,21 @@ def layout_of(groups: Sequence[Sequence[View]], dtype: DType, *, latent: bool = 
             order=order,
             kind=Kind.LATENT if latent else Kind.HEADS,
         )
-        if all(_lies_so(view, layer, layout) for group in groups for layer, view in enumerate(group)):
+        if all(_matches(view, layer, layout) for group in groups for layer, view in enumerate(group)):
             return layout
-    raise _unknown(f"layer 0 has strides of {views[0].strides} bytes")
+    raise _unsupported(f"layer 0 has strides of {views[0].strides} bytes")
 
 
-def _lies_so(view: View, layer: int, layout: Layout) -> bool:
+def _matches(view: View, layer: int, layout: Layout) -> bool:
     strides, item = layout.strides, layout.dtype.itemsize
     content = view.shape[3] * item
     expected = (strides[Axis.BLOCK], strides[Axis.HEAD], content, item)
-    # The stride of an axis with one index means nothing, and is any number.
+    # The stride of an axis of size 1 is arbitrary.
     same = all(size == 1 or here == there for size, here, there in zip(view.shape, view.strides, expected, strict=True))
     return same and view.offset == layer * strides[Axis.LAYER]
 
 
-def _unknown(why: str) -> LayoutMismatchError:
+def _unsupported(why: str) -> LayoutMismatchError:
     return LayoutMismatchError(
         "unsupported KV cache layout",
         where=Where(stage=Stage.ATTACH),

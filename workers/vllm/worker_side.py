@@ -1,4 +1,4 @@
-"""The half of the connector that lives in vLLM's worker: the engine's KV storage in the daemon's arena, and its pages' ways."""
+"""The connector's worker side, which places one rank's KV cache in the sidecar's arena and runs its transfers."""
 
 from __future__ import annotations
 
@@ -47,13 +47,16 @@ _ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE, "kv_both": Ro
 
 
 class WorkerSide:
-    """The KV cache of one ``rank`` of an engine, which lies in the arena of its daemon while there is one.
+    """The connector's state in one rank.
 
-    ``groups``: the names of the layers of each; ``on_gpu``: it stays where it is, and a mirror of it lies there (``mirror.py``);
-    ``has_events``: somebody wants to know what is stored (``events.py``).
+    Args:
+        groups: The layer names of each KV cache group.
+        on_gpu: Keep the cache on the device, and place a host staging buffer in the arena.
+        has_events: Whether KV events are enabled.
 
-    carrier: its hand-offs. Where the settings name a store, its prompts are kept there. Raises LayoutMismatchError for a KV cache
-    that no layout describes, ConfigError for an address that cannot be had.
+    Raises:
+        LayoutMismatchError: The KV cache layout is unsupported.
+        ConfigError: The ``listen`` address is unavailable.
     """
 
     def __init__(
@@ -68,9 +71,9 @@ class WorkerSide:
         has_events: bool,
     ) -> None:
         layers = engine.compilation_config.static_forward_context
-        self._mirror = Mirror(kv_caches, groups, engine.cache_config.block_size) if on_gpu else None
-        if self._mirror is not None:
-            kv_caches = self._mirror.host
+        self._staging = Mirror(kv_caches, groups, engine.cache_config.block_size) if on_gpu else None
+        if self._staging is not None:
+            kv_caches = self._staging.host
             self._views = [*kv_caches.values()]
         else:
             self._views = [*kv_caches.values(), *(layers[name].kv_cache for name in kv_caches)]
@@ -90,7 +93,7 @@ class WorkerSide:
         info = _describe(engine, checkpoints.directory, parts.layout(self._layout), self._fingerprint)
         self.carrier = Carrier(settings, info, parts, [*map(len, views)])
         self.carrier.start()
-        self._copying = threading.Lock()  # held while it moves, or pages go to the store or come from there
+        self._copying = threading.Lock()  # Held while the cache moves or a store block is copied.
         self._store: PromptStore | None = None
         if settings.store_dir is not None:
             of_store = replace(
@@ -99,19 +102,19 @@ class WorkerSide:
             self._store = PromptStore(settings.store_dir, of_store, self.carrier.loop, self._copying, follows=has_events)
             with self._copying:
                 self._store.use(_memory(self._views[0]))
-        self._attachment: Attachment | None = None  # in whose memory it lies
-        self._is_idle = False  # the step that has begun
+        self._attachment: Attachment | None = None  # the session whose arena holds the cache
+        self._is_idle = False  # whether the current step computes nothing
         self._cores = Cores()
-        self._follow()
+        self._relocate_cache()
 
     def close(self) -> None:
-        """Leave the daemons, which give up what they did for this engine."""
+        """Detach from the sidecar, which aborts this rank's transfers."""
         if self._store is not None:
             self._store.close()
         self.carrier.close()
 
     def prepare(self, orders: Orders, view: WeightView) -> Orders:
-        """Check a step's orders against the weights that will compute it, and return the orders to carry out.
+        """Check a step's plan against the weights that will compute it, and return the plan to execute.
 
         If the scheduler planned the step before it knew of a weight update, its hand-offs and store accesses fail.
         """
@@ -128,16 +131,13 @@ class WorkerSide:
         return replace(orders, prompts=prompts, loads=loads)
 
     def begin(self, orders: Orders, *, is_idle: bool) -> None:
-        """A step begins. Prompts that others have are brought to blocks that it does not use, or reads layer by layer.
-
-        ``is_idle``: it computes nothing.
-        """
+        """Start a step's loads and store operations. ``is_idle`` means that the step computes no tokens."""
         self._is_idle = is_idle
         if not is_idle:
             self._cores.work()
-        self._follow()
-        if self._mirror is not None:
-            self._mirror.begin(orders)
+        self._relocate_cache()
+        if self._staging is not None:
+            self._staging.begin(orders)
         self.carrier.begin(orders)
         if orders.asked:
             self.carrier.ask(orders.asked)
@@ -149,45 +149,45 @@ class WorkerSide:
             self._store.fetch(orders.stored.fetches)
 
     def wait_for_layer(self, name: str) -> None:
-        """The step is about to read that layer, of which another engine may bring a part."""
+        """Under split prefill, block until this layer of the prefix has arrived."""
         if self.carrier.beginning and name in self._layers:
             self.carrier.wait_for_layers(self._layers[name] + 1)
 
     def layer_written(self, name: str) -> None:
-        """That layer of the step is in the blocks of its group. One that has no KV of its own is in none."""
+        """Report a computed layer. Layers without their own KV are ignored."""
         group = self._groups.get(name)
-        if group is not None and self._mirror is None:  # there they are when the step is over
+        if group is not None and self._staging is None:  # Staged blocks reach the host only at the end of the step.
             self.carrier.layer_written(group)
 
     def end(self, orders: Orders) -> None:
-        """The step is over, and its blocks are filled."""
-        if self._mirror is not None:
-            self._mirror.end(orders)
+        """Finish a step: report its remaining pages and write its full blocks to the store."""
+        if self._staging is not None:
+            self._staging.end(orders)
         self.carrier.end()
         if self._store is not None:
             self._store.keep(orders.stored.keeps)
 
     def take_ended(self, finished: Collection[str]) -> tuple[Ended, int]:
-        """As the carrier's, with what has come from the store; and how many prompts that is. An idle step waits for news."""
+        """Return the finished hand-offs and store reads, and the number of successful reads. An idle step waits briefly."""
         if self._is_idle:
-            if self._mirror is None:
+            if self._staging is None:
                 self._cores.rest()
             self.carrier.wait_for_prompts()
-            if self._store is not None and self._mirror is None:  # on GPUs answers wait for idle steps, and others follow
+            if self._store is not None and self._staging is None:  # On GPUs this would delay responses.
                 self._store.settle()
         ended = self.carrier.take_ended(finished)
         fetched = self._store.take_fetched() if self._store is not None else NOTHING_FETCHED
         ended = replace(ended, received=ended.received | fetched.requests, failed=ended.failed | fetched.lost)
-        if self._mirror is not None:
-            self._mirror.ended(ended.sent | ended.received, ended.received - ended.failed)
+        if self._staging is not None:
+            self._staging.ended(ended.sent | ended.received, ended.received - ended.failed)
         return ended, len(fetched.requests - fetched.lost)
 
     def take_found(self) -> dict[RequestId, int | None]:
-        """As the store's."""
+        """Return and clear the store's lookup results."""
         return self._store.take_found() if self._store is not None else {}
 
     def take_changes(self) -> tuple[Change, ...]:
-        """As the store's."""
+        """Return and clear the store's changes for KV events."""
         return self._store.take_changes() if self._store is not None else ()
 
     def _complete_digest(self, order: Prompt | Load, is_current: bool) -> bytes:
@@ -210,20 +210,20 @@ class WorkerSide:
         if self._store is not None:
             self._store.change_weights(replace(self._store_fingerprint, revision=revision))
 
-    def _follow(self) -> None:
-        """Move to the memory of the daemon that is there now, or to our own: one that is lost may still write to its memory."""
+    def _relocate_cache(self) -> None:
+        """Move the cache to the live sidecar's arena, or to private memory, because a lost sidecar may still write to its own."""
         attachment, size = self.carrier.tie.daemon(), self._layout.pool_bytes
         if attachment is self._attachment:
             return
         memory = torch.from_numpy(attachment.arena.array[:size]) if attachment else torch.empty(size, dtype=torch.uint8)
         with self._copying:
-            _move(self._views, memory, None if self._mirror is None else self._mirror.crossing)
+            _move(self._views, memory, None if self._staging is None else self._staging.crossing)
             if self._store is not None:
                 self._store.use(memory.numpy())
         self._attachment = attachment
         self.carrier.tie.use(attachment)
         where = "the daemon's arena" if attachment else "the engine's private memory"
-        what = "KV cache" if self._mirror is None else "host staging buffer"
+        what = "KV cache" if self._staging is None else "host staging buffer"
         log.info("moved the %s to %s: %s", what, where, logs.shown(blocks=self._layout.blocks, bytes=size))
 
 
@@ -250,12 +250,12 @@ def _view(tensor: torch.Tensor) -> View:
 
 
 def _memory(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
-    """All bytes of the storage that it is a view of."""
+    """Return a byte view of the tensor's whole storage."""
     return torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy()
 
 
 def _move(tensors: Iterable[torch.Tensor], arena: torch.Tensor, blocks: list[BlockId] | None) -> None:
-    """Let ``tensors``, which share one storage, be the same views of ``arena``, with the same content, or that of ``blocks``."""
+    """Rebind ``tensors``, which share one storage, to ``arena``. Copy ``blocks``, or everything if it is None."""
     copied: set[int] = set()
     some = slice(None) if blocks is None else torch.tensor(blocks, dtype=torch.long)
     with torch.inference_mode():
@@ -263,7 +263,7 @@ def _move(tensors: Iterable[torch.Tensor], arena: torch.Tensor, blocks: list[Blo
             here = tensor.detach()
             tensor.set_(arena.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride())
             offset = int(tensor.storage_offset())
-            if offset not in copied:  # layers of different groups lie in the same place
+            if offset not in copied:  # Layers of different groups overlay each other.
                 tensor[some] = here[some]
             copied.add(offset)
 
