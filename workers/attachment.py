@@ -142,7 +142,10 @@ def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple
     except ValueError as error:
         memory.arena.close()
         raise ProtocolError(
-            "the daemon's doorbell cannot be used", where=where, why=str(error), hint="Check that both run the same kvferry version."
+            "the daemon's doorbell cannot be used",
+            where=where,
+            why=str(error),
+            hint="Check that both run the same kvferry version.",
         ) from error
     finally:
         os.close(memory.ring_fd)

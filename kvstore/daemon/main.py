@@ -23,28 +23,28 @@ from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Stag
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.arena import Arena, create_arena
-from kvferry.kvstore.daemon.announcer import Announcer
-from kvferry.kvstore.daemon.blocks_service import BlocksService
-from kvferry.kvstore.daemon.data_port import DataPort
-from kvferry.kvstore.daemon.directory_client import open_directory
-from kvferry.kvstore.daemon.disk_tier import DiskTier
-from kvferry.kvstore.daemon.drain import Drain
-from kvferry.kvstore.daemon.evictions import Evictions
-from kvferry.kvstore.daemon.fetcher import Fetcher
-from kvferry.kvstore.daemon.lender import Lender
-from kvferry.kvstore.daemon.memory_socket import MemorySocket
-from kvferry.kvstore.daemon.migration import Migration, Takeovers
-from kvferry.kvstore.daemon.neighbours import Neighbours
-from kvferry.kvstore.daemon.node import NewLife, Node
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.replicas import Replicas
-from kvferry.kvstore.daemon.reporter import Reporter
-from kvferry.kvstore.daemon.restoring import Restoring, Source
-from kvferry.kvstore.daemon.services import DrainService, NeighbourService, RouterService, WorkerService
-from kvferry.kvstore.daemon.socket_dir import SocketDir
-from kvferry.kvstore.daemon.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.attachment.evictions import EvictionFeed
+from kvferry.kvstore.daemon.attachment.memory_socket import MemorySocket
+from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
+from kvferry.kvstore.daemon.handoff.data_port import DataPort
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.membership.announcer import Announcer
+from kvferry.kvstore.daemon.membership.directory_client import open_directory
+from kvferry.kvstore.daemon.membership.drain import Drain
+from kvferry.kvstore.daemon.membership.reporter import Reporter
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import GenerationFactory, Node
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.replication.fetcher import Fetcher
+from kvferry.kvstore.daemon.replication.migration import Migration, MigrationReceiver
+from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
+from kvferry.kvstore.daemon.replication.read_server import ReadServer
+from kvferry.kvstore.daemon.replication.replicator import Replicator
+from kvferry.kvstore.daemon.rpc.blocks import BlocksService
+from kvferry.kvstore.daemon.rpc.services import AttachmentService, DrainService, PeerService, RouterService
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
 from kvferry.kvstore.disk.files import DiskFolder
 from kvferry.kvstore.eviction import policy_of
 from kvferry.layout import Layout
@@ -67,7 +67,7 @@ from kvferry.types import GrantId, Incarnation, NodeAddress, NodeId
 from kvferry.types import Path as DataPath
 
 if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.object_tier import ObjectTier
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["run", "serve"]
 
@@ -140,7 +140,7 @@ async def serve(config: DaemonConfig) -> AsyncIterator[Node]:
             address=address,
             endpoint=DataEndpoint(host=host, unix=str(sockets.data), tcp=data_port.advertised),
             arena_bytes=arena.size,
-            pushes=Pushes(address, SystemClock()),
+            pushes=OutgoingTransfers(address, SystemClock()),
             new_life=_lives(config, address, host, arena, ports, sockets.data, data_port.listen, refusals),
             refusals=refusals,
         )
@@ -157,8 +157,8 @@ async def serve(config: DaemonConfig) -> AsyncIterator[Node]:
         reporter = Reporter(directory, address, stored)
         channels = Channels(SystemClock(), _IDLE_SECONDS)
         stack.push_async_callback(channels.close)
-        neighbours = Neighbours(node, directory, channels, SystemClock(), SystemRandom())
-        replicas = Replicas(node, directory, SystemRandom())
+        neighbours = PeerReader(node, directory, channels, SystemClock(), SystemRandom())
+        replicas = Replicator(node, directory, SystemRandom())
         objects = [_object_tier(config.object_url, node, arena)] if config.object_url else []
         for tier in objects:
             stack.push_async_callback(tier.close)
@@ -166,13 +166,13 @@ async def serve(config: DaemonConfig) -> AsyncIterator[Node]:
         public = (
             RouterService(node),
             BlocksService(node, disk),
-            DrainService(drain, Takeovers(node, directory)),
-            NeighbourService(Lender(node, replicas, disk), Fetcher(node, directory), replicas),
+            DrainService(drain, MigrationReceiver(node, directory)),
+            PeerService(ReadServer(node, replicas, disk), Fetcher(node, directory), replicas),
         )
         public_handlers = [handler for service in public for handler in service.handlers()]
         sources: list[Source] = [neighbours, *objects]
-        restoring = Restoring(node, [disk, *sources] if disk else sources)
-        private = WorkerService(node, restoring, Evictions(stored)).handlers()
+        restoring = Restorer(node, [disk, *sources] if disk else sources)
+        private = AttachmentService(node, restoring, EvictionFeed(stored)).handlers()
         await _open_servers(config, node, public_handlers, private, sockets.control, stack)
         log.info("%s", logs.shown(address=address, control=node.control, data=data_port.advertised, unix=sockets.path))
         async with asyncio.TaskGroup() as group:  # one that breaks ends the daemon
@@ -191,7 +191,7 @@ async def serve(config: DaemonConfig) -> AsyncIterator[Node]:
 def _object_tier(url: str, node: Node, arena: Arena) -> ObjectTier:
     """Raises ConfigError where ``url`` is no object store's, or the library is missing."""
     try:
-        from kvferry.kvstore.daemon.object_tier import ObjectTier  # needs an extra that nothing else here does
+        from kvferry.kvstore.daemon.tiers.objects import ObjectTier  # needs an extra that nothing else here does
         from kvferry.kvstore.objects.bucket import Bucket
     except ModuleNotFoundError as error:
         raise ConfigError(
@@ -228,7 +228,7 @@ def _lives(
     unix: Path,
     tcp: str,
     refusals: Refusals,
-) -> NewLife:
+) -> GenerationFactory:
     """How a pool's life over ``arena`` is made."""
     clock = SystemClock()
     chance = SystemRandom()
@@ -237,7 +237,7 @@ def _lives(
     sources = tuple(source.strip() for source in config.data_from.split(",") if source.strip())
     tcp_options = TcpOptions(config.streams, sources)
 
-    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolLife:
+    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
         with contextlib.ExitStack() as stack:
             regions, pool = _reached(config.path, ports, arena)
             stack.callback(regions.close)
@@ -252,7 +252,7 @@ def _lives(
             stack.callback(engine.close)
             receiver = Receiver(address, fingerprint, layout, regions, store, unix, tcp, refusals, config.verify)
             stack.pop_all()
-            return PoolLife(regions, store, engine, receiver)
+            return PoolGeneration(regions, store, engine, receiver)
 
     return new_life
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from kvferry.clock import ManualClock
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.proto.codec import rpc

@@ -15,7 +15,7 @@ from kvferry.clock import SystemClock
 from kvferry.control import Empty
 from kvferry.errors import DeadlineExceededError
 from kvferry.keys import Namespace, block_keys
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from tests.e2e.cluster_process import ClusterProcess, started

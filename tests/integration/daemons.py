@@ -24,9 +24,9 @@ from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Empty, Open
 from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.arena import Arena
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.main import serve
-from kvferry.kvstore.daemon.node import Node
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo

@@ -17,7 +17,7 @@ from kvferry.control import Acquire, DecodeWork, PrefillWork
 from kvferry.errors import CancelledByCallerError, PeerUnavailableError
 from kvferry.generation import SamplingParams
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.neighbours import Neighbours
+from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
 from kvferry.proto.codec import api
 from kvferry.types import Epoch, GrantId, RequestId, decode_owner, prefill_owner
 from kvferry.workers.attachment import Attachment, DaemonBlocks, keep_attached
@@ -56,12 +56,12 @@ class Running:
 async def running(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     asked, go = asyncio.Event(), asyncio.Event()
 
-    async def bring(_: Neighbours, __: Sequence[BlockKey], stored: int, ___: Namespace) -> int:
+    async def bring(_: PeerReader, __: Sequence[BlockKey], stored: int, ___: Namespace) -> int:
         asked.set()
         await go.wait()
         return stored
 
-    monkeypatch.setattr(Neighbours, "bring", bring)
+    monkeypatch.setattr(PeerReader, "bring", bring)
     model = load_model(tiny_llama(tmp_path / "model", 0), torch.float32, ATTENTION, 1)
     layout = layout_of(model, 8)
     attachment: asyncio.Future[Attachment] = asyncio.get_running_loop().create_future()

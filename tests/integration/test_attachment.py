@@ -64,7 +64,7 @@ async def test_keys_that_the_directory_would_not_take_are_stored_nowhere(tmp_pat
             await daemon.ready(directory)
             attached = await attachments.get()
             held = await attached.ask(api.ACQUIRE, Acquire(OwnerId("held"), (), 1))
-            with pytest.raises(ProtocolError, match="a block key has 16 bytes"):
+            with pytest.raises(ProtocolError, match="block key must have 16 bytes"):
                 await attached.ask(api.SEAL, Seal(OwnerId("held"), held.blocks, (BlockKey(b"short"),)))
             attached.arena.close()
         finally:

@@ -119,7 +119,7 @@ async def test_blocks_that_a_peer_may_write_are_nobody_elses(ends: Ends) -> None
     wanted = Receive(RequestId("other"), POOL.block_tokens, TARGET[:1], 0, 10.0)
     with pytest.raises(ProtocolError, match="block 8"):
         await anext(rpc.stream(ends.decode._channel, api.RECEIVE, wanted, None, "d"))
-    with pytest.raises(ProtocolError, match="the engine that gives them out"):
+    with pytest.raises(ProtocolError, match="the engine manages block allocation"):
         await ends.daemon.open_grant("router's", 4)
 
 
@@ -153,7 +153,7 @@ async def test_an_engine_that_gives_blocks_out_inherits_none_that_are_cached(tmp
         async with Worker(daemon.socket_dir, engine(Role.BOTH, store.layout)) as of_engine:
             assert of_engine.layout == store.layout
             assert daemon.node.last_life.store.find(keys) == (None,)
-            with pytest.raises(ProtocolError, match="the engine that gives them out"):
+            with pytest.raises(ProtocolError, match="the engine manages block allocation"):
                 await of_engine.acquire(owner, 1)
             before = daemon.node.last_life
 

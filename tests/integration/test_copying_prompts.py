@@ -17,9 +17,9 @@ from kvferry.config import PathPolicy
 from kvferry.control import CopyProgress
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.kvstore import idle
-from kvferry.kvstore.daemon import replicas
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.pace import Pace
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.replication import replicator as replicas
+from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import Replica
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import OwnerId, Role
@@ -40,7 +40,7 @@ def located(monkeypatch: pytest.MonkeyPatch) -> list[Replica]:
         return tuple(found)
 
     monkeypatch.setattr(GrpcDirectory, "locate", locate)
-    monkeypatch.setattr(Pace, "computing", lambda _: 1.0)
+    monkeypatch.setattr(CostModel, "computing", lambda _: 1.0)
     return found
 
 
@@ -115,14 +115,14 @@ async def test_what_somebody_continues_while_it_is_copied_is_not_forgotten(
         Worker(here.socket_dir, worker_info()) as source,
         Worker(there.socket_dir, worker_info()),
     ):
-        copy = replicas.Replicas.copy_prompt
+        copy = replicas.Replicator.copy_prompt
 
         async def continued(*asked: Any) -> AsyncIterator[CopyProgress]:
             async for progress in copy(*asked):
                 yield progress
             await store(source, "next turn", KEYS[:5], seed=1)
 
-        monkeypatch.setattr(replicas.Replicas, "copy_prompt", continued)
+        monkeypatch.setattr(replicas.Replicator, "copy_prompt", continued)
         await store(source, "chat", KEYS[:4], seed=1)
         await workers_listed(tmp_path, 2)
         assert await migrate(here, to="b", flags=["--move"]) == 2
@@ -145,7 +145,7 @@ async def test_what_cannot_be_copied_is_one_line(tmp_path: FilePath, capsys: pyt
         await workers_listed(tmp_path, 4)
         for to, status, expected in (
             ("b", 2, "no reachable node other than b has it cached"),
-            ("nobody", 2, "there is no other node 'nobody': those that are there: full, idle, model, size"),
+            ("nobody", 2, "there is no other node 'nobody': known nodes: full, idle, model, size"),
             ("size", 1, "block_tokens"),
             ("model", 1, "revision"),
             ("full", 1, "needs 4 free blocks"),

@@ -347,11 +347,11 @@ async def test_what_a_daemon_refuses_at_attaching_and_granting(pair: Pair[LocalD
         async with Worker(daemon.socket_dir, worker_info(layout=huge)):
             pass
     async with Worker(daemon.socket_dir, worker_info(Role.PREFILL, context=100_000)) as worker:
-        assert "does not fit: context=100000" in caplog.text
+        assert "context length: context=100000" in caplog.text
         with pytest.raises(OverloadedError, match=r"a prefill worker at 127\.0\.0\.1:1"):
             async with Worker(daemon.socket_dir, worker_info()):
                 pass
-        with pytest.raises(WrongRoleError, match="only prefills"):
+        with pytest.raises(WrongRoleError, match="only runs prefill"):
             await daemon.open_grant("r", 4)
         await worker.acquire(OwnerId("x"), 1)
     await eventually(lambda: all_free(daemon), "free")

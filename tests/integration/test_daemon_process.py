@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.kvstore.daemon import announcer
+from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.proto.codec import rpc

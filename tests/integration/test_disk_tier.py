@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from kvferry.control import FindBlocks, ListPrompts
 from kvferry.keys import BlockKey, Namespace, block_keys
-from kvferry.kvstore.daemon.restoring import MOST_SECONDS
+from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.node import DiskUse
 from kvferry.proto.codec import api
@@ -104,7 +104,7 @@ async def restored(worker: Worker, keys: Sequence[BlockKey] = KEYS) -> Content:
     """What the daemon still has of ``keys``. One that stood still may have given its disk up, and is asked again."""
     begun = time.monotonic()
     found = await cached(worker, keys)
-    return found if time.monotonic() - begun < MOST_SECONDS else await cached(worker, keys)
+    return found if time.monotonic() - begun < RESTORE_SECONDS else await cached(worker, keys)
 
 
 async def cached(worker: Worker, keys: Sequence[BlockKey]) -> Content:
@@ -248,7 +248,7 @@ async def test_what_was_damaged_is_dropped_and_computed_again(tmp_path: Path) ->
         file.write(b"torn")
     async with daemon(tmp_path) as (running, worker):
         assert np.array_equal(await restored(worker), content[:, :, : 2 * LAYOUT.block_tokens])
-        assert "a block on disk is damaged" in running.log.read_text()
+        assert "dropping a corrupt block" in running.log.read_text()
         assert (await running.status()).disk == DiskUse(blocks=BLOCKS - 1, room=63, written=0, restored=2, damaged=1)
         await written(tmp_path, BLOCKS - 1)
         content = await store(worker, KEYS, seed=3)
@@ -263,7 +263,7 @@ async def test_a_full_disk_costs_what_it_would_keep_and_nothing_else(tmp_path: P
         assert np.array_equal(await restored(worker), content)
 
         async def told() -> bool:
-            return "blocks are not kept on disk any more" in running.log.read_text()
+            return "disk tier disabled" in running.log.read_text()
 
         await eventually(told, "the error")
         assert np.array_equal(await restored(worker), content)

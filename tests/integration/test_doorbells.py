@@ -19,7 +19,7 @@ from kvferry.config import PathPolicy
 from kvferry.control import PushOpen
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError
 from kvferry.kvstore.arena import attach_arena
-from kvferry.kvstore.daemon import announced
+from kvferry.kvstore.daemon.attachment import push_queues as announced
 from kvferry.proto.codec import api
 from kvferry.transfer.doorbell import Kind
 from kvferry.types import OwnerId
@@ -84,12 +84,12 @@ async def test_what_a_hostile_worker_rings_fails_at_most_its_own_push(daemons: t
             prefill.doorbell.ring(stranger, 2**32 - 1, 2**32 - 1, 2**32 - 1, 2**32 - 1, 2**32 - 1)
         await _hands_off(source, target, prefill, decode, "other")
         prefill.doorbell.ring(500, 0, 2**32 - 1, 0, 9, Kind.PAGES)
-        with pytest.raises(ProtocolError, match="there are 3 layers"):
+        with pytest.raises(ProtocolError, match="has only 3 layers"):
             await call
         with pytest.raises(KvferryError):
             await decode.await_grant(ticket)
         await _hands_off(source, target, prefill, decode, "again")
-        with pytest.raises(ProtocolError, match="used before"):
+        with pytest.raises(ProtocolError, match="already used"):
             await prefill.call(api.PUSH, PushOpen(500, S, await target.open_grant("r2", 9)))
 
 
@@ -129,7 +129,7 @@ async def test_the_memory_of_an_attachment_is_not_given_to_the_one_before(daemon
         await asyncio.to_thread(attach_arena, source.socket_dir / "memory.sock", size, number, 5)
     async with Worker(source.socket_dir, worker_info()) as second:
         assert second.attached.attachment != number
-        with pytest.raises(PeerUnavailableError, match="another worker is attached by now"):
+        with pytest.raises(PeerUnavailableError, match="another worker has attached"):
             await asyncio.to_thread(attach_arena, source.socket_dir / "memory.sock", size, number, 5)
 
 

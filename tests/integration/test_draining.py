@@ -17,8 +17,8 @@ from kvferry.config import PathPolicy
 from kvferry.control import Drain, DrainProgress, TakeOver
 from kvferry.errors import DeadlineExceededError, OutOfBlocksError, PeerUnavailableError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.migration import Migration
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import NodeInfo, NodeState
 from kvferry.proto.codec import api, rpc
@@ -201,7 +201,7 @@ async def test_blocks_are_taken_from_a_listed_node_that_drains_and_from_nobody_e
                 break  # and leave
             return count
 
-        with pytest.raises(PeerUnavailableError, match="lists no such node that drains"):
+        with pytest.raises(PeerUnavailableError, match="does not list it as draining"):
             await take()
         stranger.node.lifecycle.drain(math.inf)  # so that its own announcements say so too
         await directory.announce(stranger.node.describe(), 60)

@@ -35,7 +35,7 @@ from kvferry.control import (
 from kvferry.errors import Reason, Where, WrongRoleError
 from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.copying import receiving
+from kvferry.kvstore.daemon.replication.copying import receiving
 from kvferry.node import NodeInfo, Port, Refusal
 from kvferry.proto.codec import api
 from kvferry.proto.codec.errors import from_rpc_error

@@ -21,7 +21,7 @@ from kvferry.workers.reference import main
 from kvferry.workers.reference.loader import load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
 from kvferry.workers.reference.service import WorkerService
-from kvferry.workers.vllm.carrier import Carrier
+from kvferry.workers.vllm.agent import TransferAgent
 from kvferry.workers.vllm.settings import Settings
 from tests.integration.daemons import LAYOUT, Daemon, directory_server, eventually, worker_info
 from tests.tiny_models import tiny_llama
@@ -68,7 +68,7 @@ async def test_an_idle_vllm_keeps_no_memory_of_daemons_that_came_and_went(tmp_pa
     before = _arenas()
     async with directory_server(tmp_path / "d"):
         daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}", pool_bytes=1 << 20)
-        carrier = Carrier(Settings(daemon.socket_dir), replace(worker_info(layout=replace(LAYOUT, blocks=9)), target=""))
+        carrier = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=replace(LAYOUT, blocks=9)), target=""))
 
         async def has(daemon_there: bool) -> bool:
             return (carrier.tie._daemon is not None) is daemon_there

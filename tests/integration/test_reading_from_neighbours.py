@@ -18,11 +18,13 @@ from kvferry.config import PathPolicy
 from kvferry.control import Acquire, Announce, BlocksRead, ReadBlocks
 from kvferry.errors import PeerUnavailableError, StaleGrantError
 from kvferry.keys import BlockKey, Namespace
-from kvferry.kvstore.daemon import announcer, neighbours, restoring
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.lender import Lender
-from kvferry.kvstore.daemon.pace import Pace
-from kvferry.kvstore.daemon.store import Store
+from kvferry.kvstore.daemon.membership import announcer
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.replication import peer_reader as neighbours
+from kvferry.kvstore.daemon.replication.read_server import ReadServer
+from kvferry.kvstore.daemon.tiers import restorer as restoring
+from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import Replica
 from kvferry.kvstore.quotas import Quotas
 from kvferry.layout import Layout
@@ -46,7 +48,7 @@ from tests.integration.test_draining import store
 
 KEYS = [BlockKey(bytes([i]) * 16) for i in range(16)]
 PLACES: list[Replica] = []
-COMPUTED = Pace.computed
+COMPUTED = CostModel.computed
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +58,7 @@ def located(monkeypatch: pytest.MonkeyPatch) -> None:
 
     PLACES.clear()
     monkeypatch.setattr(GrpcDirectory, "locate", locate)
-    monkeypatch.setattr(Pace, "computed", lambda *_: None)  # nothing is computed here, which is fast
+    monkeypatch.setattr(CostModel, "computed", lambda *_: None)  # nothing is computed here, which is fast
 
 
 @pytest.fixture(autouse=True)
@@ -64,26 +66,26 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shared machine may stand still for longer than a neighbour is given: who answers at all is waited for."""
     monkeypatch.setattr(GrpcDirectory.__init__, "__defaults__", (30.0,))
     monkeypatch.setattr(neighbours, "_LOCATE_SECONDS", 30.0)
-    monkeypatch.setattr(neighbours, "_ANSWER_SECONDS", 30.0)
-    monkeypatch.setattr(neighbours, "_MOST_SECONDS", 60.0)
-    monkeypatch.setattr(restoring, "MOST_SECONDS", 61.0)
+    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 30.0)
+    monkeypatch.setattr(neighbours, "_MAX_SECONDS", 60.0)
+    monkeypatch.setattr(restoring, "RESTORE_SECONDS", 61.0)
     monkeypatch.setattr(restoring, "_LEASE_SECONDS", 62.0)
-    monkeypatch.setattr(neighbours, "_PAUSE_SECONDS", 60.0)
+    monkeypatch.setattr(neighbours, "_COOLDOWN_SECONDS", 60.0)
     monkeypatch.setattr(announcer, "TTL_SECONDS", 60.0)
 
 
 @pytest.fixture
 def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Names of daemons that never answer who reads from them."""
-    lend, names = Lender.lend, set[str]()
+    lend, names = ReadServer.lend, set[str]()
 
-    async def lends(lender: Lender, *request: Any) -> BlocksRead:
+    async def lends(lender: ReadServer, *request: Any) -> BlocksRead:
         if lender._node.address.node in names:
             await asyncio.Event().wait()
         return await lend(lender, *request)
 
-    monkeypatch.setattr(Lender, "lend", lends)
-    monkeypatch.setattr(neighbours, "_ANSWER_SECONDS", 2.0)
+    monkeypatch.setattr(ReadServer, "lend", lends)
+    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 2.0)
     return names
 
 
@@ -165,14 +167,14 @@ async def test_what_a_neighbour_has_lost_since_is_computed(tmp_path: FilePath) -
 
 
 async def test_what_is_taken_from_a_reader_meanwhile_is_computed(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
-    lend = Lender.lend
+    lend = ReadServer.lend
 
-    async def lends(lender: Lender, request: ReadBlocks, seconds: float) -> BlocksRead:
+    async def lends(lender: ReadServer, request: ReadBlocks, seconds: float) -> BlocksRead:
         grant = request.ticket.grant
         assert here.node.life.store.revoke(grant.grant, grant.epoch, StaleGrantError("its time is over"))
         return await lend(lender, request, seconds)
 
-    monkeypatch.setattr(Lender, "lend", lends)
+    monkeypatch.setattr(ReadServer, "lend", lends)
     async with (
         daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
         Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
@@ -204,15 +206,15 @@ async def test_another_replica_is_read_where_one_does_not_answer(tmp_path: FileP
         assert (await worker.acquire(OwnerId("s"), 4, KEYS[8:12])).cached_blocks == 3
         reads = {each.outcome: (each.reads, each.blocks) for each in (await here.status()).reads}
         assert reads == {"complete": (2, 6), "peer_unavailable": (1, 0)}
-        assert len([record for record in caplog.records if "not read for a while" in record.message]) == 1
+        assert len([record for record in caplog.records if "pausing remote reads" in record.message]) == 1
 
 
 async def test_a_neighbour_that_hangs_is_waited_for_once(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     """However long its blocks might take by themselves."""
     hanging = asyncio.Event()
-    monkeypatch.setattr(Lender, "lend", lambda *_: hanging.wait())
-    monkeypatch.setattr(neighbours, "_ANSWER_SECONDS", 2.0)
-    monkeypatch.setattr(neighbours, "_MOST_SECONDS", 2.5)
+    monkeypatch.setattr(ReadServer, "lend", lambda *_: hanging.wait())
+    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 2.0)
+    monkeypatch.setattr(neighbours, "_MAX_SECONDS", 2.5)
     monkeypatch.setattr(neighbours, "_SLOWEST_BYTES_PER_SECOND", 1.0)
     async with (
         daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),

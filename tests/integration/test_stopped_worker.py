@@ -16,7 +16,7 @@ from kvferry.control import PrefillWork
 from kvferry.errors import KvferryError
 from kvferry.generation import SamplingParams
 from kvferry.keys import NO_NAMESPACE
-from kvferry.kvstore.daemon.node import Attendance, Node
+from kvferry.kvstore.daemon.pools.node import Node, WorkerSession
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId, Role
 from kvferry.workers.attachment import Attachment
@@ -51,7 +51,7 @@ async def test_a_step_ends_before_the_daemon_takes_the_blocks_back(tmp_path: Fil
         go.set()
         return ended
 
-    def left(node: Node, attendance: Attendance) -> None:
+    def left(node: Node, attendance: WorkerSession) -> None:
         order.append("the worker leaves")
         go.set()
         detach(node, attendance)

@@ -14,12 +14,12 @@ import numpy as np
 import pytest
 
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers.vllm import carrier
-from kvferry.workers.vllm.carrier import Carrier
-from kvferry.workers.vllm.orders import Load, Orders, Prompt
+from kvferry.workers.vllm import agent as carrier
+from kvferry.workers.vllm.agent import TransferAgent
+from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
-from kvferry.workers.vllm.sharing import Asked
+from kvferry.workers.vllm.split_scheduler import SplitQuery
 from tests.integration.daemons import LAYOUT, Daemon, Pair, all_free, eventually, processes, worker_info
 
 R, NAME = RequestId("r"), RequestId("name")
@@ -32,16 +32,16 @@ class Engines:
     """One that computes the beginning of a prompt, and one that computes its end and has the first block already."""
 
     daemons: Pair[Daemon]
-    prefill: Carrier
-    decode: Carrier
+    prefill: TransferAgent
+    decode: TransferAgent
 
     def begin(self) -> None:
         """Each begins with its step."""
-        self.prefill.begin(Orders((Prompt(R, NAME, (THERE,)),)))
+        self.prefill.begin(StepPlan((Prompt(R, NAME, (THERE,)),)))
         source = Source("engine", (self.prefill.address,), NAME, early=True)
         self.decode.load([Load(R, source, HERE, POOL.block_tokens, in_step=True)])
 
-    def pages(self, carrier: Carrier) -> np.ndarray:
+    def pages(self, carrier: TransferAgent) -> np.ndarray:
         attachment = carrier.tie.daemon()
         assert attachment is not None
         return attachment.arena.array[: POOL.pool_bytes].view(np.float32).reshape(POOL.pool_shape)
@@ -52,7 +52,7 @@ async def engines(tmp_path: Path) -> AsyncIterator[Engines]:
     async with processes(tmp_path) as daemons, contextlib.AsyncExitStack() as stack:
         carriers = []
         for daemon, role in ((daemons.source, Role.PREFILL), (daemons.target, Role.DECODE)):
-            carrier = Carrier(Settings(daemon.socket_dir), replace(worker_info(role, POOL), target=""))
+            carrier = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(role, POOL), target=""))
             stack.push_async_callback(asyncio.to_thread, carrier.close)
             await asyncio.to_thread(carrier.start)
             carrier.tie.use(carrier.tie.daemon())
@@ -112,7 +112,7 @@ async def test_a_step_goes_on_without_its_daemon(engines: Engines) -> None:
 async def test_how_much_another_engine_computes_is_known_when_it_comes_to_the_end_of_that(engines: Engines) -> None:
     source = Source("engine", (engines.prefill.address,), NAME, early=True, may_share=True)
     nobody = replace(source, addresses=("127.0.0.1:1",))
-    engines.decode.ask([Asked(R, source), Asked(RequestId("lost"), nobody)])
+    engines.decode.ask([SplitQuery(R, source), SplitQuery(RequestId("lost"), nobody)])
     told: dict[RequestId, int] = {}
 
     async def knows(request: RequestId) -> bool:
@@ -121,6 +121,6 @@ async def test_how_much_another_engine_computes_is_known_when_it_comes_to_the_en
 
     await eventually(lambda: knows(RequestId("lost")), "nobody computes it")
     assert told == {RequestId("lost"): 0}
-    engines.prefill.begin(Orders((Prompt(R, NAME, (THERE,), tokens=11),)))
+    engines.prefill.begin(StepPlan((Prompt(R, NAME, (THERE,), tokens=11),)))
     await eventually(lambda: knows(R), "it has begun")
     assert told[R] == 11

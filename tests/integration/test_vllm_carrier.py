@@ -19,12 +19,12 @@ from kvferry.handoff import HandoffReport
 from kvferry.layout import Axis
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers.vllm.carrier import Carrier
-from kvferry.workers.vllm.orders import Load, Orders, Prompt
+from kvferry.workers.vllm.agent import TransferAgent
+from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.params import Source
-from kvferry.workers.vllm.parts import parts_of
 from kvferry.workers.vllm.settings import Settings
-from kvferry.workers.vllm.sharing import Asked
+from kvferry.workers.vllm.shards import assign_shards
+from kvferry.workers.vllm.split_scheduler import SplitQuery
 from tests.integration.daemons import LAYOUT, LocalDaemon, all_free, directory_server, eventually, processes, worker_info
 from tests.unit.kvstore.test_pushes import TICKET
 
@@ -48,7 +48,7 @@ async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_dae
     await server.start()
     async with processes(tmp_path) as pair:
         info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
-        carrier = Carrier(Settings(pair.target.socket_dir), info)
+        carrier = TransferAgent(Settings(pair.target.socket_dir), info)
         try:
             await asyncio.to_thread(carrier.start)
             attachment = carrier.tie.daemon()
@@ -81,7 +81,7 @@ async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_dae
 @pytest.mark.parametrize("how", ["declined", "given up"])
 async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(how: str) -> None:
     """Who was to ask for it early may find all of it in its cache, or lose its client."""
-    carrier = Carrier(Settings(None), replace(worker_info(Role.PREFILL, replace(LAYOUT, blocks=9)), target=""))
+    carrier = TransferAgent(Settings(None), replace(worker_info(Role.PREFILL, replace(LAYOUT, blocks=9)), target=""))
     await asyncio.to_thread(carrier.start)
     channel, name = rpc.connect(carrier.address), RequestId("name")
     try:
@@ -101,7 +101,7 @@ async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(ho
 
         await eventually(unwanted, "it is heard")
         prompts = Prompt(R, name, ((BlockId(1),),)), Prompt(RequestId("s"), RequestId("other"), ((BlockId(2),),))
-        carrier.begin(Orders(prompts))
+        carrier.begin(StepPlan(prompts))
         carrier.end()
         assert carrier.take_ended([R, "s"]).sent == {R}
         with pytest.raises(PeerUnavailableError, match="has no daemon"):  # it does not wait
@@ -112,7 +112,7 @@ async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(ho
 
 
 async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvferry.workers.vllm.carrier._IDLE_STEP_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.workers.vllm.agent._IDLE_STEP_SECONDS", 60.0)
     told = asyncio.Event()
 
     async def await_prompt(_: RequestId, __: rpc.Call) -> int:
@@ -122,12 +122,12 @@ async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: p
     server = await rpc.new_server([[(api.AWAIT_PROMPT, await_prompt)]])
     source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R)
     await server.start()
-    carrier = Carrier(Settings(None), replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target=""))
+    carrier = TransferAgent(Settings(None), replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target=""))
     await asyncio.to_thread(carrier.start)
     try:
         async with asyncio.timeout(30.0):
             await asyncio.to_thread(carrier.wait_for_prompts)  # there is none to wait for
-            carrier.ask([Asked(R, source)])
+            carrier.ask([SplitQuery(R, source)])
             waiting = asyncio.create_task(asyncio.to_thread(carrier.wait_for_prompts))
             assert not (await asyncio.wait([waiting], timeout=0.1))[0]
             told.set()
@@ -148,15 +148,17 @@ async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: in
     most = max(senders, receivers)
     async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
 
-        async def rank_of(kind: str, rank: int, ranks: int) -> tuple[Carrier, np.ndarray]:
+        async def rank_of(kind: str, rank: int, ranks: int) -> tuple[TransferAgent, np.ndarray]:
             """With its KV cache, of shape (layers, blocks, heads, K and V, tokens, head_dim)."""
             daemon = LocalDaemon(f"{kind}-{rank}", tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
             await daemon.start()
             stack.push_async_callback(daemon.close)
             daemons.append(daemon)
             whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
-            parts = parts_of(rank, ranks, most)
-            carrier = Carrier(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            parts = assign_shards(rank, ranks, most)
+            carrier = TransferAgent(
+                Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts
+            )
             stack.push_async_callback(asyncio.to_thread, carrier.close)
             await asyncio.to_thread(carrier.start)
             attachment = carrier.tie.daemon()
@@ -171,7 +173,7 @@ async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: in
             cache[:] = draw.random(cache.shape)
         source = Source("engine", tuple(carrier.address for carrier, _ in sending), RequestId("name"))
         for carrier, _ in sending:
-            carrier.begin(Orders((Prompt(R, source.name, (blocks,)),)))
+            carrier.begin(StepPlan((Prompt(R, source.name, (blocks,)),)))
             carrier.end()
         for carrier, _ in receiving:
             carrier.load([Load(R, source, blocks[::-1], 0)])
@@ -198,15 +200,15 @@ async def test_heads_of_another_rank_are_not_taken_for_ours(tmp_path: Path) -> N
     async with processes(tmp_path) as pair:
         carriers = []
         for rank, daemon in enumerate((pair.source, pair.target)):
-            parts = parts_of(rank, 2, 2)
+            parts = assign_shards(rank, 2, 2)
             layout = parts.layout(replace(LAYOUT, heads=HEADS // 2, blocks=9, order=ORDER, tp_rank=rank, tp_size=2))
-            carriers.append(Carrier(Settings(daemon.socket_dir), replace(worker_info(layout=layout), target=""), parts))
+            carriers.append(TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=layout), target=""), parts))
         try:
             for carrier in carriers:
                 await asyncio.to_thread(carrier.start)
                 carrier.tie.use(carrier.tie.daemon())
             sending, receiving = carriers
-            sending.begin(Orders((Prompt(R, RequestId("name"), ((BlockId(1),),)),)))
+            sending.begin(StepPlan((Prompt(R, RequestId("name"), ((BlockId(1),),)),)))
             sending.end()
             source = Source("engine", (sending.address,) * 2, RequestId("name"))  # the second rank's is the first one's
             receiving.load([Load(R, source, (BlockId(3),), 0)])
@@ -231,9 +233,11 @@ async def test_a_part_that_does_not_come_fails_the_prompt_and_frees_the_others(t
             daemon = LocalDaemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
             await daemon.start()
             stack.push_async_callback(daemon.close)
-            parts = parts_of(rank, ranks, 2)
+            parts = assign_shards(rank, ranks, 2)
             whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
-            carrier = Carrier(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            carrier = TransferAgent(
+                Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts
+            )
             stack.push_async_callback(asyncio.to_thread, carrier.close)
             await asyncio.to_thread(carrier.start)
             carrier.tie.use(carrier.tie.daemon())
@@ -241,7 +245,7 @@ async def test_a_part_that_does_not_come_fails_the_prompt_and_frees_the_others(t
             daemons.append(daemon)
         *sending, receiving = carriers
         source = Source("engine", tuple(carrier.address for carrier in sending), RequestId("name"))
-        sending[0].begin(Orders((Prompt(R, source.name, ((BlockId(1),),)),)))
+        sending[0].begin(StepPlan((Prompt(R, source.name, ((BlockId(1),),)),)))
         receiving.load([Load(R, source, (BlockId(3),), 0)])
 
         async def failed() -> bool:

@@ -18,8 +18,8 @@ from kvferry.layout import Axis, Layout
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.vllm.events import EvictedBlock, blocks_of
-from kvferry.workers.vllm.prefixes import Find, Part
-from kvferry.workers.vllm.prompt_store import Fetched, PromptStore, pages_of
+from kvferry.workers.vllm.store_client import Fetched, StoreClient, pages_of
+from kvferry.workers.vllm.store_planner import BlockSpan, StoreLookup
 from tests.integration.daemons import FINGERPRINT, LAYOUT, Daemon, all_free, directory_server, eventually, worker_info
 
 T = TypeVar("T")
@@ -45,13 +45,13 @@ class Engine:
         self.pages = pages_of(self.memory, layout)
         self.copying = threading.Lock()
         info = replace(worker_info(Role.STORE, layout), target="an engine")
-        self.store = PromptStore(store.socket_dir, info, asyncio.get_running_loop(), self.copying, follows=True)
+        self.store = StoreClient(store.socket_dir, info, asyncio.get_running_loop(), self.copying, follows=True)
         with self.copying:
             self.store.use(self.memory)
 
     async def find(self, name: str, tokens: range) -> int | None:
         """How many blocks of the prompt are stored; None without a store."""
-        self.store.find([Find(RequestId(name), TENANT, tuple(tokens), names(tokens))])
+        self.store.find([StoreLookup(RequestId(name), TENANT, tuple(tokens), names(tokens))])
         return (await told(self.store.take_found))[RequestId(name)]
 
     async def compute(self, name: str, tokens: range, blocks: list[int]) -> None:
@@ -66,8 +66,8 @@ def names(tokens: range) -> tuple[bytes, ...]:
     return tuple(b"%d..%d" % (tokens.start, end) for end in range(tokens.start + SIZE, tokens.stop + 1, SIZE))
 
 
-def part(name: str, first: int, blocks: list[int]) -> Part:
-    return Part(RequestId(name), first, tuple(map(BlockId, blocks)))
+def part(name: str, first: int, blocks: list[int]) -> BlockSpan:
+    return BlockSpan(RequestId(name), first, tuple(map(BlockId, blocks)))
 
 
 async def told(look: Callable[[], T]) -> T:
@@ -155,7 +155,7 @@ async def test_an_engine_hears_which_of_its_blocks_are_stored(tmp_path: FilePath
         await attached(engine)
         prompt = range(3 * SIZE)
         await engine.compute("computes", prompt, [3, 9, 4])
-        stored = blocks_of(Find(RequestId("computes"), TENANT, tuple(prompt), names(prompt)))
+        stored = blocks_of(StoreLookup(RequestId("computes"), TENANT, tuple(prompt), names(prompt)))
         assert await told(engine.store.take_changes) == stored
         assert await engine.find("asks again", prompt) == 3
         assert engine.store.take_changes() == (), "they are known to be there"

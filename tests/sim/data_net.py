@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint, PagesReady
-from kvferry.kvstore.daemon.store import Store
+from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.node import RailUse
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint

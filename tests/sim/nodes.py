@@ -18,7 +18,6 @@ from unittest import mock
 
 import numpy as np
 import numpy.typing as npt
-from kvferry.workers.service import WorkerService
 
 from kvferry.config import PathPolicy, Placement
 from kvferry.control import Attached
@@ -26,30 +25,29 @@ from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint, Grant
 from kvferry.keys import Fingerprint
 from kvferry.kvstore import idle
-from kvferry.kvstore.daemon import bells as bells_module
-from kvferry.kvstore.daemon import demand
-from kvferry.kvstore.daemon import shares as shares_module
-from kvferry.kvstore.daemon import store as store_module
-from kvferry.kvstore.daemon.announcer import Announcer
-from kvferry.kvstore.daemon.bells import Bells
-from kvferry.kvstore.daemon.blocks_service import BlocksService
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.drain import Drain
-from kvferry.kvstore.daemon.evictions import Evictions
-from kvferry.kvstore.daemon.fetcher import Fetcher
-from kvferry.kvstore.daemon.lender import Lender
-from kvferry.kvstore.daemon.migration import Migration, Takeovers
-from kvferry.kvstore.daemon.neighbours import Neighbours
-from kvferry.kvstore.daemon.node import Node
-from kvferry.kvstore.daemon.pace import Pace
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.replicas import Replicas
-from kvferry.kvstore.daemon.reporter import Reporter
-from kvferry.kvstore.daemon.restoring import Restoring
-from kvferry.kvstore.daemon.services import DrainService, NeighbourService, RouterService
-from kvferry.kvstore.daemon.services import WorkerService as AttachmentService
-from kvferry.kvstore.daemon.store import GrantNumbers
+from kvferry.kvstore.daemon.attachment import doorbell as bells_module
+from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
+from kvferry.kvstore.daemon.attachment.evictions import EvictionFeed
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.membership.announcer import Announcer
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.membership.drain import Drain
+from kvferry.kvstore.daemon.membership.reporter import Reporter
+from kvferry.kvstore.daemon.pools import store as store_module
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import GrantNumbers
+from kvferry.kvstore.daemon.replication import hot_prefixes as demand
+from kvferry.kvstore.daemon.replication import stripes as shares_module
+from kvferry.kvstore.daemon.replication.fetcher import Fetcher
+from kvferry.kvstore.daemon.replication.migration import Migration, MigrationReceiver
+from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
+from kvferry.kvstore.daemon.replication.read_server import ReadServer
+from kvferry.kvstore.daemon.replication.replicator import Replicator
+from kvferry.kvstore.daemon.rpc.blocks import BlocksService
+from kvferry.kvstore.daemon.rpc.services import AttachmentService, DrainService, PeerService, RouterService
+from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import Layout
 from kvferry.metrics import Metrics
@@ -73,6 +71,7 @@ from kvferry.transfer.wire import Identity
 from kvferry.types import GrantId, Incarnation, NodeAddress, NodeId, Path, Role, Verify
 from kvferry.workers import attachment as attachment_module
 from kvferry.workers.attachment import Attachment, keep_attached
+from kvferry.workers.reference.service import WorkerService
 from tests.sim.checked_store import CheckedStore, WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet
 from tests.sim.data_net import (
@@ -151,7 +150,7 @@ class Host:
         self.daemon: Process | None = None
         self.worker: Process | None = None
         self.node: Node | None = None
-        self.bells: list[Bells] = []
+        self.bells: list[DoorbellReader] = []
         self._loop = loop
         self._control = control
         self._data = data
@@ -190,10 +189,10 @@ class Host:
         self._memory = np.zeros(place.layout.pool_bytes, np.uint8)
         address = NodeAddress(NodeId(place.name), Incarnation(f"{self._chance.getrandbits(64):016x}"))
         endpoint = DataEndpoint(place.machine, f"{place.name}/data.sock", f"{place.name}:data")
-        pushes = Pushes(address, self._clock)
+        pushes = OutgoingTransfers(address, self._clock)
         numbers = self._numbers = GrantNumbers(cast("Random", _Repeated(self._chance, self._numbers)))
 
-        def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolLife:
+        def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
             ended: set[GrantId] = set()
 
             def told(grant: GrantId) -> None:
@@ -213,7 +212,7 @@ class Host:
             engine = Engine(
                 address, layout, ways, place.paths, place.machine, self._clock, self._chance, partial(self._turn, process), checks
             )
-            return PoolLife(cast("Regions", port), store, engine, cast("Receiver", port))
+            return PoolGeneration(cast("Regions", port), store, engine, cast("Receiver", port))
 
         node = self.node = Node(
             address, endpoint, place.layout.pool_bytes, pushes, new_life, lambda bells: self._listen(process, bells)
@@ -224,11 +223,11 @@ class Host:
         node.changed = announcer.changed
         reporter = Reporter(directory, address, lambda: node.store_or_none)
         drain = Drain(node, Migration(node, directory, self._chance), self._clock)
-        neighbours = Neighbours(node, directory, Channels(self._clock, _IDLE_SECONDS), self._clock, self._chance)
-        attachments = AttachmentService(node, Restoring(node, [neighbours]), Evictions(lambda: node.store_or_none))
-        draining = DrainService(drain, Takeovers(node, directory))
-        replicas = Replicas(node, directory, self._chance)
-        lending = NeighbourService(Lender(node, replicas), Fetcher(node, directory), replicas)
+        neighbours = PeerReader(node, directory, Channels(self._clock, _IDLE_SECONDS), self._clock, self._chance)
+        attachments = AttachmentService(node, Restorer(node, [neighbours]), EvictionFeed(lambda: node.store_or_none))
+        draining = DrainService(drain, MigrationReceiver(node, directory))
+        replicas = Replicator(node, directory, self._chance)
+        lending = PeerService(ReadServer(node, replicas), Fetcher(node, directory), replicas)
         services = (RouterService(node), BlocksService(node), draining, lending)
         self._control.listen(process, node.control, [[handler for each in services for handler in each.handlers()]])
         self._control.listen(process, f"unix:{place.name}/control.sock", [attachments.handlers()])
@@ -256,7 +255,7 @@ class Host:
 
         _ = process.start(turn())
 
-    def _listen(self, process: Process, bells: Bells) -> None:
+    def _listen(self, process: Process, bells: DoorbellReader) -> None:
         """The thread that hears the worker's doorbell."""
         assert bells.descriptors is not None
         heard = self._heard[bells.descriptors[1]] = asyncio.Event()
@@ -345,9 +344,13 @@ def seams(control: ControlNet, hosts: dict[str, Host], chance: Random) -> Iterat
             (bells_module, "Doorbell", _Bell),
             (store_module, "BlockPool", WatchedPool),
             (store_module, "GrantTable", WatchedGrants),
-            (Pace, "computing", lambda _: 1.0),  # prompts are short here: what can be read is, and by several where that can be
-            (shares_module, "_ANOTHER_SECONDS", 0.0),
-            (demand, "_ENOUGH", 1),  # and few
+            (
+                CostModel,
+                "computing",
+                lambda _: 1.0,
+            ),  # prompts are short here: what can be read is, and by several where that can be
+            (shares_module, "_EXTRA_PEER_SECONDS", 0.0),
+            (demand, "_MIN_READS", 1),  # and few
             (idle, "IDLE_SECONDS", 1.0),  # so that copies find something to take the place of
             (engine_module, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_ON_WAY),
             (scheduler, "_MAX_BYTES_IN_FLIGHT", MOST_BYTES_OF_LINK),

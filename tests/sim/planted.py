@@ -14,11 +14,11 @@ from kvferry.control import Acquire, Acquired
 from kvferry.errors import ProtocolError
 from kvferry.handoff import PagesReady
 from kvferry.keys import Namespace, block_keys
-from kvferry.kvstore.daemon import copying
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.restoring import Restoring
-from kvferry.kvstore.daemon.store import Store
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.replication import copying
+from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.deadlines import Deadlines
 from kvferry.kvstore.free_runs import FreeRuns
 from kvferry.kvstore.holds import Hold
@@ -45,10 +45,10 @@ def _reuse_without_quiescence() -> Iterator[Patch]:
 def _source_freed_while_read() -> Iterator[Patch]:
     """A prompt's blocks are let go while its hand-off still reads them."""
 
-    def release(self: Pushes, owner: OwnerId, life: PoolLife) -> None:
+    def release(self: OutgoingTransfers, owner: OwnerId, life: PoolGeneration) -> None:
         life.store.release(owner)
 
-    yield Pushes, "release", release
+    yield OutgoingTransfers, "release", release
 
 
 def _epoch_not_compared() -> Iterator[Patch]:
@@ -145,7 +145,7 @@ def _fifo_expiry() -> Iterator[Patch]:
 def _lease_not_renewed() -> Iterator[Patch]:
     """The blocks that a draining node hands over are let go while they are still read."""
     yield copying, "_LEASE_SECONDS", 0.01  # a prompt of a few pages is over within the usual ones
-    yield Pushes, "owners", lambda self: ()  # else what is read goes into quarantine, and no harm is done
+    yield OutgoingTransfers, "owners", lambda self: ()  # else what is read goes into quarantine, and no harm is done
     yield Store, "renew", lambda self, owner, seconds: None
 
 
@@ -208,14 +208,14 @@ def _checksums_not_compared() -> Iterator[Patch]:
 
 def _blocks_for_who_let_go() -> Iterator[Patch]:
     """A request that was given up while a neighbour was read gets its blocks all the same, and nobody lets go of them."""
-    plain = Restoring.acquire
+    plain = Restorer.acquire
 
-    async def acquire(self: Restoring, request: Acquire) -> Acquired:
+    async def acquire(self: Restorer, request: Acquire) -> Acquired:
         return await asyncio.shield(plain(self, request))  # though the call is cancelled
 
-    yield Restoring, "acquire", acquire
-    yield Restoring, "give_up", lambda self, owner: None
-    yield Restoring, "worker_left", lambda self: None
+    yield Restorer, "acquire", acquire
+    yield Restorer, "give_up", lambda self, owner: None
+    yield Restorer, "worker_left", lambda self: None
 
 
 class Planted(NamedTuple):

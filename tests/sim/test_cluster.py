@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from kvferry.config import PathPolicy, Placement
-from kvferry.kvstore.daemon import neighbours
-from kvferry.kvstore.daemon.shares import Share, shares
+from kvferry.kvstore.daemon.replication import peer_reader as neighbours
+from kvferry.kvstore.daemon.replication.stripes import Stripe, plan_stripes
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import Role
@@ -58,8 +58,8 @@ def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.Mon
     """By nodes on machines of their own that have the same blocks, as those that a seed draws seldom do."""
     divided = []
 
-    def spied(*arguments: Any) -> tuple[Share, ...]:
-        found = shares(*arguments)
+    def spied(*arguments: Any) -> tuple[Stripe, ...]:
+        found = plan_stripes(*arguments)
         divided.append(len(found) > 1)
         return found
 

@@ -36,10 +36,10 @@ from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
-from kvferry.workers.vllm.orders import NO_ORDERS, Orders
-from kvferry.workers.vllm.parts import parts_of
+from kvferry.workers.vllm.metadata import EMPTY_PLAN, StepPlan
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import settings_of
+from kvferry.workers.vllm.shards import assign_shards
 from kvferry.workers.vllm.stats import Metrics, Stats, lost, stats_of, unidentified
 from kvferry.workers.vllm.worker_side import WorkerSide
 
@@ -112,7 +112,7 @@ class StepMetadata(KVConnectorMetadata):
         num_requests: Number of unfinished requests in the engine.
     """
 
-    orders: Orders | None
+    orders: StepPlan | None
     is_idle: bool
     weights: WeightView = field(default_factory=WeightView)
 
@@ -180,7 +180,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
         self._worker: WorkerSide
-        self._plan = NO_ORDERS  # the current step's plan, on the worker side
+        self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
         self._stats: Stats | None = None
         self._block_tokens = vllm_config.cache_config.block_size
         self._kind = get_kv_cache_spec_kind(groups[0].kv_cache_spec).value
@@ -189,7 +189,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         if role is KVConnectorRole.SCHEDULER:
             self._scheduler = SchedulerSide(
                 transfer.engine_id,
-                parts_of(0, ranks, self._settings.most_ranks),
+                assign_shards(0, ranks, self._settings.most_ranks),
                 Groups(self._block_tokens, windows),
                 vllm_config.scheduler_config.max_num_batched_tokens,
                 has_store=self._settings.store_dir is not None,
@@ -234,7 +234,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         orders = self._scheduler.orders(scheduler_output)
         is_idle = not scheduler_output.total_num_scheduled_tokens
-        return StepMetadata(None if orders == NO_ORDERS else orders, is_idle, self._scheduler.weights.view)
+        return StepMetadata(None if orders == EMPTY_PLAN else orders, is_idle, self._scheduler.weights.view)
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         failed = connector_output.failed_recving or ()
@@ -277,7 +277,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
-        self._plan = self._worker.prepare(connector_metadata.orders or NO_ORDERS, connector_metadata.weights)
+        self._plan = self._worker.prepare(connector_metadata.orders or EMPTY_PLAN, connector_metadata.weights)
         self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
 
     def start_load_kv(self, forward_context: object, **_: object) -> None:

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from kvferry.keys import BlockKey, Namespace
-from kvferry.workers.vllm.prefixes import Find
+from kvferry.workers.vllm.store_planner import StoreLookup
 
-__all__ = ["Change", "EvictedBlock", "Known", "StoredBlock", "Told", "blocks_of"]
+__all__ = ["Change", "EventAggregator", "EvictedBlock", "RankBlockTracker", "StoredBlock", "blocks_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class EvictedBlock:
 Change = StoredBlock | EvictedBlock
 
 
-def blocks_of(find: Find) -> tuple[StoredBlock, ...]:
+def blocks_of(find: StoreLookup) -> tuple[StoredBlock, ...]:
     """Return the events for a prompt's full blocks, or none if the lookup carries no vLLM hashes."""
     if not find.names:
         return ()
@@ -47,7 +47,7 @@ def blocks_of(find: Find) -> tuple[StoredBlock, ...]:
     )
 
 
-class Known:
+class RankBlockTracker:
     """Maps the keys in one rank's store to vLLM hashes, and queues the changes."""
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class Known:
         return tuple(changes)
 
 
-class Told:
+class EventAggregator:
     """Combines the store changes of ``ranks`` ranks into events for the whole engine."""
 
     def __init__(self, ranks: int) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from kvferry.types import BlockId
 
-__all__ = ["Groups", "Lacking", "lacking"]
+__all__ = ["Groups", "TransferOrder", "order_blocks"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Groups:
 
 
 @dataclass(frozen=True, slots=True)
-class Lacking:
+class TransferOrder:
     """A prompt's blocks in transfer order.
 
     Attributes:
@@ -52,10 +52,10 @@ class Lacking:
     spans: tuple[tuple[int, int], ...]
 
 
-def lacking(groups: Sequence[Sequence[BlockId]], last: int) -> Lacking:
+def order_blocks(groups: Sequence[Sequence[BlockId]], last: int) -> TransferOrder:
     """Order the blocks for a receiver that lacks the ``last`` trailing blocks of each group."""
     counts = [min(last, len(blocks)) for blocks in groups]
     there = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[: len(blocks) - count]]
     rest = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[len(blocks) - count :]]
     spans = tuple((len(there) + sum(counts[:group]), count) for group, count in enumerate(counts))
-    return Lacking((*there, *rest), len(there), spans)
+    return TransferOrder((*there, *rest), len(there), spans)

@@ -15,9 +15,9 @@ from typing import NamedTuple
 from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.handoff import PagesReady
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.groups import Lacking, lacking
+from kvferry.workers.vllm.groups import TransferOrder, order_blocks
 from kvferry.workers.vllm.identity.digest import find_mismatch
-from kvferry.workers.vllm.orders import Prompt
+from kvferry.workers.vllm.metadata import Prompt
 
 __all__ = ["Outgoing", "Ring"]
 
@@ -172,7 +172,7 @@ class Outgoing:
         order = _order_blocks(offer.blocks, lacks)
         if (order.there, len(order.blocks)) != (there, there + lacks):
             count = sum(map(len, offer.blocks))
-            why = f"{lacks} of {there + lacks} blocks were requested, but the prompt has {count} in {len(known.blocks)} groups"
+            why = f"{lacks} of {there + lacks} blocks were requested, but the prompt has {count} in {len(offer.blocks)} groups"
             raise _refused(name, why)
         offer.pushes[part] = opened = _Push(push, order.spans)
         written = self._groups if offer.written else self._written
@@ -224,8 +224,8 @@ def _refused(name: RequestId, why: str, hint: str = "") -> ProtocolError:
     return ProtocolError(f"cannot hand off the KV of request {name}", where=Where(stage=Stage.HANDOFF), why=why, hint=hint)
 
 
-def _order_blocks(blocks: Sequence[Sequence[BlockId]], lacks: int) -> Lacking:
+def _order_blocks(blocks: Sequence[Sequence[BlockId]], lacks: int) -> TransferOrder:
     """Order the blocks for the shortest per-group suffix that covers at least ``lacks`` blocks in total."""
     lengths = [len(group) for group in blocks]
     last = bisect_left(range(max(lengths)), lacks, key=lambda last: sum(min(last, length) for length in lengths))
-    return lacking(blocks, last)
+    return order_blocks(blocks, last)

@@ -13,7 +13,7 @@ from typing import Any
 from kvferry.errors import InvalidRequestError, Stage, Where
 from kvferry.types import RequestId
 
-__all__ = ["Source", "name_for_others", "source_of", "told_by"]
+__all__ = ["Source", "build_response_params", "get_transfer_id", "source_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class Source:
     may_share: bool = False
 
 
-def name_for_others(params: Mapping[str, Any] | None, request: RequestId) -> RequestId | None:
+def get_transfer_id(params: Mapping[str, Any] | None, request: RequestId) -> RequestId | None:
     """Return the transfer ID of a prefill request, or None if no decode instance will request its KV."""
     if not params or not params.get("do_remote_decode"):
         return None
@@ -69,11 +69,13 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
                 field=field,
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)
-    tokens = tokens if isinstance(tokens, int) and not early else 0  # Under concurrent dispatch it is left over from another prompt.
+    tokens = (
+        tokens if isinstance(tokens, int) and not early else 0
+    )  # Under concurrent dispatch it is left over from another prompt.
     return Source(params["remote_engine_id"], addresses, RequestId(params[name]), early, tokens, may_share)
 
 
-def told_by(source: Source, blocks: list[int]) -> dict[str, Any]:
+def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
     """Return the ``kv_transfer_params`` of a prefill response. ``shares_prompts`` tells routers that split prefill works."""
     first, *others = source.addresses
     host, _, port = first.rpartition(":")

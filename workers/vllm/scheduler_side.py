@@ -13,18 +13,18 @@ from vllm.v1.request import RequestStatus
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.events import Told
-from kvferry.workers.vllm.groups import Groups, lacking
+from kvferry.workers.vllm.events import EventAggregator
+from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.identity.digest import Field, with_field
 from kvferry.workers.vllm.identity.hooks import intercept
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import EngineWeights, WeightReport
 from kvferry.workers.vllm.identity.weights import WeightIdentity
-from kvferry.workers.vllm.orders import Adapter, Load, Orders, Prompt, digest_of
-from kvferry.workers.vllm.params import Source, name_for_others, source_of, told_by
-from kvferry.workers.vllm.parts import Parts
-from kvferry.workers.vllm.prefixes import Prefixes
-from kvferry.workers.vllm.sharing import Shares, beginning_of
+from kvferry.workers.vllm.metadata import Adapter, Load, Prompt, StepPlan, digest_of
+from kvferry.workers.vllm.params import Source, build_response_params, get_transfer_id, source_of
+from kvferry.workers.vllm.shards import HeadShards
+from kvferry.workers.vllm.split_scheduler import SplitPoints, choose_split_point
+from kvferry.workers.vllm.store_planner import StorePlanner
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -62,7 +62,7 @@ class SchedulerSide:
     def __init__(
         self,
         engine: str,
-        parts: Parts,
+        parts: HeadShards,
         groups: Groups,
         step_tokens: int,
         *,
@@ -77,10 +77,10 @@ class SchedulerSide:
         self._deferred: dict[RequestId, Request] = {}  # new requests that wait for a check of the weights
         self._num_unidentified = 0
         self.addresses: tuple[str, ...] = ()
-        self.prefixes = Prefixes(groups.block_tokens, parts.ranks)
-        self.told = Told(parts.ranks)
+        self.prefixes = StorePlanner(groups.block_tokens, parts.ranks)
+        self.told = EventAggregator(parts.ranks)
         self._has_events = has_events
-        self.shares = Shares()
+        self.shares = SplitPoints()
         self._step_tokens = step_tokens
         self._may_share = can_wait and not has_store and parts.ranks == parts.own == 1 and groups.windows == (None,)
         self._cut: set[RequestId] = set()  # requests whose suffix the decode instance computes
@@ -110,7 +110,7 @@ class SchedulerSide:
         """Register a new request."""
         own = RequestId(request.request_id)
         self._present[own] = request
-        name = name_for_others(request.kv_transfer_params, own)
+        name = get_transfer_id(request.kv_transfer_params, own)
         # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
         if name is not None and request.max_tokens == 1:
             self._names[own] = name, request
@@ -135,8 +135,7 @@ class SchedulerSide:
         return count
 
     def tokens_elsewhere(self, request: Request, computed: int) -> tuple[int | None, bool]:
-        """Return the number of external tokens after ``computed`` (None if not known yet), and whether they load asynchronously.
-        """
+        """Return the number of external tokens after ``computed`` (None if pending), and whether they load asynchronously."""
         own, source = RequestId(request.request_id), self._source(request)
         if self.weights.is_checking:
             return None, False
@@ -181,7 +180,7 @@ class SchedulerSide:
         last = -(-tokens // size)  # The cached prefix is block-aligned.
         is_whole = end == self._groups.tokens(request.num_prompt_tokens)
         crossing = request.num_prompt_tokens if is_whole else end
-        load = lacking(self._groups.blocks(blocks.get_block_ids(), crossing), last)
+        load = order_blocks(self._groups.blocks(blocks.get_block_ids(), crossing), last)
         digest = self._digest(request, crossing)
         self._loads.append(Load(own, source, load.blocks, load.there * size, digest, in_step, _adapter(request)))
         if in_step:
@@ -205,7 +204,7 @@ class SchedulerSide:
         self.told.end()
         self._release_store()
 
-    def orders(self, step: SchedulerOutput) -> Orders:
+    def orders(self, step: SchedulerOutput) -> StepPlan:
         """Return the ranks' work for this step."""
         prompts = []
         for own, (name, request) in self._names.items():
@@ -222,7 +221,7 @@ class SchedulerSide:
                 self.prefixes.computes(own, request.num_computed_tokens + step.num_scheduled_tokens[own], held)
         stored = self.prefixes.orders()
         asked = self.shares.take_asked()
-        orders = Orders(tuple(prompts), tuple(self._loads), tuple(self._unwanted), tuple(self._declined), stored, asked)
+        orders = StepPlan(tuple(prompts), tuple(self._loads), tuple(self._unwanted), tuple(self._declined), stored, asked)
         self._loads, self._unwanted, self._declined = [], [], []
         return orders
 
@@ -250,7 +249,9 @@ class SchedulerSide:
             self._unwanted.append(own)
             return True, None
         tokens = request.num_prompt_tokens if is_cut else 0
-        return True, told_by(Source(self._engine, self.addresses, name, tokens=tokens, may_share=self._may_share), blocks[0])
+        return True, build_response_params(
+            Source(self._engine, self.addresses, name, tokens=tokens, may_share=self._may_share), blocks[0]
+        )
 
     def sent(self, requests: Iterable[str]) -> None:
         """Drop the extra block references of requests whose hand-offs have ended."""
@@ -331,7 +332,7 @@ class SchedulerSide:
         params = request.kv_transfer_params
         if own not in self._names or not params.pop("may_share", False) or not self._may_share or not _has_plain_prompt(request):
             return
-        tokens = beginning_of(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
+        tokens = choose_split_point(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
         if tokens < request.num_prompt_tokens:
             _cut(request, tokens)
             self._cut.add(own)

@@ -20,20 +20,20 @@ from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.attachment import Attachment
-from kvferry.workers.vllm.carrier import Carrier, Ended
-from kvferry.workers.vllm.cores import Cores
+from kvferry.workers.vllm.affinity import IdleAffinity
+from kvferry.workers.vllm.agent import FinishedTransfers, TransferAgent
 from kvferry.workers.vllm.events import Change
 from kvferry.workers.vllm.identity.digest import Field, with_field
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
 from kvferry.workers.vllm.identity.hooks import find_caller
 from kvferry.workers.vllm.identity.ranks import WeightView
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
-from kvferry.workers.vllm.mirror import Mirror
-from kvferry.workers.vllm.orders import Load, Orders, Prompt
-from kvferry.workers.vllm.parts import parts_of
-from kvferry.workers.vllm.prefixes import StoreOrders
-from kvferry.workers.vllm.prompt_store import NOTHING_FETCHED, PromptStore
+from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
+from kvferry.workers.vllm.shards import assign_shards
+from kvferry.workers.vllm.staging import HostStaging
+from kvferry.workers.vllm.store_client import NOTHING_FETCHED, StoreClient
+from kvferry.workers.vllm.store_planner import StorePlan
 from kvferry.workers.vllm.views import View, layout_of
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class WorkerSide:
         has_events: bool,
     ) -> None:
         layers = engine.compilation_config.static_forward_context
-        self._staging = Mirror(kv_caches, groups, engine.cache_config.block_size) if on_gpu else None
+        self._staging = HostStaging(kv_caches, groups, engine.cache_config.block_size) if on_gpu else None
         if self._staging is not None:
             kv_caches = self._staging.host
             self._views = [*kv_caches.values()]
@@ -83,7 +83,7 @@ class WorkerSide:
         views = [[kv_caches[name] for name in kv_caches if name in group] for group in groups]
         self._layout = _layout(views, engine, rank)
         settings = settings.of_rank(rank)
-        parts = parts_of(rank, self._layout.tp_size, settings.most_ranks)
+        parts = assign_shards(rank, self._layout.tp_size, settings.most_ranks)
         self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version)
         self._identity = self.weights.report.identity
         checkpoints, attention = self.weights.checkpoints, [layers[name] for name in kv_caches]
@@ -91,20 +91,20 @@ class WorkerSide:
         self._fingerprint = build_fingerprint(base, engine, self._layout, attention, parts, groups)
         self._store_fingerprint = build_fingerprint(base, engine, self._layout, attention)
         info = _describe(engine, checkpoints.directory, parts.layout(self._layout), self._fingerprint)
-        self.carrier = Carrier(settings, info, parts, [*map(len, views)])
+        self.carrier = TransferAgent(settings, info, parts, [*map(len, views)])
         self.carrier.start()
         self._copying = threading.Lock()  # Held while the cache moves or a store block is copied.
-        self._store: PromptStore | None = None
+        self._store: StoreClient | None = None
         if settings.store_dir is not None:
             of_store = replace(
                 info, role=Role.STORE, target=self.carrier.address, layout=self._layout, fingerprint=self._store_fingerprint
             )
-            self._store = PromptStore(settings.store_dir, of_store, self.carrier.loop, self._copying, follows=has_events)
+            self._store = StoreClient(settings.store_dir, of_store, self.carrier.loop, self._copying, follows=has_events)
             with self._copying:
                 self._store.use(_memory(self._views[0]))
         self._attachment: Attachment | None = None  # the session whose arena holds the cache
         self._is_idle = False  # whether the current step computes nothing
-        self._cores = Cores()
+        self._cores = IdleAffinity()
         self._relocate_cache()
 
     def close(self) -> None:
@@ -113,7 +113,7 @@ class WorkerSide:
             self._store.close()
         self.carrier.close()
 
-    def prepare(self, orders: Orders, view: WeightView) -> Orders:
+    def prepare(self, orders: StepPlan, view: WeightView) -> StepPlan:
         """Check a step's plan against the weights that will compute it, and return the plan to execute.
 
         If the scheduler planned the step before it knew of a weight update, its hand-offs and store accesses fail.
@@ -123,14 +123,14 @@ class WorkerSide:
             self._follow_weights()
             if self._store is not None:
                 self._store.refuse(orders.stored)
-                orders = replace(orders, stored=StoreOrders(over=orders.stored.over))
+                orders = replace(orders, stored=StorePlan(over=orders.stored.over))
         if not (orders.prompts or orders.loads):
             return orders
         prompts = tuple(replace(prompt, digest=self._complete_digest(prompt, is_current)) for prompt in orders.prompts)
         loads = tuple(replace(load, digest=self._complete_digest(load, is_current)) for load in orders.loads)
         return replace(orders, prompts=prompts, loads=loads)
 
-    def begin(self, orders: Orders, *, is_idle: bool) -> None:
+    def begin(self, orders: StepPlan, *, is_idle: bool) -> None:
         """Start a step's loads and store operations. ``is_idle`` means that the step computes no tokens."""
         self._is_idle = is_idle
         if not is_idle:
@@ -159,7 +159,7 @@ class WorkerSide:
         if group is not None and self._staging is None:  # Staged blocks reach the host only at the end of the step.
             self.carrier.layer_written(group)
 
-    def end(self, orders: Orders) -> None:
+    def end(self, orders: StepPlan) -> None:
         """Finish a step: report its remaining pages and write its full blocks to the store."""
         if self._staging is not None:
             self._staging.end(orders)
@@ -167,7 +167,7 @@ class WorkerSide:
         if self._store is not None:
             self._store.keep(orders.stored.keeps)
 
-    def take_ended(self, finished: Collection[str]) -> tuple[Ended, int]:
+    def take_ended(self, finished: Collection[str]) -> tuple[FinishedTransfers, int]:
         """Return the finished hand-offs and store reads, and the number of successful reads. An idle step waits briefly."""
         if self._is_idle:
             if self._staging is None:

@@ -32,7 +32,7 @@ from kvferry.clock import SystemClock
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory, open_directory
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory, open_directory
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.inventory import Inventory
 from kvferry.kvstore.journal import Changes, Stored

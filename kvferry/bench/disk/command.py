@@ -26,8 +26,8 @@ from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.clock import SystemClock
 from kvferry.errors import ConfigError, InternalError
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.disk_blocks import THREADS, DiskBlocks
-from kvferry.kvstore.daemon.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, open_direct
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import describe

@@ -25,7 +25,7 @@ from kvferry.clock import SystemClock
 from kvferry.errors import InternalError
 from kvferry.generation import SamplingParams
 from kvferry.keys import Namespace, block_keys
-from kvferry.kvstore.daemon.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.directory import Directory
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.metrics import Metrics

@@ -11,8 +11,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvferry.errors import ProtocolError
 from kvferry.handoff import Grant, PagesReady
-from kvferry.kvstore.daemon import announced as announced_module
-from kvferry.kvstore.daemon.announced import EARLY_SECONDS, MOST_EARLY, Announced
+from kvferry.kvstore.daemon.attachment import push_queues as announced_module
+from kvferry.kvstore.daemon.attachment.push_queues import EARLY_SECONDS, MAX_EARLY, PushQueues
 from kvferry.transfer.doorbell import Announcement, Kind
 from kvferry.types import Epoch, GrantId, RequestId
 
@@ -28,7 +28,7 @@ def last(push: int) -> Announcement:
     return Announcement(push, 0, 0, 0, 0, Kind.LAST, 0)
 
 
-def spans(announced: Announced, push: int) -> list[PagesReady]:
+def spans(announced: PushQueues, push: int) -> list[PagesReady]:
     """All that waits, taken."""
     found = []
     while (span := announced.first(push)) is not None:
@@ -52,7 +52,7 @@ class Books(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.announced = Announced(LAYERS)
+        self.announced = PushQueues(LAYERS)
         self.pushes: dict[int, Expected] = {}
 
     @rule(push=st.integers(0, 4), layer=st.integers(0, LAYERS - 1), first=st.integers(0, 9), tokens=st.integers(1, 12))
@@ -76,7 +76,7 @@ class Books(RuleBasedStateMachine):
     def open(self, push: int) -> None:
         expected = self.pushes.setdefault(push, Expected(False, []))
         if expected.open or expected.ended:
-            with pytest.raises(ProtocolError, match="used before"):
+            with pytest.raises(ProtocolError, match="already used"):
                 self.announced.expect(push, GRANT)
         else:
             self.announced.expect(push, GRANT)
@@ -111,7 +111,7 @@ TestBooks = Books.TestCase
 
 @given(st.lists(st.builds(Announcement, *[st.integers(0, 2**32 - 1) | st.integers(0, 5)] * 7), max_size=30))
 def test_whatever_lies_in_the_ring_a_correct_push_gets_its_own(records: list[Announcement]) -> None:
-    announced = Announced(LAYERS)
+    announced = PushQueues(LAYERS)
     mine = 2**40
     announced.expect(1, GRANT)
     announced.expect(mine, GRANT)
@@ -135,17 +135,17 @@ def test_whatever_lies_in_the_ring_a_correct_push_gets_its_own(records: list[Ann
 @pytest.mark.parametrize(
     ("record", "why"),
     [
-        (pages(1, LAYERS), "there are 4 layers"),
-        (pages(1, 0, LAYERS + 1), "there are 4 layers"),
-        (pages(1, layers=0), "names no page"),
-        (pages(1, tokens=0), "names no page"),
+        (pages(1, LAYERS), "has only 4 layers"),
+        (pages(1, 0, LAYERS + 1), "has only 4 layers"),
+        (pages(1, layers=0), "covers no page"),
+        (pages(1, tokens=0), "covers no page"),
         (pages(1)._replace(kind=0), "kind is unknown"),
         (pages(1)._replace(kind=3), "kind is unknown"),
         (pages(1)._replace(reserved=1), "reserved"),
     ],
 )
 def test_nonsense_fails_its_push_by_name_and_what_waited_of_it_is_not_handed_off(record: Announcement, why: str) -> None:
-    announced = Announced(LAYERS)
+    announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
     announced.take([pages(1), record, pages(1, 1), last(1)], 0.0)
     with pytest.raises(ProtocolError, match=why):
@@ -155,33 +155,33 @@ def test_nonsense_fails_its_push_by_name_and_what_waited_of_it_is_not_handed_off
 
 
 def test_pages_after_the_last_ones_are_nonsense() -> None:
-    announced = Announced(LAYERS)
+    announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
     announced.take([last(1), pages(1)], 0.0)
-    with pytest.raises(ProtocolError, match="after the last one"):
+    with pytest.raises(ProtocolError, match="follows the final record"):
         announced.first(1)
 
 
 def test_a_push_that_runs_too_far_ahead_is_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(announced_module, "MOST_WAITING", 3)
-    announced = Announced(LAYERS)
+    monkeypatch.setattr(announced_module, "MAX_WAITING", 3)
+    announced = PushQueues(LAYERS)
     announced.expect(1, GRANT)
     announced.take([pages(1)] * 3, 0.0)
     assert announced.first(1) is not None
     announced.take([pages(1)], 0.0)
     announced.check_invariants()
-    with pytest.raises(ProtocolError, match="wait to be handed off"):
+    with pytest.raises(ProtocolError, match="already queued"):
         announced.first(1)
 
 
 def test_what_no_push_takes_is_kept_for_a_bounded_while_then_counted_and_its_push_cannot_open() -> None:
-    announced = Announced(LAYERS)
+    announced = PushQueues(LAYERS)
     announced.take([pages(1), pages(2)], 10.0)
     announced.expire(10.0 + EARLY_SECONDS - 0.1)
     announced.expect(1, GRANT)
     announced.expire(10.0 + EARLY_SECONDS)
     assert announced.dropped == 1
-    with pytest.raises(ProtocolError, match="too long before"):
+    with pytest.raises(ProtocolError, match="have expired"):
         announced.expect(2, GRANT)
     announced.take([pages(2)], 20.0)
     assert announced.dropped == 2
@@ -190,9 +190,9 @@ def test_what_no_push_takes_is_kept_for_a_bounded_while_then_counted_and_its_pus
 
 
 def test_early_announcements_are_bounded_and_the_oldest_push_gives_way() -> None:
-    announced = Announced(LAYERS)
+    announced = PushQueues(LAYERS)
     announced.take([pages(1)] * 10, 0.0)
-    announced.take([pages(2)] * (MOST_EARLY - 10 + 1), 0.0)
+    announced.take([pages(2)] * (MAX_EARLY - 10 + 1), 0.0)
     announced.check_invariants()
     assert announced.dropped == 10
     announced.expect(2, GRANT)
@@ -204,10 +204,10 @@ def test_early_announcements_are_bounded_and_the_oldest_push_gives_way() -> None
 
 
 def test_one_push_alone_cannot_outgrow_the_bound() -> None:
-    announced = Announced(LAYERS)
-    announced.take([pages(1)] * (MOST_EARLY + 5), 0.0)
+    announced = PushQueues(LAYERS)
+    announced.take([pages(1)] * (MAX_EARLY + 5), 0.0)
     announced.check_invariants()
-    assert announced.dropped == MOST_EARLY + 5
+    assert announced.dropped == MAX_EARLY + 5
     announced.take([pages(2)], 0.0)
     announced.expect(2, GRANT)
     assert len(spans(announced, 2)) == 1

@@ -19,15 +19,17 @@ from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady
 from kvferry.kvstore.arena import attach_arena, create_arena
-from kvferry.kvstore.daemon import announcer as announcer_module
-from kvferry.kvstore.daemon import bells, main, memory_socket, threads
-from kvferry.kvstore.daemon.announcer import Announcer
-from kvferry.kvstore.daemon.data_port import DataPort
-from kvferry.kvstore.daemon.memory_socket import MemorySocket
-from kvferry.kvstore.daemon.node import Node
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.socket_dir import SocketDir
-from kvferry.kvstore.daemon.spans import owed_part
+from kvferry.kvstore.daemon import main, threads
+from kvferry.kvstore.daemon.attachment import doorbell as bells
+from kvferry.kvstore.daemon.attachment import memory_socket
+from kvferry.kvstore.daemon.attachment.memory_socket import MemorySocket
+from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
+from kvferry.kvstore.daemon.attachment.spans import clip_span
+from kvferry.kvstore.daemon.handoff.data_port import DataPort
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.membership import announcer as announcer_module
+from kvferry.kvstore.daemon.membership.announcer import Announcer
+from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import NodeInfo
 from kvferry.transfer.native import Doorbell
@@ -48,7 +50,7 @@ def test_the_owed_part_of_a_span_is_its_tokens_that_the_grant_takes(
     first: int, count: int, layers: int, cached: int, owed: int
 ) -> None:
     grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (), cached + owed, cached)
-    part = owed_part(PagesReady(5, layers, first, count), grant)
+    part = clip_span(PagesReady(5, layers, first, count), grant)
     expected = [t for t in range(first, first + count) if cached <= t < cached + owed] if layers else []
     if part is None:
         assert expected == []
@@ -194,7 +196,7 @@ async def test_work_waits_while_the_machine_gives_no_thread(monkeypatch: pytest.
             raise RuntimeError("can't start new thread")
         start(thread)
 
-    monkeypatch.setattr(threads, "_AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(threads, "_RETRY_SECONDS", 0.0)
     monkeypatch.setattr(threading.Thread, "start", started)
     assert await threads.in_own_thread(lambda: 5) == 5
     assert len(refused) == 2
@@ -210,11 +212,13 @@ async def test_a_worker_tries_again_where_there_is_no_doorbell_now(lacking: str,
             raise OSError(errno.EMFILE, "Too many open files")
         return Doorbell(*descriptors)
 
-    def started(_: bells.Bells) -> None:
+    def started(_: bells.DoorbellReader) -> None:
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(bells, "Doorbell", rung)
-    node = Node(NODE.address, NODE.endpoint, 1 << 20, Pushes(NODE.address, ManualClock()), cast("Any", None), lambda _: None)
+    node = Node(
+        NODE.address, NODE.endpoint, 1 << 20, OutgoingTransfers(NODE.address, ManualClock()), cast("Any", None), lambda _: None
+    )
     node.run_bells = started
     with pytest.raises(PeerUnavailableError, match=r"Too many open files|can't start new thread"):
         node._attended(WORKER)
@@ -263,7 +267,7 @@ def test_what_cannot_be_a_socket_directory(tmp_path: Path) -> None:
         SocketDir(shared)
     shared.chmod(0o700)
     (shared / "memory.sock").write_text("precious")
-    with pytest.raises(ConfigError, match="is in the way"):
+    with pytest.raises(ConfigError, match="another kind of file"):
         SocketDir(shared)
     assert (shared / "memory.sock").read_text() == "precious"
     with pytest.raises(ConfigError, match="at most 107"):

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.demand import Demand, Hot, roomiest
-from kvferry.kvstore.daemon.successors import takers
+from kvferry.kvstore.daemon.replication.hot_prefixes import HotPrefix, HotPrefixTracker, choose_replica_target
+from kvferry.kvstore.daemon.replication.peers import find_replica_targets
 from kvferry.layout import DType
 from kvferry.node import NodeInfo
 from kvferry.types import NodeId, PoolCounts, Role
@@ -22,37 +22,37 @@ def chain(text: str) -> tuple[BlockKey, ...]:
     return tuple(BlockKey(text[:end].encode()) for end in range(1, len(text) + 1))
 
 
-def read(demand: Demand, reader: str, text: str, now: float, had: int = 0, *, busy: bool = False) -> str | None:
+def read(demand: HotPrefixTracker, reader: str, text: str, now: float, had: int = 0, *, busy: bool = False) -> str | None:
     """The hot prefix."""
     hot = demand.was_read(NodeId(reader), chain(text), had, now, busy=busy)
     return hot.keys[-1].decode() if hot else None
 
 
 def test_the_longest_prefix_that_three_reads_share_is_hot_and_then_has_to_be_read_anew() -> None:
-    demand = Demand()
+    demand = HotPrefixTracker()
     assert read(demand, "a", "systemA", 0.0) is None
     assert read(demand, "b", "systemB1", 1.0) is None
-    assert demand.was_read(NodeId("c"), chain("systemB2"), 0, 2.0, busy=False) == Hot(chain("system"), frozenset("abc"))  # type: ignore[arg-type]
+    assert demand.was_read(NodeId("c"), chain("systemB2"), 0, 2.0, busy=False) == HotPrefix(chain("system"), frozenset("abc"))  # type: ignore[arg-type]
     assert read(demand, "d", "systemC", 3.0) is None
     assert read(demand, "d", "systemC", 4.0) is None, "it could not keep it"
     assert read(demand, "d", "systemC", 5.0) == "systemC"
 
 
 def test_reads_are_forgotten_after_a_minute() -> None:
-    demand = Demand()
+    demand = HotPrefixTracker()
     times = (0.0, 30.0, 60.0, 89.0)
     assert [read(demand, reader, "abc", now) for reader, now in zip("abcd", times, strict=True)] == [None, None, None, "abc"]
 
 
 def test_a_node_that_is_busy_needs_help_sooner() -> None:
-    demand = Demand()
+    demand = HotPrefixTracker()
     assert read(demand, "a", "abc", 0.0, busy=True) is None, "who has read it has it"
     assert read(demand, "b", "abc", 0.0) == "abc"
 
 
 def test_what_the_readers_had_already_is_not_in_demand() -> None:
     """Each goes on with another chat, and all have the system prompt."""
-    demand = Demand()
+    demand = HotPrefixTracker()
     assert not any(read(demand, name, "system" + name * 9, 0.0, had=6) for name in "abcdefgh")
 
 
@@ -67,7 +67,7 @@ def test_what_the_readers_had_already_is_not_in_demand() -> None:
 def test_copies_never_move_more_than_the_reads_that_ask_for_them(
     reads: list[tuple[str, str, int, float, bool]],
 ) -> None:
-    demand, now, moved, copied = Demand(), 0.0, 0, 0
+    demand, now, moved, copied = HotPrefixTracker(), 0.0, 0, 0
     for reader, text, known, pause, busy in reads:
         now, had = now + pause, min(known, len(text) - 1)
         moved += len(text) - had
@@ -90,7 +90,7 @@ def test_who_gets_a_copy_computes_prompts_of_this_model_and_has_room() -> None:
         node("reader"),
         node("spare"),
     ]
-    found = takers(LAYOUT, WORKER.fingerprint, listing, {NodeId("reader")})
+    found = find_replica_targets(LAYOUT, WORKER.fingerprint, listing, {NodeId("reader")})
     assert [info.address.node for info in found] == ["both", "spare"]
 
 
@@ -100,8 +100,8 @@ def test_blocks_that_hold_something_of_use_are_no_room(blocks: int, taker: str |
         (node("cached"), PoolCounts(free=90, owned=0, leased=0, quarantined=0, cached=80)),
         (node("empty"), PoolCounts(free=20, owned=70, leased=0, quarantined=0)),
     ]
-    info = roomiest(pools, blocks)
+    info = choose_replica_target(pools, blocks)
     assert (info and info.address.node) == taker
-    assert roomiest([], blocks) is None
+    assert choose_replica_target([], blocks) is None
     warm = node("warm"), PoolCounts(free=90, owned=0, leased=0, quarantined=0, cached=85, idle=19)
-    assert roomiest([*pools, warm], blocks) is warm[0]
+    assert choose_replica_target([*pools, warm], blocks) is warm[0]

@@ -17,14 +17,14 @@ from kvferry.clock import ManualClock
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon import disk_tier
-from kvferry.kvstore.daemon.disk_tier import DiskTier
-from kvferry.kvstore.daemon.filling import nobody
-from kvferry.kvstore.daemon.node import Attendance, Node
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.slot_buffer import SlotBuffer
-from kvferry.kvstore.daemon.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import Node, WorkerSession
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.tiers import disk as disk_tier
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.daemon.tiers.fill import ignore_progress
+from kvferry.kvstore.daemon.tiers.slot_buffer import SlotBuffer
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
 from kvferry.kvstore.disk.records import Record
 from kvferry.layout import DType, Layout
@@ -70,7 +70,7 @@ class World:
     folder: Path
     arena: Bytes
     gate: Gate
-    attendance: Attendance
+    attendance: WorkerSession
     running: asyncio.Task[None]
 
     async def stop(self) -> None:
@@ -113,12 +113,14 @@ class World:
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     clock = ManualClock(100.0)
 
-    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolLife:
+    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
         store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, settled, quotas={READER: 3})
-        return PoolLife(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
+        return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
-    node = Node(address, DataEndpoint("h", "/d", "t:1"), LAYOUT.pool_bytes, Pushes(address, clock), new_life, lambda _: None)
+    node = Node(
+        address, DataEndpoint("h", "/d", "t:1"), LAYOUT.pool_bytes, OutgoingTransfers(address, clock), new_life, lambda _: None
+    )
     attendance, _ = await node.attach(WORKER)
     arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
     tier = DiskTier(node, arena, DiskFolder(tmp_path / "disk"), DISK_BYTES)
@@ -242,7 +244,7 @@ async def test_what_another_model_left_in_the_arena_is_not_written_as_ours(world
         fill(*copied)
 
     monkeypatch.setattr(SlotBuffer, "fill", late)
-    monkeypatch.setattr(PoolLife, "close", lambda _: None)
+    monkeypatch.setattr(PoolGeneration, "close", lambda _: None)
     world.store.seal(W, world.store.acquire(W, (), 1).blocks, KEYS[:1])
     assert await asyncio.to_thread(copying.wait, 10)
     for worker in (replace(WORKER, fingerprint=Fingerprint("n", "r", "float32")), WORKER):
@@ -279,11 +281,11 @@ async def test_what_continues_an_evicted_block_on_disk_alone_goes_with_it(world:
 
 async def test_who_gives_up_a_disk_that_works_takes_it_from_nobody(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """As a neighbour does that has less time than the node's own worker."""
-    monkeypatch.setattr(disk_tier, "_SILENT_SECONDS", 3600.0)
+    monkeypatch.setattr(disk_tier, "_STALL_SECONDS", 3600.0)
     await world.keep(2)
     world.gate.open.clear()
     world.gate.reached.clear()
-    neighbour = asyncio.create_task(world.tier.bring_for(OwnerId("neighbour"), KEYS[:2], 0, nobody))
+    neighbour = asyncio.create_task(world.tier.bring_for(OwnerId("neighbour"), KEYS[:2], 0, ignore_progress))
     assert await asyncio.to_thread(world.gate.reached.wait, 10)
     neighbour.cancel()
     await asyncio.wait({neighbour})
@@ -297,7 +299,7 @@ async def test_who_gives_up_a_disk_that_works_takes_it_from_nobody(world: World,
 async def test_while_a_disk_does_not_answer_nobody_but_the_first_waits_for_it(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_tier, "_SILENT_SECONDS", 0.01)
+    monkeypatch.setattr(disk_tier, "_STALL_SECONDS", 0.01)
     await world.keep(2)
     world.gate.open.clear()
     first = asyncio.create_task(world.tier.bring(KEYS[:2], 0))
@@ -315,7 +317,7 @@ async def test_while_a_disk_does_not_answer_nobody_but_the_first_waits_for_it(
 
 
 async def test_a_disk_that_hangs_does_not_keep_the_daemon_from_stopping(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_tier, "_SILENT_SECONDS", 0.01)
+    monkeypatch.setattr(disk_tier, "_STALL_SECONDS", 0.01)
     await world.keep(2)
     world.gate.open.clear()
     world.gate.reached.clear()
@@ -346,6 +348,6 @@ async def test_a_disk_that_fails_is_given_up_once(world: World, caplog: pytest.L
     assert await world.tier.bring(KEYS[:3], 0) == 0
     assert await world.tier.bring(KEYS[:3], 0) == 0
     assert [record.message for record in caplog.records if record.levelname == "ERROR"] == [
-        f"blocks are not kept on disk any more: folder={world.folder} why=[Errno 5] Input/output error"
+        f"disk tier disabled after an I/O error: folder={world.folder} why=[Errno 5] Input/output error"
     ]
     assert world.store.counts().free == BLOCKS

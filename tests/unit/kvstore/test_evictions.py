@@ -10,9 +10,9 @@ import pytest
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore import journal as journal_module
-from kvferry.kvstore.daemon import evictions as evictions_module
-from kvferry.kvstore.daemon.evictions import Evictions
-from kvferry.kvstore.daemon.store import Store
+from kvferry.kvstore.daemon.attachment import evictions as evictions_module
+from kvferry.kvstore.daemon.attachment.evictions import EvictionFeed
+from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.journal import Stored
@@ -30,7 +30,7 @@ class Content:
         self.stored: BlockPool | Tiers | None = self.pool
         self.store(ONE)
         self._is_followed = False
-        self._told = Evictions(lambda: cast("Store | Tiers | None", self.stored)).follow()
+        self._told = EvictionFeed(lambda: cast("Store | Tiers | None", self.stored)).follow()
 
     def store(self, keys: list[BlockKey]) -> None:
         got = self.pool.acquire(OwnerId("o"), keys, len(keys), None, 0.0)
@@ -50,7 +50,7 @@ class Content:
 
 @pytest.fixture
 def content(monkeypatch: pytest.MonkeyPatch) -> Content:
-    monkeypatch.setattr(evictions_module, "_TELL_SECONDS", 0.0)
+    monkeypatch.setattr(evictions_module, "_POLL_SECONDS", 0.0)
     return Content()
 
 
@@ -84,7 +84,7 @@ async def test_it_ends_where_nobody_can_say_what_is_gone(content: Content, monke
         content.stored = BlockPool(8)
 
     assert await content.told_after(change_pool) is None
-    assert [keys async for keys in Evictions(lambda: None).follow()] == []
+    assert [keys async for keys in EvictionFeed(lambda: None).follow()] == []
     monkeypatch.setattr(journal_module, "_MAX_EVENTS", 3)
     late = Content()
     assert await late.told_after(lambda: late.store(OTHER)) is None, "more has changed than the pool remembers"

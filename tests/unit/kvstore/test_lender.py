@@ -16,11 +16,11 @@ from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon import lender as lender_module
-from kvferry.kvstore.daemon.filling import Came
-from kvferry.kvstore.daemon.lender import Lender
-from kvferry.kvstore.daemon.node import Node
-from kvferry.kvstore.daemon.replicas import Replicas
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.replication import read_server as lender_module
+from kvferry.kvstore.daemon.replication.read_server import ReadServer
+from kvferry.kvstore.daemon.replication.replicator import Replicator
+from kvferry.kvstore.daemon.tiers.fill import ProgressCallback
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.transport import TrafficClass
@@ -43,14 +43,16 @@ def wanted(blocks: int, saved_seconds: float | None = None, first: int = 0) -> R
     )
 
 
-def lending(node: Node, disk: Disk) -> Lender:
-    return Lender(node, Replicas(node, EmbeddedDirectory(ManualClock()), Random(1)), disk)
+def lending(node: Node, disk: Disk) -> ReadServer:
+    return ReadServer(node, Replicator(node, EmbeddedDirectory(ManualClock()), Random(1)), disk)
 
 
 class Disk(Shelf):
     """Gives a neighbour all at once."""
 
-    async def bring_for(self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: Came, namespace: Namespace) -> int:
+    async def bring_for(
+        self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
+    ) -> int:
         return await self.bring(keys, stored)
 
 
@@ -76,7 +78,9 @@ class Halting(Disk):
 
     whole: bool = True
 
-    async def bring_for(self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: Came, namespace: Namespace) -> int:
+    async def bring_for(
+        self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
+    ) -> int:
         store, half = self.node.life.store, self.blocks // 2
         blocks = store.acquire(owner, keys, len(keys)).blocks
         came(len(blocks), 0)
@@ -93,7 +97,7 @@ class Halting(Disk):
 @pytest.fixture
 def engine(node: Node, monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
     """Sends what the node has, as a test says."""
-    monkeypatch.setattr(lender_module, "_LONGEST_READ_SECONDS", 120.0)
+    monkeypatch.setattr(lender_module, "_MAX_READ_SECONDS", 120.0)
     sending = FakeEngine()
     sending.handoff.room.set()
     node._life = replace(node.last_life, engine=cast("Engine", sending))
@@ -157,8 +161,8 @@ async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
     lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
     await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
     if leaves == "worker":
-        assert node._attendance is not None
-        node.detach(node._attendance)
+        assert node._session is not None
+        node.detach(node._session)
     elif leaves == "reader":
         lend.cancel()
     else:
@@ -239,7 +243,7 @@ async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: Node) -
 
 @pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
 async def test_nothing_is_written_to_a_pool_that_may_be_another_s(node: Node, why: str) -> None:
-    never, attendance = disk(node, 4), node._attendance
+    never, attendance = disk(node, 4), node._session
     assert attendance is not None
     if why == "no worker":
         node.detach(attendance)

@@ -15,10 +15,10 @@ from kvferry.clock import ManualClock
 from kvferry.errors import InternalError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.lifecycle import SETTLED_SECONDS, TRANSITIONS, Event, Lifecycle
-from kvferry.kvstore.daemon.node import Node
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.membership.lifecycle import SETTLED_SECONDS, TRANSITIONS, Event, Lifecycle
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeState, WorkerInfo
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
@@ -71,10 +71,10 @@ def test_what_the_table_does_not_have_is_refused_and_changes_nothing(events: lis
         before = life.state
         target = TRANSITIONS.get((before, event))
         if target is None:
-            with pytest.raises(InternalError, match=f"{event.name} while it is {before.name}"):
-                life._move(event)
+            with pytest.raises(InternalError, match=f"{event.name} is invalid in node state {before.name}"):
+                life._transition(event)
         else:
-            life._move(event)
+            life._transition(event)
         assert life.state is (before if target is None else target)
 
 
@@ -88,14 +88,14 @@ async def test_a_worker_is_refused_that_was_still_being_attached_when_the_node_l
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.FLOAT32, block_tokens=1)
     ending = threading.Event()
 
-    def new_life(layout: Layout, fingerprint: Fingerprint, settled: object) -> PoolLife:
+    def new_life(layout: Layout, fingerprint: Fingerprint, settled: object) -> PoolGeneration:
         """One that takes its time to end."""
         parts: Any = SimpleNamespace(worker_left=lambda error: None, close=ending.wait, fingerprint=fingerprint, layout=layout)
-        return PoolLife(parts, parts, parts, parts)
+        return PoolGeneration(parts, parts, parts, parts)
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     clock = ManualClock()
-    node = Node(address, DataEndpoint("h", "/d", "t:1"), 1 << 10, Pushes(address, clock), new_life, lambda bells: None)
+    node = Node(address, DataEndpoint("h", "/d", "t:1"), 1 << 10, OutgoingTransfers(address, clock), new_life, lambda bells: None)
     workers = [
         WorkerInfo(Role.DECODE, "t", "m", "/m", 8, layout, Fingerprint("model", revision, "float32")) for revision in ("1", "2")
     ]

@@ -8,8 +8,8 @@ from random import Random
 from kvferry.clock import ManualClock
 from kvferry.errors import Stage
 from kvferry.keys import BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon.lookups import Lookups
-from kvferry.kvstore.daemon.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.pools.lookups import Lookups
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.layout import DType, Layout
 from kvferry.stored import LookupPart, MissCount, MissReason, NamespaceUse
 from kvferry.types import OwnerId, RequestId

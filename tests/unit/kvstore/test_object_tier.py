@@ -20,13 +20,13 @@ from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon import object_tier as tier_module
-from kvferry.kvstore.daemon.node import Node
-from kvferry.kvstore.daemon.object_tier import ObjectTier
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.slot_buffer import SlotBuffer
-from kvferry.kvstore.daemon.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.tiers import objects as tier_module
+from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+from kvferry.kvstore.daemon.tiers.slot_buffer import SlotBuffer
 from kvferry.kvstore.objects import bucket as bucket_module
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
@@ -49,13 +49,13 @@ class World:
     def __init__(self, url: str) -> None:
         clock = self.clock = ManualClock(100.0)
 
-        def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolLife:
+        def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
             store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, settled)
-            return PoolLife(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
+            return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
         address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
         endpoint = DataEndpoint("h", "/d", "t:1")
-        self.node = Node(address, endpoint, LAYOUT.pool_bytes, Pushes(address, clock), new_life, lambda _: None)
+        self.node = Node(address, endpoint, LAYOUT.pool_bytes, OutgoingTransfers(address, clock), new_life, lambda _: None)
         self.arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
         self.tier = ObjectTier(self.node, self.arena, Bucket(url, clock), clock)
 
@@ -181,7 +181,7 @@ async def test_what_is_damaged_is_not_stored_and_copied_again(tmp_path: Path, ke
 async def test_what_comes_for_a_pool_that_is_gone_lands_nowhere(
     tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch, during: str, next_model: str | None
 ) -> None:
-    monkeypatch.setattr(PoolLife, "close", lambda _: None)
+    monkeypatch.setattr(PoolGeneration, "close", lambda _: None)
     answer = getattr(Bucket, during)
     async with world(f"file://{tmp_path}") as other:
 
@@ -209,7 +209,7 @@ async def test_what_another_model_left_in_the_arena_is_not_copied_as_ours(
         fill(*copied)
 
     monkeypatch.setattr(SlotBuffer, "fill", late)
-    monkeypatch.setattr(PoolLife, "close", lambda _: None)
+    monkeypatch.setattr(PoolGeneration, "close", lambda _: None)
     async with world(f"file://{tmp_path}") as first:
         first.keep(RUN_BLOCKS)
         async with copying(first):

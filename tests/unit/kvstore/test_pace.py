@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.kvstore.daemon.pace import ASKING_SECONDS, Pace
+from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS, CostModel
 from kvferry.types import Incarnation, NodeAddress, NodeId, OwnerId
 
 SECONDS = st.floats(1e-5, 1.0)
@@ -14,13 +14,13 @@ WORKER = OwnerId("r/prefill")
 PEER, OTHER = (NodeAddress(NodeId(name), Incarnation("1")) for name in "ab")
 
 
-def pace(computing: float, reading: float) -> Pace:
+def pace(computing: float, reading: float) -> CostModel:
     """Of one who has long seen blocks take so many seconds each."""
-    made = Pace()
+    made = CostModel()
     for _ in range(100):
         made.begin(WORKER, 5.0)
         made.computed(WORKER, 10, 5.0 + 10 * computing)
-        made.read(PEER, 10, ASKING_SECONDS + 10 * reading)
+        made.read(PEER, 10, READ_OVERHEAD_SECONDS + 10 * reading)
     return made
 
 
@@ -60,7 +60,7 @@ def test_an_answer_s_blocks_say_nothing() -> None:
 
 
 def test_who_had_to_wait_for_others_says_nothing() -> None:
-    made, other = Pace(), OwnerId("s/prefill")
+    made, other = CostModel(), OwnerId("s/prefill")
     made.begin(WORKER, 0.0)
     made.begin(other, 0.0)
     made.computed(WORKER, 10, 1.0)

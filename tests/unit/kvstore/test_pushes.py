@@ -27,12 +27,12 @@ from kvferry.errors import (
 )
 from kvferry.handoff import DataEndpoint, Grant, HandoffOutcome, HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon import pushes as pushes_module
-from kvferry.kvstore.daemon.bells import Bells
-from kvferry.kvstore.daemon.copying import _keep
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
+from kvferry.kvstore.daemon.handoff import outgoing as pushes_module
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.replication.copying import _renew_lease
 from kvferry.layout import DType, Layout
 from kvferry.transfer.doorbell import Kind
 from kvferry.transfer.engine import Engine
@@ -138,9 +138,9 @@ class FakeEngine:
 class World:
     engine: FakeEngine
     store: Store
-    life: PoolLife
-    pushes: Pushes
-    bells: Bells
+    life: PoolGeneration
+    pushes: OutgoingTransfers
+    bells: DoorbellReader
     doorbell: Doorbell
     broken: list[KvferryError]
     number: int = 0
@@ -167,13 +167,13 @@ async def world() -> AsyncIterator[World]:
     engine = FakeEngine()
     # No grant is opened and nothing received here: windows, regions and receiver are not used.
     store = Store(LAYOUT, FINGERPRINT, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, lambda _: None)
-    life = PoolLife(cast("Regions", None), store, cast("Engine", engine), cast("Receiver", None))
+    life = PoolGeneration(cast("Regions", None), store, cast("Engine", engine), cast("Receiver", None))
     store.acquire(OWNER, (), 3)
     broken: list[KvferryError] = []
-    bells = Bells(LAYOUT.layers, clock, broken.append)
+    bells = DoorbellReader(LAYOUT.layers, clock, broken.append)
     bells.start()
     assert bells.descriptors is not None
-    yield World(engine, store, life, Pushes(HERE, clock), bells, Doorbell(*bells.descriptors), broken)
+    yield World(engine, store, life, OutgoingTransfers(HERE, clock), bells, Doorbell(*bells.descriptors), broken)
     engine.handoff.fall_quiet()
     bells.close()
     assert bells.join(30.0)
@@ -196,7 +196,7 @@ async def test_a_lease_that_nobody_renews_is_over_and_its_blocks_are_free_when_n
     assert world.store.counts().quarantined == 3, "a peer may still read them"
     with pytest.raises(ProtocolError, match="in quarantine"):
         world.store.renew(hung, 5.0)
-    await _keep(world.store, hung)  # as after this process was stopped for a while
+    await _renew_lease(world.store, hung)  # as after this process was stopped for a while
     world.engine.handoff.result.set_result(REPORT)
     assert await moving == REPORT
     assert world.store.counts().cached == 3
@@ -325,10 +325,10 @@ async def test_what_no_correct_worker_opens(world: World) -> None:
         await world.carry(None, owner=OwnerId("nobody"))
     push = world.carry()
     await turns()
-    with pytest.raises(ProtocolError, match="being handed off already"):
+    with pytest.raises(ProtocolError, match="already has a hand-off"):
         await world.carry(None)
     world.number = 0
-    with pytest.raises(ProtocolError, match="its number was used before"):
+    with pytest.raises(ProtocolError, match="already used"):
         await world.carry(None)
     push.cancel()
 
@@ -370,7 +370,7 @@ async def test_nonsense_fails_its_push_and_the_next_one_goes_well(world: World) 
         world.engine.handoff = FakeHandoff()
         world.engine.handoff.room.set()
         world.engine.handoff.fall_quiet()
-        with pytest.raises(ProtocolError, match="means nothing"):
+        with pytest.raises(ProtocolError, match="invalid doorbell record"):
             await world.carry(span, None)
         assert world.engine.handoff.taken == []
         assert not world.engine.handoff.finished
@@ -411,7 +411,7 @@ async def test_records_are_bounded_and_newest_first(world: World) -> None:
     assert [records[0].age_seconds, records[99].age_seconds] == [0.0, 99.0]
 
 
-@pytest.mark.parametrize("bound", ["_MOST_LIVE", "_MOST_TO_A_PEER"])
+@pytest.mark.parametrize("bound", ["_MAX_IN_FLIGHT", "_MAX_PER_PEER"])
 async def test_at_the_bound_no_hand_off_is_begun_until_one_has_ended(
     world: World, monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from kvferry.clock import ManualClock
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint
-from kvferry.kvstore.daemon.reading import Reading
-from kvferry.kvstore.daemon.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.replication.striped_read import StripedRead
 from kvferry.layout import DType, Layout
 from kvferry.types import OwnerId
 
@@ -33,7 +33,7 @@ def test_what_follows_a_gap_is_dropped(stored: int, sizes: list[int], failed: se
     if stored:
         store.seal(OwnerId("before"), store.acquire(OwnerId("before"), (), stored).blocks, KEYS[:stored])
     parts = [(stored + sum(sizes[:number]), size, number) for number, size in enumerate(sizes)]
-    reading = Reading(store, KEYS, stored, 1.0, NO_NAMESPACE)
+    reading = StripedRead(store, KEYS, stored, 1.0, NO_NAMESPACE)
     for first, size, number in order.sample(parts, len(parts)):
         if number not in failed:
             held, owner = ExitStack(), OwnerId(f"part-{number}")

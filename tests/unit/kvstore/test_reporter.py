@@ -10,8 +10,8 @@ import pytest
 from kvferry.clock import ManualClock
 from kvferry.errors import PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
-from kvferry.kvstore.daemon import reporter as reporter_module
-from kvferry.kvstore.daemon.reporter import Reporter
+from kvferry.kvstore.daemon.membership import reporter as reporter_module
+from kvferry.kvstore.daemon.membership.reporter import Reporter
 from kvferry.kvstore.directory import EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import OwnerId
@@ -117,7 +117,7 @@ async def test_a_directory_that_is_down_is_told_of_once_and_one_that_forgot_gets
     before = len(directory.reports)
     await running.until(lambda: len(directory.reports) > before + 2)
     assert (await running.located(ONE), await running.located(OTHER)) == (3, 5)
-    assert [record.message[:13] for record in caplog.records] == ["cannot report", "what is store"]
+    assert [record.message[:13] for record in caplog.records] == ["cannot report", "inventory rep"]
 
 
 async def test_another_pool_is_another_inventory(running: Running) -> None:

@@ -15,12 +15,12 @@ from kvferry.control import Acquire
 from kvferry.errors import CancelledByCallerError, OutOfBlocksError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon import restoring as restoring_module
-from kvferry.kvstore.daemon.node import Node
-from kvferry.kvstore.daemon.pool_life import PoolLife
-from kvferry.kvstore.daemon.pushes import Pushes
-from kvferry.kvstore.daemon.restoring import Restoring
-from kvferry.kvstore.daemon.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
+from kvferry.kvstore.daemon.tiers import restorer as restoring_module
+from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.transfer.engine import Engine
@@ -38,16 +38,16 @@ KEYS = tuple(BlockKey(bytes([number]) * 16) for number in range(BLOCKS))
 @pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     """With a worker, and without anything that moves bytes."""
-    monkeypatch.setattr(restoring_module, "MOST_SECONDS", 3600.0)
+    monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)
     clock = ManualClock(100.0)
 
-    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolLife:
+    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
         store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, settled)
-        return PoolLife(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
+        return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     endpoint = DataEndpoint("h", "/d", "t:1")
-    made = Node(address, endpoint, BLOCKS * LAYOUT.block_bytes, Pushes(address, clock), new_life, lambda _: None)
+    made = Node(address, endpoint, BLOCKS * LAYOUT.block_bytes, OutgoingTransfers(address, clock), new_life, lambda _: None)
     attendance, _ = await made.attach(WORKER)
     yield made
     attendance.bells.close()
@@ -95,7 +95,7 @@ def all_free(node: Node) -> bool:
 
 async def test_each_source_continues_what_those_before_it_brought(node: Node) -> None:
     disk, neighbours, never = shelf(node, 2), shelf(node, 4), shelf(node, 4)
-    got = await Restoring(node, [disk, neighbours, never]).acquire(request())
+    got = await Restorer(node, [disk, neighbours, never]).acquire(request())
     assert (len(got.blocks), got.cached_blocks) == (5, 4)
     assert (disk.asked, neighbours.asked, never.asked) == ([(4, 0)], [(4, 2)], [])
     assert [holding.owner for holding in node.life.store.holdings()] == ["r/prefill"], "the lease is over"
@@ -106,7 +106,7 @@ async def test_each_source_continues_what_those_before_it_brought(node: Node) ->
 async def test_what_is_brought_stays_until_the_worker_has_it(node: Node) -> None:
     """Others want all blocks while a second source is still at work."""
     store, slow = node.life.store, shelf(node, 0, is_open=False)
-    asking = asyncio.create_task(Restoring(node, [shelf(node, 2), slow]).acquire(request(keys=KEYS[:3], blocks=3)))
+    asking = asyncio.create_task(Restorer(node, [shelf(node, 2), slow]).acquire(request(keys=KEYS[:3], blocks=3)))
     await slow.reached.wait()
     store.acquire(OwnerId("greedy"), (), 6)
     with pytest.raises(OutOfBlocksError):
@@ -118,7 +118,7 @@ async def test_what_is_brought_stays_until_the_worker_has_it(node: Node) -> None
 
 async def test_one_asks_and_those_who_want_the_same_wait_for_it(node: Node) -> None:
     source = shelf(node, 2, is_open=False)
-    restoring = Restoring(node, [source])
+    restoring = Restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
     await source.reached.wait()
     source.open.set()
@@ -128,7 +128,7 @@ async def test_one_asks_and_those_who_want_the_same_wait_for_it(node: Node) -> N
 
 async def test_where_one_found_nothing_the_others_do_not_look(node: Node) -> None:
     source = shelf(node, 0, is_open=False)
-    restoring = Restoring(node, [source])
+    restoring = Restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
     await source.reached.wait()
     source.open.set()
@@ -138,7 +138,7 @@ async def test_where_one_found_nothing_the_others_do_not_look(node: Node) -> Non
 
 async def test_who_waits_for_one_that_left_asks_itself(node: Node) -> None:
     source = shelf(node, 2, is_open=False)
-    restoring = Restoring(node, [source])
+    restoring = Restorer(node, [source])
     first, second = (asyncio.create_task(restoring.acquire(request(name, KEYS[:2], 2))) for name in "ab")
     await source.reached.wait()
     first.cancel()
@@ -148,8 +148,8 @@ async def test_who_waits_for_one_that_left_asks_itself(node: Node) -> None:
 
 
 async def test_a_source_that_takes_too_long_costs_its_time_and_no_more(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restoring_module, "MOST_SECONDS", 0.01)
-    got = await Restoring(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
+    monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 0.01)
+    got = await Restorer(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
     assert got.cached_blocks == 1
     node.life.store.release(OwnerId("r/prefill"))
     assert all_free(node)
@@ -159,7 +159,7 @@ async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: Node) -> 
     source = shelf(node, 4)
     node.life.store.acquire(OwnerId("other"), (), 4)
     with pytest.raises(OutOfBlocksError):
-        await Restoring(node, [source]).acquire(request())
+        await Restorer(node, [source]).acquire(request())
     assert source.asked == []
 
 
@@ -168,9 +168,9 @@ async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: Node) -> 
 async def test_who_lets_go_while_it_is_asked_for_is_told_at_once_and_gets_no_blocks(
     node: Node, monkeypatch: pytest.MonkeyPatch, leaves: str, answers: bool
 ) -> None:
-    monkeypatch.setattr(restoring_module, "MOST_SECONDS", 3600.0)
+    monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)
     source = shelf(node, 4, is_open=False)
-    restoring = Restoring(node, [source])
+    restoring = Restorer(node, [source])
     asking = asyncio.create_task(restoring.acquire(request()))
     await source.reached.wait()
     if leaves == "owner":

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.handoff import DataEndpoint
-from kvferry.kvstore.daemon.pace import ASKING_SECONDS
-from kvferry.kvstore.daemon.shares import _ANOTHER_SECONDS, Offer, Share, shares
+from kvferry.kvstore.daemon.replication.stripes import _EXTRA_PEER_SECONDS, Offer, Stripe, plan_stripes
+from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
 from kvferry.node import NodeInfo
 from kvferry.types import Incarnation, NodeAddress, NodeId
 
@@ -30,7 +30,7 @@ def takes(offers: Sequence[Offer], given: Counter[int], lacking: int, computing:
     if not given:
         return lacking * computing
     reading = max(offers[one].seconds * blocks for one, blocks in given.items())
-    return ASKING_SECONDS + _ANOTHER_SECONDS * (len(given) - 1) + reading + lacking * computing
+    return READ_OVERHEAD_SECONDS + _EXTRA_PEER_SECONDS * (len(given) - 1) + reading + lacking * computing
 
 
 @given(offers=offered(), stored=st.integers(0, 3), computing=PACES, peers=st.integers(1, 3))
@@ -43,7 +43,7 @@ def test_nothing_is_faster(offers: list[Offer], stored: int, computing: float, p
             if has and len(set(who)) <= peers and sum(offers[one].near for one in set(who)) <= 1:
                 ways.append(takes(offers, Counter(who), most - end, computing))
 
-    found = shares(offers, stored, computing, peers)
+    found = plan_stripes(offers, stored, computing, peers)
     names = [offer.peer for offer in offers]
     given = Counter({names.index(share.peer): share.end - share.first for share in found})
     assert [share.first for share in found[:1]] in ([], [stored])
@@ -56,14 +56,14 @@ def test_nothing_is_faster(offers: list[Offer], stored: int, computing: float, p
 
 
 def test_a_prompt_is_divided_by_pace_and_by_who_has_what() -> None:
-    assert shares([Offer(A, 300, 0.001), Offer(B, 300, 0.002)], 0, 1.0, 3) == (Share(A, 0, 200), Share(B, 200, 300))
-    assert shares([Offer(A, 300, 0.001), Offer(B, 100, 0.001)], 50, 1.0, 3) == (Share(B, 50, 100), Share(A, 100, 300))
+    assert plan_stripes([Offer(A, 300, 0.001), Offer(B, 300, 0.002)], 0, 1.0, 3) == (Stripe(A, 0, 200), Stripe(B, 200, 300))
+    assert plan_stripes([Offer(A, 300, 0.001), Offer(B, 100, 0.001)], 50, 1.0, 3) == (Stripe(B, 50, 100), Stripe(A, 100, 300))
 
 
 def test_few_blocks_and_those_of_this_machine_come_from_one() -> None:
-    assert shares([Offer(A, 5, 0.001), Offer(B, 5, 0.001)], 0, 1.0, 3) == (Share(A, 0, 5),)
-    assert shares([Offer(A, 500, 0.001, near=True), Offer(B, 500, 0.001, near=True)], 0, 1.0, 3) == (Share(A, 0, 500),)
+    assert plan_stripes([Offer(A, 5, 0.001), Offer(B, 5, 0.001)], 0, 1.0, 3) == (Stripe(A, 0, 5),)
+    assert plan_stripes([Offer(A, 500, 0.001, near=True), Offer(B, 500, 0.001, near=True)], 0, 1.0, 3) == (Stripe(A, 0, 500),)
 
 
 def test_who_is_not_known_is_read_alone() -> None:
-    assert shares([Offer(A, 500, 0.001), Offer(B, 500, 0.0)], 0, 1.0, 3) == (Share(B, 0, 500),)
+    assert plan_stripes([Offer(A, 500, 0.001), Offer(B, 500, 0.0)], 0, 1.0, 3) == (Stripe(B, 0, 500),)

@@ -22,8 +22,8 @@ from kvferry.errors import (
 )
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.standoffs import PATIENCE_SECONDS
-from kvferry.kvstore.daemon.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.pools.deadlocks import DEADLOCK_SECONDS
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.layout import DType, Layout
 from kvferry.transfer.checksums import CHECKSUM_EVERY
 from kvferry.transfer.plan import Offsets
@@ -292,9 +292,9 @@ def test_revoking_what_never_was_is_fine(world: World) -> None:
 def test_a_grant_is_the_worker_s_only_after_its_adoption(world: World) -> None:
     grant = world.open()
     owner = decode_owner(grant.request)
-    with pytest.raises(StaleGrantError, match="not the worker's yet"):
+    with pytest.raises(StaleGrantError, match="cannot use its blocks yet"):
         world.store.extend(owner, 1)
-    with pytest.raises(StaleGrantError, match="not the worker's yet"):
+    with pytest.raises(StaleGrantError, match="cannot use its blocks yet"):
         world.store.seal(owner, grant.blocks[:1], KEYS[:1])
 
 
@@ -330,7 +330,7 @@ def test_a_worker_s_end_frees_all_but_what_a_peer_still_reads(world: World) -> N
 
 
 def test_a_quarantine_names_its_grant_and_is_told_when_it_begins_and_ends(world: World, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO", "kvferry.kvstore.daemon.quarantines")
+    caplog.set_level("INFO", "kvferry.kvstore.daemon.pools.quarantines")
     quick = world.open("quick")
     world.store.revoke(quick.grant, quick.epoch, LOST)
     assert caplog.messages == []  # it was quiet at once
@@ -370,13 +370,13 @@ def ask_for(seconds: float, world: World, request: str) -> None:
 
 def test_a_grant_gives_way_to_a_prompt_that_may_be_what_its_own_waits_for(world: World) -> None:
     grant = world.open("b", tokens=20)
-    ask_for(PATIENCE_SECONDS, world, "a")
+    ask_for(DEADLOCK_SECONDS, world, "a")
     assert world.settled == []
     world.clock.advance(0.01)
     with pytest.raises(OutOfBlocksError):
         world.store.acquire(prefill_owner(RequestId("a")), (), 5)
     assert grant.grant in world.settled
-    with pytest.raises(OutOfBlocksError, match="gave way"):
+    with pytest.raises(OutOfBlocksError, match="was preempted"):
         world.store.adopt(grant.grant, grant.epoch)
     assert len(world.store.acquire(prefill_owner(RequestId("a")), (), 5).blocks) == 5
 
@@ -384,7 +384,7 @@ def test_a_grant_gives_way_to_a_prompt_that_may_be_what_its_own_waits_for(world:
 def test_who_has_waited_for_long_has_any_grant_give_way(world: World) -> None:
     """The ids may say otherwise, where requests wait for others in an engine's queue."""
     grant = world.open("a", tokens=20)
-    ask_for(3 * PATIENCE_SECONDS, world, "b")
+    ask_for(3 * DEADLOCK_SECONDS, world, "b")
     assert world.settled == []
     world.clock.advance(0.01)
     with pytest.raises(OutOfBlocksError):
@@ -402,7 +402,7 @@ def test_what_is_pinned_cannot_be_waited_for(world: World) -> None:
         assert world.settled == []
         with pytest.raises(OutOfBlocksError):
             world.store.acquire(prefill_owner(RequestId("a")), (), 3)
-        world.clock.advance(PATIENCE_SECONDS / 2 - 0.01)
+        world.clock.advance(DEADLOCK_SECONDS / 2 - 0.01)
     assert grant.grant in world.settled
 
 
@@ -412,6 +412,6 @@ def test_a_grant_stays_where_its_prompt_will_come_or_another_gives_way(world: Wo
     if why == "pages arrived":
         world.arrive(grant, PagesReady(0, 1, 0, 4))
     for _ in range(3):
-        ask_for(PATIENCE_SECONDS / 2, world, "b")
+        ask_for(DEADLOCK_SECONDS / 2, world, "b")
         world.clock.advance(1.5 if why == "nobody insists" else 0.0)
     assert world.settled == []

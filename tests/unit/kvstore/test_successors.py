@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.successors import lenders, same_blocks
+from kvferry.kvstore.daemon.replication.peers import rank_sources, same_blocks
 from kvferry.kvstore.placements import Replica
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, WorkerInfo
@@ -40,7 +40,7 @@ NODES = st.builds(
 )
 def test_the_longest_prefix_comes_first_and_of_equals_the_nearest(listed: list[NodeInfo], blocks: dict[NodeAddress, int]) -> None:
     reader, listing = node("a"), {info.address: info for info in listed}
-    found = lenders(reader, [Replica(address, count) for address, count in blocks.items()], listing)
+    found = rank_sources(reader, [Replica(address, count) for address, count in blocks.items()], listing)
     asked = {info.address for info, _ in found}
     for address in blocks:
         info = listing.get(address)

@@ -15,7 +15,7 @@ from kvferry.control import OpenGrant
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import BlockKey
-from kvferry.kvstore.daemon.store import GrantNumbers, Store
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import BlockId, OwnerId, RequestId, decode_owner
 from tests.unit.kvstore.test_store import FINGERPRINT, KEYS, LAYOUT, REGION, FakeWindows

@@ -17,9 +17,9 @@ from kvferry.handoff import PagesReady
 from kvferry.layout import Axis, DType
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.identity.checkpoints import model_directory
-from kvferry.workers.vllm.orders import Prompt, digest_of
+from kvferry.workers.vllm.metadata import Prompt, digest_of
 from kvferry.workers.vllm.outgoing import Outgoing, Ring
-from kvferry.workers.vllm.params import Source, name_for_others, source_of, told_by
+from kvferry.workers.vllm.params import Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.views import View, layout_of
 
@@ -159,20 +159,20 @@ def test_two_requests_may_have_one_name() -> None:
 
 def test_what_one_engine_says_the_other_reads() -> None:
     source = Source("engine", ("10.0.0.1:4711",), R)
-    params = told_by(source, [3, 4])
+    params = build_response_params(source, [3, 4])
     assert source_of(params) == source
     assert source_of(params | {"do_remote_prefill": False}) is None
     assert source_of(None) is None
     for name in ("remote_engine_id", "remote_request_id", "remote_host", "remote_port"):
         with pytest.raises(InvalidRequestError, match=name):
             source_of(params | {name: None})
-    assert name_for_others({"do_remote_decode": True}, R) == R
-    assert name_for_others(params, R) is None
+    assert get_transfer_id({"do_remote_decode": True}, R) == R
+    assert get_transfer_id(params, R) is None
 
 
 def test_each_rank_asks_the_one_with_the_same_heads() -> None:
     source = Source("engine", ("10.0.0.1:4711", "10.0.0.1:4712"), R)
-    params = told_by(source, [3, 4])
+    params = build_response_params(source, [3, 4])
     assert source_of(params) == source
     for wrong in (5, "10.0.0.1:4712", [4712], None):
         with pytest.raises(InvalidRequestError, match="remote_other_ranks"):
@@ -195,7 +195,7 @@ def test_both_engines_may_be_asked_at_once() -> None:
     source = source_of(params | {"do_remote_prefill": True})
     assert source is not None
     assert source.early
-    assert source.name == name_for_others(params | {"do_remote_decode": True}, R) == "x"
+    assert source.name == get_transfer_id(params | {"do_remote_decode": True}, R) == "x"
 
 
 def test_a_model_may_be_named_as_on_the_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from concurrent.futures import ThreadPoolExecutor
 
-from kvferry.workers.vllm.cores import Cores
+from kvferry.workers.vllm.affinity import IdleAffinity
 
 
 def test_a_thread_rests_on_its_last_core_and_works_on_all() -> None:
     def look() -> None:
-        own, cores = os.sched_getaffinity(0), Cores()
+        own, cores = os.sched_getaffinity(0), IdleAffinity()
         for _ in range(2):
             cores.work()
             assert os.sched_getaffinity(0) == own

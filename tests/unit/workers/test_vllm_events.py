@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey, Namespace
 from kvferry.types import RequestId
-from kvferry.workers.vllm.events import Change, EvictedBlock, Known, StoredBlock, Told, blocks_of
-from kvferry.workers.vllm.prefixes import Find
+from kvferry.workers.vllm.events import Change, EventAggregator, EvictedBlock, RankBlockTracker, StoredBlock, blocks_of
+from kvferry.workers.vllm.store_planner import StoreLookup
 
 TENANT = Namespace("a")
 NAMES = tuple(bytes([65 + place]) for place in range(4))
-BLOCKS = blocks_of(Find(RequestId("r"), TENANT, tuple(range(12)), NAMES))
+BLOCKS = blocks_of(StoreLookup(RequestId("r"), TENANT, tuple(range(12)), NAMES))
 
 
 def key(rank: int, place: int) -> BlockKey:
@@ -33,14 +33,14 @@ def listen(heard: set[bytes], changes: tuple[Change, ...]) -> None:
 def test_a_prompts_blocks_are_a_chain() -> None:
     assert BLOCKS[0] == StoredBlock(b"A", None, (0, 1, 2), TENANT)
     assert BLOCKS[3] == StoredBlock(b"D", b"C", (9, 10, 11), TENANT)
-    assert blocks_of(Find(RequestId("r"), TENANT, (1, 2, 3))) == (), "nobody wants to know"
+    assert blocks_of(StoreLookup(RequestId("r"), TENANT, (1, 2, 3))) == (), "nobody wants to know"
 
 
 @given(st.data())
 def test_listeners_know_what_all_ranks_have(data: st.DataObject) -> None:
     """The word of an eviction comes late, sometimes after the block has been stored again for a request."""
     ranks = data.draw(st.integers(1, 3))
-    known, told = [Known() for _ in range(ranks)], Told(ranks)
+    known, told = [RankBlockTracker() for _ in range(ranks)], EventAggregator(ranks)
     stores: list[set[int]] = [set() for _ in range(ranks)]
     heard: set[bytes] = set()
     for _ in range(data.draw(st.integers(0, 30))):
@@ -71,7 +71,7 @@ def test_listeners_know_what_all_ranks_have(data: st.DataObject) -> None:
 
 
 def test_an_engine_that_uses_its_store_no_more_tells_of_nothing_there() -> None:
-    known, told = Known(), Told(1)
+    known, told = RankBlockTracker(), EventAggregator(1)
     known.stored([key(0, 0), key(0, 1)], BLOCKS)
     told.follow(known.take())
     assert told.take() == BLOCKS[:2]

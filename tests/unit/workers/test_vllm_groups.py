@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from kvferry.errors import ProtocolError
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.groups import Groups, lacking
-from kvferry.workers.vllm.orders import Prompt
+from kvferry.workers.vllm.groups import Groups, order_blocks
+from kvferry.workers.vllm.metadata import Prompt
 from kvferry.workers.vllm.outgoing import Outgoing
 
 R, NAME = RequestId("r"), RequestId("name")
@@ -58,7 +58,7 @@ def test_both_engines_mean_the_same_blocks(case: Case) -> None:
     groups = Groups(SIZE, case.windows)
     ours, theirs = (groups.blocks(held(case, first), case.prompt) for first in (0, 1000))
     last = -(-(groups.tokens(case.prompt) - case.computed) // SIZE)
-    load = lacking(ours, last)
+    load = order_blocks(ours, last)
     outgoing = Outgoing([LAYERS] * len(case.windows), SIZE)
     outgoing.begin([Prompt(R, NAME, theirs)])
     outgoing.end()

@@ -7,11 +7,11 @@ import torch
 
 from kvferry.errors import ConfigError
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm import mirror as mirror_module
-from kvferry.workers.vllm.mirror import Mirror
-from kvferry.workers.vllm.orders import Load, Orders, Prompt
+from kvferry.workers.vllm import staging as mirror_module
+from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.params import Source
-from kvferry.workers.vllm.prefixes import Part, StoreOrders
+from kvferry.workers.vllm.staging import HostStaging
+from kvferry.workers.vllm.store_planner import BlockSpan, StorePlan
 
 LAYERS, BLOCKS, SIZE = 3, 12, 4
 R, S = RequestId("r"), RequestId("s")
@@ -22,7 +22,7 @@ GROUPS = (("0", "1", "2"), ("a", "b"))
 
 @pytest.fixture(params=["cpu", "cuda"])
 def caches(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> dict[str, torch.Tensor]:
-    monkeypatch.setattr(mirror_module, "_MOST_BYTES", 500)  # two blocks of a layer at once
+    monkeypatch.setattr(mirror_module, "_MAX_BYTES", 500)  # two blocks of a layer at once
     if request.param == "cuda" and not torch.cuda.is_available():
         pytest.skip("needs a GPU")
     storage = torch.arange(LAYERS * BLOCKS * 2 * SIZE * 6, dtype=torch.float32, device=request.param)
@@ -36,15 +36,15 @@ def blocks(*numbers: int) -> tuple[BlockId, ...]:
 
 def test_a_cache_that_is_larger_than_the_hosts_memory_is_refused() -> None:
     with pytest.raises(ConfigError, match="kv-cache-memory-bytes"):
-        Mirror({"0": torch.empty(1 << 50, device="meta")}, [["0"]], SIZE)
+        HostStaging({"0": torch.empty(1 << 50, device="meta")}, [["0"]], SIZE)
 
 
 def test_what_a_step_has_filled_for_others_is_in_the_mirror(caches: dict[str, torch.Tensor]) -> None:
-    mirror = Mirror(caches, GROUPS, SIZE)
+    mirror = HostStaging(caches, GROUPS, SIZE)
     for host in mirror.host.values():
         host.zero_()
-    kept = StoreOrders(keeps=(Part(S, 0, blocks(8)),))
-    mirror.end(Orders(prompts=(Prompt(R, S, (blocks(5, 2), blocks(7))),), stored=kept))
+    kept = StorePlan(keeps=(BlockSpan(S, 0, blocks(8)),))
+    mirror.end(StepPlan(prompts=(Prompt(R, S, (blocks(5, 2), blocks(7))),), stored=kept))
     filled = {"0": {5, 2, 8, 7}, "1": {5, 2, 8, 7}, "2": {5, 2, 8}}  # of block 7 the second group has two layers
     for name, host in mirror.host.items():
         if name in filled:
@@ -58,12 +58,12 @@ def test_what_a_step_has_filled_for_others_is_in_the_mirror(caches: dict[str, to
 
 
 def test_what_has_come_is_in_the_engines_memory(caches: dict[str, torch.Tensor]) -> None:
-    mirror = Mirror(caches, GROUPS, SIZE)
+    mirror = HostStaging(caches, GROUPS, SIZE)
     before = {name: cache.cpu().clone() for name, cache in caches.items()}
     for host in mirror.host.values():
         host.fill_(-1)
-    fetched = StoreOrders(fetches=(Part(S, 0, blocks(6, 1)),))
-    mirror.begin(Orders(loads=(Load(R, SOURCE, blocks(9, 3, 4), cached_tokens=SIZE),), stored=fetched))
+    fetched = StorePlan(fetches=(BlockSpan(S, 0, blocks(6, 1)),))
+    mirror.begin(StepPlan(loads=(Load(R, SOURCE, blocks(9, 3, 4), cached_tokens=SIZE),), stored=fetched))
     assert sorted(mirror.crossing) == [1, 3, 4, 6], "the first block of the prompt was there"
     mirror.ended([R, S], [R])
     for name, cache in caches.items():

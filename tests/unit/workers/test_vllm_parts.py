@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvferry.errors import ConfigError, LayoutMismatchError
 from kvferry.layout import Axis, DType, Kind, Layout
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.parts import Parts, parts_of
+from kvferry.workers.vllm.shards import HeadShards, assign_shards
 
 ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
 HEADS = 8
@@ -30,7 +30,7 @@ def pool(ranks: int, rank: int) -> tuple[Layout, np.ndarray]:
 def part(ranks: int, rank: int, most_ranks: int, number: int, blocks: tuple[BlockId, ...]) -> np.ndarray:
     """What a hand-off of one part moves of these blocks."""
     shape, cache = pool(ranks, rank)
-    parts = parts_of(rank, ranks, most_ranks)
+    parts = assign_shards(rank, ranks, most_ranks)
     small = parts.layout(shape)
     return cache.reshape(small.pool_shape)[:, list(parts.blocks(blocks, number))]
 
@@ -40,20 +40,20 @@ def test_each_part_comes_from_who_has_the_same_heads(ours: int, theirs: int, oth
     most, blocks = max(ours, theirs, others), (BlockId(2), BlockId(0))
     taken = set()
     for rank in range(ours):
-        parts = parts_of(rank, ours, most)
+        parts = assign_shards(rank, ours, most)
         assert parts.fit(theirs)
         addresses = [str(number) for number in range(theirs)]
         for number, (address, wanted) in enumerate(parts.sources(addresses)):
             taken.add(wanted)
-            other = wanted - parts_of(int(address), theirs, most).first
+            other = wanted - assign_shards(int(address), theirs, most).first
             assert np.array_equal(part(ours, rank, most, number, blocks), part(theirs, int(address), most, other, blocks))
     assert taken == set(range(most)), "each is asked for once"
 
 
 def test_equal_engines_hand_their_heads_over_as_one() -> None:
     shape, _ = pool(4, 3)
-    parts = parts_of(3, 4, 0)
-    assert parts == Parts(3, 4)
+    parts = assign_shards(3, 4, 0)
+    assert parts == HeadShards(3, 4)
     assert parts.layout(shape) is shape
     assert parts.blocks((BlockId(5),), 0) == (5,)
     assert parts.names(RequestId("r")) == ("r",)
@@ -63,9 +63,9 @@ def test_equal_engines_hand_their_heads_over_as_one() -> None:
 
 def test_what_cannot_be_cut_is_refused() -> None:
     with pytest.raises(ConfigError, match="cannot be 3 for an engine of 2 ranks"):
-        parts_of(0, 2, 3)
+        assign_shards(0, 2, 3)
     shape, _ = pool(2, 0)
     latent = replace(shape, kind=Kind.LATENT, tensors=1, heads=1, head_copies=2)
     for wrong in (replace(shape, order=(Axis.BLOCK, Axis.LAYER, *ORDER[2:])), replace(shape, heads=3), latent):
         with pytest.raises(LayoutMismatchError, match="cannot be used"):
-            parts_of(0, 2, 4).layout(wrong)
+            assign_shards(0, 2, 4).layout(wrong)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.prefixes import NOTHING, Find, Part, Prefixes, StoreOrders
+from kvferry.workers.vllm.store_planner import EMPTY_STORE_PLAN, BlockSpan, StoreLookup, StorePlan, StorePlanner
 
 R, SIZE = RequestId("r"), 4
 TENANT = Namespace("a")
@@ -19,10 +19,10 @@ def test_each_full_block_is_stored_once_and_never_fetched_before(data: st.DataOb
     full = tokens // SIZE
     known = data.draw(st.integers(0, full))
     store = set(range(known))  # places of a prompt's blocks
-    prefixes = Prefixes(SIZE)
+    prefixes = StorePlanner(SIZE)
     prefixes.is_new(R, TENANT, range(tokens))
     finds = prefixes.orders().finds
-    assert finds == ((Find(R, TENANT, tuple(range(full * SIZE))),) if full else ())
+    assert finds == ((StoreLookup(R, TENANT, tuple(range(full * SIZE))),) if full else ())
     assert prefixes.stored_beyond(R, 0) == (None if full else 0), "nobody has said yet"
     prefixes.found({R: (known,)})
     for life in range(data.draw(st.integers(1, 3))):  # each but the last ends with a preemption
@@ -32,7 +32,7 @@ def test_each_full_block_is_stored_once_and_never_fetched_before(data: st.DataOb
         assert elsewhere == max(0, len(store) * SIZE - computed)
         if elsewhere:
             prefixes.fetch(R, elsewhere, blocks)
-            assert prefixes.orders().fetches == (Part(R, computed // SIZE, tuple(blocks[computed // SIZE : len(store)])),)
+            assert prefixes.orders().fetches == (BlockSpan(R, computed // SIZE, tuple(blocks[computed // SIZE : len(store)])),)
             computed += elsewhere
         for _ in range(data.draw(st.integers(0, 12))):
             computed += data.draw(st.integers(1, 9))
@@ -50,7 +50,7 @@ def test_each_full_block_is_stored_once_and_never_fetched_before(data: st.DataOb
 def test_without_the_store_a_prompt_is_computed_and_it_is_not_told_of_more() -> None:
     """It had no room from the start, or has lost what it had."""
     for known in (None, 1):
-        prefixes = Prefixes(SIZE)
+        prefixes = StorePlanner(SIZE)
         prefixes.is_new(R, TENANT, range(8))
         prefixes.orders()
         prefixes.found({R: (known,), RequestId("gone"): (1,)})
@@ -61,23 +61,23 @@ def test_without_the_store_a_prompt_is_computed_and_it_is_not_told_of_more() -> 
         assert prefixes.stored_beyond(R, 0) == 0
         assert not prefixes.lacks(R)
         prefixes.computes(R, 8, [BlockId(5), BlockId(6)])
-        assert prefixes.orders() == StoreOrders(over=(R,))
+        assert prefixes.orders() == StorePlan(over=(R,))
 
 
 def test_a_request_that_comes_back_under_its_name_is_let_go_and_asked_for_once() -> None:
-    prefixes = Prefixes(SIZE)
+    prefixes = StorePlanner(SIZE)
     prefixes.is_new(R, TENANT, range(4))
     prefixes.ended(R)
-    assert prefixes.orders() == NOTHING, "nobody has heard of it"
+    assert prefixes.orders() == EMPTY_STORE_PLAN, "nobody has heard of it"
     prefixes.is_new(R, TENANT, range(4))
     prefixes.orders()
     prefixes.ended(R)
     prefixes.is_new(R, TENANT, range(8))
-    assert prefixes.orders() == StoreOrders(finds=(Find(R, TENANT, tuple(range(8))),), over=(R,))
+    assert prefixes.orders() == StorePlan(finds=(StoreLookup(R, TENANT, tuple(range(8))),), over=(R,))
 
 
 def test_what_every_rank_has_is_stored() -> None:
-    prefixes = Prefixes(SIZE, ranks=3)
+    prefixes = StorePlanner(SIZE, ranks=3)
     prefixes.is_new(R, TENANT, range(5 * SIZE))
     prefixes.found({R: (4, 2)})
     assert prefixes.stored_beyond(R, 0) is None, "the third has not said"
@@ -85,7 +85,7 @@ def test_what_every_rank_has_is_stored() -> None:
     assert prefixes.stored_beyond(R, 0) == 2 * SIZE
     prefixes.orders()
     prefixes.computes(R, 3 * SIZE, [BlockId(place) for place in range(5)])
-    assert prefixes.orders().keeps == (Part(R, 2, (BlockId(2),)),)
+    assert prefixes.orders().keeps == (BlockSpan(R, 2, (BlockId(2),)),)
     prefixes.found({R: (None,)})
     assert prefixes.stored_beyond(R, 0) == 0
     assert prefixes.orders().over == (R,), "one rank that has lost it is enough"

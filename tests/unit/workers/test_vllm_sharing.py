@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvferry.types import RequestId
 from kvferry.workers.vllm.params import Source
-from kvferry.workers.vllm.sharing import Asked, Shares, beginning_of
+from kvferry.workers.vllm.split_scheduler import SplitPoints, SplitQuery, choose_split_point
 
 R = RequestId("r")
 STEP, LAYERS = 2048, 32
@@ -19,7 +19,7 @@ STEP, LAYERS = 2048, 32
 @given(st.integers(1, 20_000), st.integers(0, 20_000), st.integers(16, 8192), st.sampled_from([16, 32, 128]))
 def test_whole_blocks_are_shared_or_nothing(tokens: int, known: int, step: int, block: int) -> None:
     known = min(known, tokens - 1) // block * block
-    end = beginning_of(tokens, known, step, block)
+    end = choose_split_point(tokens, known, step, block)
     assert known < end <= tokens
     assert end == tokens or end % block == 0
 
@@ -27,7 +27,7 @@ def test_whole_blocks_are_shared_or_nothing(tokens: int, known: int, step: int, 
 def seconds(tokens: int, known: int, cost: Callable[[int], float]) -> float:
     """From the first step of the prefill engine to the last layer of both. The decode engine's step has each layer after that of
     the prefill engine's last one. ``cost``: of all tokens up to one."""
-    end = beginning_of(tokens, known, STEP, 128)
+    end = choose_split_point(tokens, known, STEP, 128)
     steps = [*range(known, end, STEP), end]
     before, last, rest = cost(steps[-2]) - cost(known), cost(end) - cost(steps[-2]), cost(tokens) - cost(end)
     there = 0.0
@@ -46,10 +46,10 @@ def test_long_prompts_take_less_time_than_with_one_engine(power: int, tokens: in
 
 
 def test_what_another_engine_computes_is_asked_once_and_forgotten_with_the_request() -> None:
-    shares, source = Shares(), Source("engine", ("h:1",), RequestId("name"), early=True, may_share=True)
+    shares, source = SplitPoints(), Source("engine", ("h:1",), RequestId("name"), early=True, may_share=True)
     assert shares.tokens(R, source) is None
     assert shares.tokens(R, source) is None
-    assert shares.take_asked() == (Asked(R, source),)
+    assert shares.take_asked() == (SplitQuery(R, source),)
     assert shares.take_asked() == ()
     shares.told({R: 128, RequestId("other"): 1})
     assert shares.tokens(R, source) == 128

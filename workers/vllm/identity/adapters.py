@@ -10,7 +10,7 @@ from typing import Any
 from kvferry.workers import hub
 from kvferry.workers.vllm.identity.digest import hash_values
 from kvferry.workers.vllm.identity.hooks import intercept
-from kvferry.workers.vllm.orders import Adapter
+from kvferry.workers.vllm.metadata import Adapter
 
 __all__ = ["Adapters"]
 

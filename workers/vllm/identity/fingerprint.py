@@ -15,7 +15,7 @@ from typing import Any
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.workers.models import rope_of
-from kvferry.workers.vllm.parts import Parts
+from kvferry.workers.vllm.shards import HeadShards
 
 __all__ = ["build_fingerprint"]
 
@@ -32,7 +32,7 @@ def build_fingerprint(
     engine: Any,
     layout: Layout,
     layers: Sequence[Any],
-    parts: Parts = Parts(),  # noqa: B008 (frozen)
+    parts: HeadShards = HeadShards(),  # noqa: B008 (frozen)
     groups: Sequence[Collection[str]] = (),
 ) -> Fingerprint:
     """Extend ``base``, the fingerprint of the model's files, by the vLLM settings that change KV bytes.
@@ -52,7 +52,7 @@ def build_fingerprint(
     return replace(base, dtype=", ".join(traits), quantization=_quantization(base, model), rope=rope)
 
 
-def _page_traits(layout: Layout, layers: Sequence[Any], parts: Parts, groups: Sequence[Collection[str]]) -> Iterator[str]:
+def _page_traits(layout: Layout, layers: Sequence[Any], parts: HeadShards, groups: Sequence[Collection[str]]) -> Iterator[str]:
     yield getattr(layers[0], "isa", "") or "plain"  # how the CPU kernels pack keys
     yield f"{layout.block_tokens} tokens a block"
     heads = layout.held_heads

@@ -1,0 +1,232 @@
+"""Reads a worker's doorbell on a dedicated thread and feeds the ready pages to their hand-offs.
+
+``transfer/native/doorbell.hpp`` describes the ring buffer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+from kvferry import logs
+from kvferry.clock import Clock
+from kvferry.errors import (
+    InternalError,
+    KvferryError,
+    PeerUnavailableError,
+    ProtocolError,
+    Stage,
+    Where,
+)
+from kvferry.handoff import Grant
+from kvferry.kvstore.daemon.attachment.push_queues import PushQueues
+from kvferry.transfer.doorbell import announcements
+from kvferry.transfer.link import Handoff
+from kvferry.transfer.native import Doorbell, create_doorbell
+
+__all__ = ["DoorbellReader"]
+
+log = logging.getLogger(__name__)
+
+IDLE_SECONDS = 1.0
+"""Poll interval while idle. A new record wakes the thread immediately."""
+
+_RETRY_SECONDS = 0.002
+"""Retry interval for a hand-off whose send queue is full."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Feed:
+    """An open hand-off, and a future that resolves when all its pages have been submitted."""
+
+    handoff: Handoff
+    done: Future[None]
+
+
+class DoorbellReader:
+    """The reading end of a doorbell. Use it on the event loop, except for :meth:`turn`, which runs on the reader thread.
+
+    ``descriptors`` holds the ring buffer and eventfd to pass to the worker.
+
+    Args:
+        layers: Number of layers in the pool.
+        broken: Called on the reader thread if the ring becomes unreadable.
+
+    Raises:
+        PeerUnavailableError: The ring cannot be allocated.
+    """
+
+    def __init__(self, layers: int, clock: Clock, broken: Callable[[KvferryError], None]) -> None:
+        try:
+            with contextlib.ExitStack() as stack:
+                self.descriptors: tuple[int, int] | None = create_doorbell()
+                for descriptor in self.descriptors:
+                    stack.callback(os.close, descriptor)
+                self._doorbell = Doorbell(*self.descriptors)
+                stack.pop_all()
+        except OSError as error:
+            raise PeerUnavailableError(  # The worker retries after this error type.
+                "cannot allocate a doorbell",
+                where=Where(stage=Stage.ATTACH),
+                why=str(error),
+                hint="Each attached worker needs 512 KiB of shared memory (memfd_create) and two file descriptors.",
+            ) from error
+        self._clock = clock
+        self._broken = broken
+        self._lock = threading.Lock()  # Guards the fields below. Never held while calling a hand-off.
+        self._announced = PushQueues(layers)
+        self._feeds: dict[int, _Feed] = {}
+        self._close_error: KvferryError | None = None
+        self._timeout = IDLE_SECONDS
+        self._thread = threading.Thread(target=self._run, name="kvferry-bells", daemon=True)
+
+    @property
+    def over(self) -> bool:
+        """Whether the reader was closed or has failed."""
+        return self._close_error is not None
+
+    def start(self) -> None:
+        """Start the reader thread."""
+        self._thread.start()
+
+    @property
+    def dropped(self) -> int:
+        """The number of records that no push consumed."""
+        with self._lock:
+            return self._announced.dropped
+
+    def expect(self, push: int, grant: Grant) -> None:
+        """Start queueing records for a push. Raises ProtocolError if its ID was used before."""
+        with self._lock:
+            if self._close_error is not None:
+                raise self._close_error
+            self._announced.expect(push, grant)
+
+    def feed(self, push: int, handoff: Handoff) -> Future[None]:
+        """Submit the pages of ``push`` to ``handoff`` as they become ready, then finish it.
+
+        Returns:
+            A future that resolves after the last page. It fails with the hand-off's error, or with ProtocolError on an invalid
+                record.
+        """
+        done: Future[None] = Future()
+        done.set_running_or_notify_cancel()  # Callers cancel with forget().
+        with self._lock:
+            if self._close_error is not None:
+                done.set_exception(self._close_error)
+                return done
+            self._feeds[push] = _Feed(handoff, done)
+        self._doorbell.wake()
+        return done
+
+    def forget(self, push: int) -> None:
+        """Drop further records of a push. Its hand-off may still receive one span."""
+        with self._lock:
+            self._announced.forget(push)
+            self._feeds.pop(push, None)
+
+    def close(self) -> None:
+        """Fail all open pushes and signal the thread to exit."""
+        why = "its attachment to the daemon ended"
+        self._end(PeerUnavailableError("the worker detached", where=Where(stage=Stage.HANDOFF), why=why, hint="Retry."))
+        if self.descriptors is not None:
+            for fd in self.descriptors:
+                os.close(fd)
+        self.descriptors = None
+        self._doorbell.wake()
+
+    def join(self, seconds: float) -> bool:
+        """Wait for the thread to exit after :meth:`close`, and return whether it has."""
+        if self._thread.ident is not None:
+            self._thread.join(seconds)
+        return not self._thread.is_alive()
+
+    def patience(self) -> float:
+        """Return the timeout in seconds for the next :meth:`turn`."""
+        return self._timeout
+
+    def turn(self, seconds: float) -> None:
+        """Wait up to ``seconds`` for records, then dispatch all queued spans."""
+        try:
+            self._dispatch(seconds)
+        except ProtocolError as error:
+            self._fail(error)
+        except Exception as unexpected:  # An uncaught exception would end the thread without failing its pushes.
+            log.exception("the doorbell thread failed")
+            self._fail(InternalError("the doorbell thread failed", where=Where(stage=Stage.HANDOFF), why=repr(unexpected)))
+
+    def _run(self) -> None:
+        while not self.over:
+            self.turn(self._timeout)
+        if self.dropped:
+            log.info("dropped doorbell records %s", logs.shown(count=self.dropped))
+
+    def _dispatch(self, seconds: float) -> None:
+        drained = self._drain(seconds)
+        now = self._clock.now()
+        with self._lock:
+            self._announced.take(announcements(drained), now)
+            self._announced.expire(now)
+            feeds = list(self._feeds.items())
+        full = [push for push, feed in feeds if not self._submit(push, feed)]
+        self._timeout = _RETRY_SECONDS if full else IDLE_SECONDS
+
+    def _drain(self, seconds: float) -> bytes:
+        try:
+            return self._doorbell.drain(seconds)
+        except RuntimeError as error:
+            where = Where(stage=Stage.HANDOFF, peer="the attached worker")
+            raise ProtocolError("the worker's doorbell is broken", where=where, why=str(error)) from error
+
+    def _submit(self, push: int, feed: _Feed) -> bool:
+        """Submit a push's queued spans. Return False if the hand-off's send queue is full."""
+        try:
+            while True:
+                with self._lock:
+                    span, whole = self._announced.first(push), self._announced.is_whole(push)
+                if span is None:
+                    break
+                if not feed.handoff.ready(span):
+                    return False
+                with self._lock:
+                    self._announced.taken(push)
+            if whole:
+                feed.handoff.finish()
+                self._resolve(push, feed, None)
+        except KvferryError as error:
+            self._resolve(push, feed, error)
+        except Exception as unexpected:  # A bug in one hand-off must not affect the others.
+            log.exception("internal error in a hand-off")
+            failure = InternalError("a hand-off failed", where=Where(stage=Stage.HANDOFF), why=repr(unexpected))
+            self._resolve(push, feed, failure)
+        return True
+
+    def _resolve(self, push: int, feed: _Feed, error: KvferryError | None) -> None:
+        with self._lock:
+            if self._feeds.pop(push, None) is not feed:
+                return  # The push has already ended.
+        if error is None:
+            feed.done.set_result(None)
+        else:
+            feed.done.set_exception(error)
+
+    def _fail(self, error: KvferryError) -> None:
+        if self._end(error):
+            self._broken(error)
+
+    def _end(self, error: KvferryError) -> bool:
+        """Fail all open pushes with ``error`` and reject new ones. Return False if already closed."""
+        with self._lock:
+            if self._close_error is not None:
+                return False
+            self._close_error = error
+            feeds = list(self._feeds.values())
+            self._feeds.clear()
+        for feed in feeds:
+            feed.done.set_exception(error)
+        return True

@@ -1,0 +1,174 @@
+"""Queues a worker's doorbell records until their hand-offs consume them. Pure.
+
+Every record is validated, and an invalid one fails only its own push. A record can arrive before the RPC that opens its push, so
+records of unknown pushes are buffered briefly before they are counted and dropped.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from kvferry.errors import ProtocolError, Stage, Where
+from kvferry.handoff import Grant, PagesReady
+from kvferry.kvstore.daemon.attachment.spans import clip_span
+from kvferry.transfer.doorbell import Announcement, Kind
+
+__all__ = ["EARLY_SECONDS", "MAX_EARLY", "MAX_WAITING", "PushQueues"]
+
+EARLY_SECONDS = 5.0
+"""How long records are buffered for a push that has not been opened yet."""
+
+MAX_EARLY = 1 << 14
+"""Maximum number of buffered records across all unopened pushes."""
+
+MAX_WAITING = 1 << 16
+"""Maximum number of queued records per push. A 128k-token prompt in 256-token chunks over 80 layers produces 40,000."""
+
+_MAX_ENDED = 1 << 12
+
+
+@dataclass(slots=True)
+class _Push:
+    """The queue of an open push. Once ``error`` is set, further records are dropped."""
+
+    grant: Grant
+    waiting: deque[PagesReady] = field(default_factory=deque)
+    whole: bool = False
+    error: ProtocolError | None = None
+
+
+@dataclass(slots=True)
+class _Early:
+    since: float
+    records: list[Announcement] = field(default_factory=list)
+
+
+class PushQueues:
+    """The doorbell queues of one worker session, for a pool of ``layers`` layers. ``dropped`` counts discarded records."""
+
+    def __init__(self, layers: int) -> None:
+        self._layers = layers
+        self._pushes: dict[int, _Push] = {}
+        self._early: dict[int, _Early] = {}
+        self._early_records = 0
+        self._ended: dict[int, None] = {}  # recently ended pushes, oldest first
+        self.dropped = 0
+
+    def expect(self, push: int, grant: Grant) -> None:
+        """Open a push and queue its buffered records. Raises ProtocolError if the push ID was used before."""
+        if push in self._pushes or push in self._ended:
+            raise ProtocolError(
+                f"push {push} cannot be opened",
+                where=Where(stage=Stage.HANDOFF),
+                why="its ID was already used, or its buffered doorbell records have expired",
+            )
+        self._pushes[push] = _Push(grant)
+        early = self._early.pop(push, None)
+        if early is not None:
+            self._early_records -= len(early.records)
+            for record in early.records:
+                self._enqueue(self._pushes[push], record)
+
+    def take(self, records: Iterable[Announcement], now: float) -> None:
+        for record in records:
+            push = self._pushes.get(record.push)
+            if push is not None:
+                self._enqueue(push, record)
+            else:
+                self._buffer(record, now)
+
+    def first(self, push: int) -> PagesReady | None:
+        """Return the push's oldest queued span, or None. Raises ProtocolError if the worker sent an invalid record."""
+        found = self._pushes.get(push)
+        if found is None:
+            return None
+        if found.error is not None:
+            raise found.error
+        return found.waiting[0] if found.waiting else None
+
+    def taken(self, push: int) -> None:
+        """Dequeue the span that :meth:`first` returned."""
+        found = self._pushes.get(push)
+        if found is not None and found.waiting:
+            found.waiting.popleft()
+
+    def is_whole(self, push: int) -> bool:
+        """Return whether the final record has arrived and the queue is empty."""
+        found = self._pushes.get(push)
+        return found is not None and found.whole and not found.waiting
+
+    def forget(self, push: int) -> None:
+        """Close a push. Later records for it are dropped."""
+        if self._pushes.pop(push, None) is not None:
+            self._end(push)
+
+    def expire(self, now: float) -> None:
+        """Drop records that have been buffered for longer than EARLY_SECONDS."""
+        for push in [push for push, early in self._early.items() if now - early.since >= EARLY_SECONDS]:
+            self._drop_early(push)
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError if the state is inconsistent or exceeds a bound."""
+        assert self._early_records == sum(len(early.records) for early in self._early.values())  # noqa: S101
+        assert self._early_records <= MAX_EARLY  # noqa: S101
+        assert all(len(push.waiting) <= MAX_WAITING for push in self._pushes.values())  # noqa: S101
+        assert len(self._ended) <= _MAX_ENDED  # noqa: S101
+        numbers = [*self._pushes, *self._early, *self._ended]
+        assert len(numbers) == len(set(numbers)), "a push is in more than one state"  # noqa: S101
+
+    def _enqueue(self, push: _Push, record: Announcement) -> None:
+        if push.error is not None:
+            self.dropped += 1
+            return
+        problem = next(_find_problems(record, self._layers, push), None)
+        if problem is not None:
+            push.error = ProtocolError("invalid doorbell record", where=Where(stage=Stage.HANDOFF), why=f"{problem}: {record}")
+            push.waiting.clear()
+            self.dropped += 1
+        elif record.kind == Kind.LAST:
+            push.whole = True
+        else:
+            span = PagesReady(record.first_layer, record.layers, record.first_token, record.tokens)
+            owed = clip_span(span, push.grant)
+            if owed is not None:
+                push.waiting.append(owed)
+
+    def _buffer(self, record: Announcement, now: float) -> None:
+        if self._early_records >= MAX_EARLY and record.push not in self._ended:
+            self._drop_early(next(iter(self._early)))
+        if record.push in self._ended:  # possibly by the eviction above
+            self.dropped += 1
+            return
+        early = self._early.setdefault(record.push, _Early(now))
+        early.records.append(record)
+        self._early_records += 1
+
+    def _drop_early(self, push: int) -> None:
+        """Drop a push's buffered records and prevent it from opening, because it could never complete."""
+        count = len(self._early.pop(push).records)
+        self._early_records -= count
+        self.dropped += count
+        self._end(push)
+
+    def _end(self, push: int) -> None:
+        self._ended[push] = None
+        if len(self._ended) > _MAX_ENDED:
+            del self._ended[next(iter(self._ended))]
+
+
+def _find_problems(record: Announcement, layers: int, push: _Push) -> Iterator[str]:
+    if push.whole:
+        yield "it follows the final record"
+    if record.reserved:
+        yield "the reserved field is not 0"
+    if record.kind == Kind.PAGES:
+        if not record.tokens or not record.layers:
+            yield "it covers no page"
+        if record.first_layer + record.layers > layers:
+            yield f"the pool has only {layers} layers"
+        if len(push.waiting) >= MAX_WAITING:
+            yield f"{MAX_WAITING} records are already queued"
+    elif record.kind != Kind.LAST:
+        yield "its kind is unknown"

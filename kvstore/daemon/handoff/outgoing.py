@@ -1,0 +1,341 @@
+"""Runs a pool's outgoing transfers and records their outcomes.
+
+Source blocks are never freed while the peer may still read them. Blocks released early stay in quarantine until the transfer has
+quiesced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Collection
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from functools import partial
+from weakref import WeakValueDictionary
+
+from kvferry import logs
+from kvferry.clock import Clock
+from kvferry.control import PushOpen
+from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, OverloadedError, ProtocolError, Stage, Where
+from kvferry.handoff import HandoffOutcome, HandoffRecord, HandoffReport, PagesReady, Ticket
+from kvferry.keys import Namespace
+from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.node import Holding
+from kvferry.transfer.engine import Engine
+from kvferry.transfer.link import Handoff
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import BlockId, NodeAddress, OwnerId, Path, RequestId
+
+__all__ = ["OutgoingTransfers"]
+
+log = logging.getLogger(__name__)
+
+_MAX_RECORDS = 100
+# Limits on transfers in flight. Each holds block tables and up to 1,000 queued frames, and a link scans all of its transfers on
+# every completion.
+_MAX_PER_PEER = 2048
+_MAX_IN_FLIGHT = 4096
+# Threads open transfers and wait for space in their send queues.
+_THREADS = 32
+# Upper bound on the delay that a lost wake-up can cause.
+_ROOM_SECONDS = 1.0
+
+_Fed = Future[None] | asyncio.Future[None]
+"""Resolves when all pages have been submitted to a hand-off."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Ended:
+    report: HandoffReport
+    error: KvferryError | None
+    at: float
+
+
+@dataclass(slots=True, eq=False)
+class _Transfer:
+    """A transfer in flight. ``opening`` resolves to its hand-off, and ``giving_up`` is the task that aborts it."""
+
+    owner: OwnerId
+    life: PoolGeneration
+    ticket: Ticket
+    namespace: Namespace
+    opening: asyncio.Future[Handoff]
+    giving_up: asyncio.Task[None] | None = None
+
+
+@dataclass(slots=True)
+class OutgoingTransfers:
+    """All outgoing transfers of one pool. Event loop only.
+
+    ``sent`` is called with the request, namespace and byte count of each transfer that ends.
+    """
+
+    address: NodeAddress
+    clock: Clock
+    sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
+    _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
+    _ended: deque[_Ended] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
+    _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
+    """Serializes connection attempts per peer."""
+    _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "kvferry-push"))
+
+    async def carry(self, life: PoolGeneration, bells: DoorbellReader, opening: PushOpen, timeout: float) -> HandoffReport:
+        """Send pages as the doorbell reports them, until all are acknowledged. Cancellation aborts the hand-off.
+
+        Raises:
+            ProtocolError: The request or a doorbell record is invalid.
+            KvferryError: The transfer failed.
+        """
+        bells.expect(opening.push, opening.ticket.grant)  # Do this first: records may already have arrived.
+        try:
+            transfer = self._start(life, opening.owner, opening.ticket, timeout, TrafficClass.HANDOFF, opening.blocks)
+            return await self._run(transfer, partial(bells.feed, opening.push))
+        finally:
+            bells.forget(opening.push)
+
+    async def copy(
+        self, life: PoolGeneration, owner: OwnerId, ticket: Ticket, timeout: float, traffic: TrafficClass
+    ) -> HandoffReport:
+        """Send blocks that are already complete. Errors and cancellation are as for :meth:`carry`."""
+        whole = _span(life, ticket.grant.cached_tokens, ticket.grant.tokens)
+        transfer = self._start(life, owner, ticket, timeout, traffic)
+        thread = partial(asyncio.get_running_loop().run_in_executor, self._threads)
+        return await self._run(transfer, lambda handoff: thread(_submit_all, handoff, whole))
+
+    async def relay(
+        self,
+        life: PoolGeneration,
+        owner: OwnerId,
+        ticket: Ticket,
+        timeout: float,
+        traffic: TrafficClass,
+        written: asyncio.Queue[int],
+    ) -> HandoffReport:
+        """Send blocks while they are being restored. ``written`` delivers the number of tokens that are ready."""
+        transfer = self._start(life, owner, ticket, timeout, traffic)
+        return await self._run(
+            transfer, lambda handoff: asyncio.ensure_future(self._submit_as_written(transfer, handoff, written))
+        )
+
+    def release(self, owner: OwnerId, life: PoolGeneration) -> None:
+        """Release the owner's blocks. If a transfer is reading them, abort it and quarantine them until it has quiesced."""
+        transfer = self._live.get(owner)
+        if transfer is None:
+            life.store.release(owner)
+            return
+        why = CancelledByCallerError(f"the blocks of {owner} were released", where=Where(stage=Stage.HANDOFF))
+        transfer.life.store.quarantine(owner, why)
+        self._abort(transfer, why)
+
+    def worker_left(self, error: KvferryError) -> None:
+        """Abort all transfers, and quarantine their blocks until they have quiesced."""
+        for transfer in list(self._live.values()):
+            transfer.life.store.quarantine(transfer.owner, error)
+            self._abort(transfer, error)
+
+    def owners(self) -> Collection[OwnerId]:
+        """Return the owners whose blocks a peer may be reading."""
+        return self._live.keys()
+
+    async def quiet(self) -> None:
+        """Wait for all aborted transfers to quiesce."""
+        ending = [transfer.giving_up for transfer in self._live.values() if transfer.giving_up is not None]
+        await asyncio.gather(*ending, return_exceptions=True)
+
+    def placed(self, holding: Holding) -> Holding:
+        """Return ``holding`` with the grant and peer of its transfer, if it has one."""
+        transfer = self._live.get(holding.owner)
+        if transfer is None:
+            return holding
+        return replace(holding, stage=Stage.HANDOFF, grant=transfer.ticket.grant.grant, peer=transfer.ticket.target)
+
+    def records(self) -> tuple[HandoffRecord, ...]:
+        """Return the most recent finished transfers, newest first."""
+        now = self.clock.now()
+        return tuple(
+            HandoffRecord(
+                report=ended.report,
+                outcome=HandoffOutcome.COMPLETE if ended.error is None else HandoffOutcome.FAILED,
+                error=ended.error,
+                age_seconds=now - ended.at,
+            )
+            for ended in reversed(self._ended)
+        )
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def _run(self, transfer: _Transfer, feed: Callable[[Handoff], _Fed]) -> HandoffReport:
+        started = self.clock.now()
+        try:
+            handoff = await asyncio.shield(transfer.opening)
+            report = await self._await_report(handoff, feed(handoff))
+        except KvferryError as broken:
+            error = broken.after(self.clock.now() - started)
+            await asyncio.shield(self._ensure_abort_task(transfer, error))
+            raise error from broken.__cause__
+        except BaseException:
+            self._abort(transfer, CancelledByCallerError("the sender cancelled the hand-off", where=Where(stage=Stage.HANDOFF)))
+            raise
+        self._close(transfer, report, None)
+        return report
+
+    def _start(
+        self,
+        life: PoolGeneration,
+        owner: OwnerId,
+        ticket: Ticket,
+        timeout: float,
+        traffic: TrafficClass,
+        chosen: tuple[BlockId, ...] = (),
+    ) -> _Transfer:
+        """Register a transfer and start opening it. ``chosen`` gives the source blocks if the engine manages allocation."""
+        if owner in self._live:
+            raise ProtocolError(f"{owner} already has a hand-off in flight", where=Where(stage=Stage.HANDOFF))
+        self._require_room(ticket.target)
+        blocks = chosen or life.store.blocks_of(owner)
+        needed = life.store.layout.blocks_for(ticket.grant.tokens)
+        if len(blocks) < needed:
+            raise ProtocolError(
+                f"{owner} cannot be handed off",
+                where=Where(stage=Stage.HANDOFF),
+                why=f"it holds {len(blocks)} blocks, and {ticket.grant.tokens} tokens need {needed}",
+            )
+        namespace = life.store.namespace_of(owner)
+        deadline, engine = self.clock.now() + timeout, life.engine
+
+        def begin() -> Handoff:
+            left = deadline - self.clock.now()  # Waiting for a thread may have used some of the timeout.
+            return engine.open(ticket, blocks, left, traffic, namespace)
+
+        linked = engine.is_linked(ticket.target)
+        opening = self._begin(begin) if linked else asyncio.ensure_future(self._connect(engine, ticket.target, begin))
+        transfer = self._live[owner] = _Transfer(owner, life, ticket, namespace, opening)
+        return transfer
+
+    def _begin(self, begin: Callable[[], Handoff]) -> asyncio.Future[Handoff]:
+        return asyncio.get_running_loop().run_in_executor(self._threads, begin)
+
+    async def _connect(self, engine: Engine, target: NodeAddress, begin: Callable[[], Handoff]) -> Handoff:
+        """Open a hand-off to a peer that has no link yet.
+
+        Attempts run one at a time on a dedicated thread, so that an unresponsive peer cannot exhaust the shared thread pool.
+        """
+        async with self._connect_locks.setdefault(target, asyncio.Lock()):
+            if not engine.is_linked(target):
+                return await in_own_thread(begin)
+        return await self._begin(begin)
+
+    def _require_room(self, target: NodeAddress) -> None:
+        """Raise OverloadedError if the total or per-peer limit on transfers is reached."""
+        where = Where(stage=Stage.PREFILL, peer=str(self.address))
+        if len(self._live) >= _MAX_IN_FLIGHT:
+            raise OverloadedError(
+                f"{_MAX_IN_FLIGHT} hand-offs are in flight", where=where, why="the limit is reached", hint="Retry later."
+            )
+        if sum(transfer.ticket.target == target for transfer in self._live.values()) >= _MAX_PER_PEER:
+            what = f"{_MAX_PER_PEER} hand-offs to {target} are in flight"
+            raise OverloadedError(what, where=where, why="the per-peer limit is reached", hint="Retry elsewhere.")
+
+    async def _await_report(self, handoff: Handoff, fed: _Fed) -> HandoffReport:
+        """Wait for the hand-off's report. Raise as soon as the transfer or its page source fails."""
+        ended, feeding = asyncio.wrap_future(handoff.future), asyncio.wrap_future(fed)
+        try:
+            await asyncio.wait((ended, feeding), return_when=asyncio.FIRST_COMPLETED)
+            if feeding.done():
+                feeding.result()
+            return await ended
+        finally:
+            for view in (ended, feeding):  # Cancel only the wrappers. The abort path waits for the hand-off itself.
+                view.cancel()
+            await asyncio.gather(ended, feeding, return_exceptions=True)
+
+    def _abort(self, transfer: _Transfer, error: KvferryError) -> None:
+        transfer.giving_up = self._ensure_abort_task(transfer, error)
+
+    def _ensure_abort_task(self, transfer: _Transfer, error: KvferryError) -> asyncio.Task[None]:
+        """Return the task that aborts the transfer, starting it if needed. The first error wins."""
+        if transfer.giving_up is None:
+            transfer.giving_up = asyncio.create_task(self._run_abort(transfer, error))
+        return transfer.giving_up
+
+    async def _run_abort(self, transfer: _Transfer, error: KvferryError) -> None:
+        try:
+            handoff = await transfer.opening
+        except KvferryError as unopened:
+            self._close(transfer, self._unopened_report(transfer, unopened), unopened)
+            return
+        except BaseException as unexpected:
+            broken = InternalError("a hand-off could not be opened", where=Where(stage=Stage.HANDOFF), why=repr(unexpected))
+            self._close(transfer, self._unopened_report(transfer, broken), broken)
+            raise
+        quiet = asyncio.wrap_future(handoff.abort(error))
+        await asyncio.wait({quiet})
+        quiet.exception()  # Mark it as retrieved.
+        self._close(transfer, handoff.report(), error)
+
+    async def _submit_as_written(self, transfer: _Transfer, handoff: Handoff, written: asyncio.Queue[int]) -> None:
+        """Submit pages as they become ready."""
+        thread = partial(asyncio.get_running_loop().run_in_executor, self._threads)
+        first, tokens = transfer.ticket.grant.cached_tokens, transfer.ticket.grant.tokens
+        while first < tokens:
+            end = await written.get()
+            if end > first:
+                await thread(_submit, handoff, _span(transfer.life, first, end))
+                first = end
+        await thread(handoff.finish)
+
+    def _close(self, transfer: _Transfer, report: HandoffReport, error: KvferryError | None) -> None:
+        """Release a quiesced transfer's quarantine and record its outcome. Repeated calls do nothing."""
+        if self._live.get(transfer.owner) is not transfer:
+            return
+        del self._live[transfer.owner]
+        transfer.life.store.release_quarantine(transfer.owner)
+        self._ended.append(_Ended(report, error, self.clock.now()))
+        self.sent(report.request, transfer.namespace, report.bytes)
+        fields = logs.shown(
+            request=report.request,
+            target=report.target,
+            path=report.path.value,
+            slowed_by=report.detail or None,
+            outcome="complete" if error is None else "failed",
+            bytes=report.bytes,
+            rate=f"{report.gigabytes_per_second:.2f}GB/s",
+            tail=f"{report.tail_seconds * 1e3:.1f}ms",
+            error=error,
+        )
+        log.log(logging.INFO if error is None else logging.WARNING, "hand-off %s", fields)
+
+    def _unopened_report(self, transfer: _Transfer, error: KvferryError) -> HandoffReport:
+        return HandoffReport(
+            request=transfer.ticket.grant.request,
+            source=self.address,
+            target=transfer.ticket.target,
+            path=error.where.path or Path.TCP,
+            tokens=transfer.ticket.grant.tokens,
+            bytes=0,
+            pages=0,
+            transfer_seconds=0.0,
+            tail_seconds=0.0,
+        )
+
+
+def _span(life: PoolGeneration, first: int, end: int) -> PagesReady:
+    """Return the span of tokens [first, end) in all layers."""
+    return PagesReady(0, life.store.layout.layers, first, end - first)
+
+
+def _submit(handoff: Handoff, span: PagesReady) -> None:
+    """Submit a span, blocking while the send queue is full. Raises the hand-off's error if it fails."""
+    while not handoff.ready(span):
+        handoff.wait_for_room(_ROOM_SECONDS)
+
+
+def _submit_all(handoff: Handoff, whole: PagesReady) -> None:
+    """Submit all pages as one span, which an empty send queue always accepts, and finish the hand-off."""
+    handoff.ready(whole)
+    handoff.finish()

@@ -1,0 +1,1 @@
+"""Joining and leaving the cluster: announcements, inventory reports and drain."""

@@ -1,0 +1,68 @@
+"""Opens the directory that ``--directory`` names: a router's embedded directory over gRPC, or Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from kvferry.control import Announce, Empty
+from kvferry.errors import ConfigError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.directory import Directory, InventoryDigest, InventoryReport, Replica
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.redact import redact
+from kvferry.types import NodeAddress
+
+__all__ = ["ClosableDirectory", "GrpcDirectory", "open_directory"]
+
+_CALL_SECONDS = 2.0
+
+
+class ClosableDirectory(Directory, Protocol):
+    async def close(self) -> None:
+        """Close the connections."""
+
+
+class GrpcDirectory:
+    """A DirectoryService client for ``unix:PATH`` or ``HOST:PORT``. ``call_seconds`` is the timeout of each call."""
+
+    def __init__(self, target: str, call_seconds: float = _CALL_SECONDS) -> None:
+        self._channel = rpc.connect(target)
+        self._peer = f"directory at {target}"
+        self._call_seconds = call_seconds
+
+    async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
+        await rpc.call(self._channel, api.ANNOUNCE, Announce(node, ttl_seconds), self._call_seconds, self._peer)
+
+    async def withdraw(self, address: NodeAddress) -> None:
+        await rpc.call(self._channel, api.WITHDRAW, address, self._call_seconds, self._peer)
+
+    async def nodes(self) -> tuple[NodeInfo, ...]:
+        return await rpc.call(self._channel, api.LIST_NODES, Empty(), self._call_seconds, self._peer)
+
+    async def report(self, report: InventoryReport) -> InventoryDigest:
+        return await rpc.call(self._channel, api.REPORT_INVENTORY, report, self._call_seconds, self._peer)
+
+    async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
+        return await rpc.call(self._channel, api.LOCATE, keys, self._call_seconds, self._peer)
+
+    async def close(self) -> None:
+        await self._channel.close()
+
+
+def open_directory(target: str) -> ClosableDirectory:
+    """Return a lazily connected client for unix:PATH, HOST:PORT or a Redis URL. Raises ConfigError for other targets."""
+    if "://" not in target:
+        if not target.startswith("unix:") and not target.rpartition(":")[2].isdecimal():
+            raise ConfigError(
+                f"--directory cannot be {redact(target)!r}", hint="Write unix:PATH, HOST:PORT or redis://HOST:PORT."
+            )
+        return GrpcDirectory(target)
+    try:
+        from kvferry.kvstore.redis_directory import RedisDirectory  # optional dependency
+    except ModuleNotFoundError as error:
+        raise ConfigError(
+            "a directory in Redis needs the redis package", why=str(error), hint="Install it: pip install 'kvferry[redis]'."
+        ) from error
+    return RedisDirectory(target)

@@ -1,0 +1,1 @@
+"""A pool's memory, blocks and grants."""

@@ -1,0 +1,117 @@
+"""Records cache hits and misses per request, and counts hits, misses and sent bytes per namespace."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, OrderedDict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from kvferry.clock import Clock
+from kvferry.errors import Stage
+from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.misses import Misses
+from kvferry.layout import Layout, differences, render_differences
+from kvferry.stored import Lookup, MissCount, MissReason, NamespaceUse
+from kvferry.types import OwnerId, RequestId, decode_owner, is_probe, request_of
+
+__all__ = ["Lookups"]
+
+_MAX_LOOKUPS = 1024
+# Clients choose namespaces freely, so the counters are an LRU cache. An evicted namespace restarts from 0.
+_MAX_NAMESPACES = 64
+_FOLLOW_SECONDS = 5.0
+
+
+@dataclass(slots=True)
+class _Use:
+    found: int = 0
+    missed: Counter[MissReason] = field(default_factory=Counter)
+    sent_bytes: int = 0
+
+
+class Lookups:
+    """The lookup history of one pool. Other components record known miss reasons in ``misses``. Event loop only."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.misses = Misses()
+        self._clock = clock
+        self._store: Store | None = None
+        self._position = -1
+        self._recent: deque[tuple[float, Lookup]] = deque(maxlen=_MAX_LOOKUPS)
+        self._uses: OrderedDict[Namespace, _Use] = OrderedDict()
+
+    def serve(self, store: Store) -> None:
+        """Switch to a new pool generation, and record why the previous one's blocks are gone."""
+        before, self._store, self._position = self._store, store, -1
+        if before is None or before.fingerprint != store.fingerprint:
+            return  # Keys of another fingerprint are never looked up again.
+        keys = [event.key for event in before.changes(-1).events]
+        self.misses.note(keys, MissReason.LAYOUT, self._clock.now(), _difference(before.layout, store.layout))
+
+    def answered(self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey]) -> None:
+        """Record the outcome of a lookup of ``keys`` that the pool has just served for ``owner``."""
+        request = request_of(owner)
+        if self._store is None or not keys or is_probe(request):
+            return
+        self._apply_journal(self._store)
+        now = self._clock.now()
+        parts = self.misses.explain(keys, self._store.ask(lambda pool, _: [key in pool.stored() for key in keys]), now)
+        stage = Stage.DECODE if owner == decode_owner(request) else Stage.PREFILL
+        self._recent.append((now, Lookup(request, stage, namespace, 0.0, parts)))
+        use = self._touch(namespace)
+        for part in parts:
+            if part.missed is None:
+                use.found += part.blocks
+            else:
+                use.missed[part.missed] += part.blocks
+
+    def sent(self, request: RequestId, namespace: Namespace, nbytes: int) -> None:
+        """Count bytes sent to a peer for a namespace. Probes are excluded."""
+        if not is_probe(request):
+            self._touch(namespace).sent_bytes += nbytes
+
+    def of(self, request: str) -> tuple[Lookup, ...]:
+        """Return the lookups of one attempt, or of all attempts of a request, oldest first."""
+        now = self._clock.now()
+        return tuple(
+            replace(lookup, age_seconds=now - when)
+            for when, lookup in self._recent
+            if lookup.request == request or lookup.request.rpartition("-")[0] == request
+        )
+
+    def uses(self) -> tuple[NamespaceUse, ...]:
+        """Return the counters of each namespace, least recently used first."""
+        return tuple(self._summarize(namespace, use) for namespace, use in self._uses.items())
+
+    async def run(self) -> None:
+        """Poll the pool's journal to timestamp evictions, until cancelled."""
+        while True:
+            await asyncio.sleep(_FOLLOW_SECONDS)
+            if self._store is not None:
+                self._apply_journal(self._store)
+
+    def _touch(self, namespace: Namespace) -> _Use:
+        """Return a namespace's counters and mark them as most recently used."""
+        use = self._uses.setdefault(namespace, _Use())
+        self._uses.move_to_end(namespace)
+        while len(self._uses) > _MAX_NAMESPACES:
+            self._uses.popitem(last=False)
+        return use
+
+    def _summarize(self, namespace: Namespace, use: _Use) -> NamespaceUse:
+        missed = tuple(MissCount(reason, blocks) for reason, blocks in use.missed.items())
+        if self._store is None:
+            return NamespaceUse(namespace, use.found, missed, sent_bytes=use.sent_bytes)
+        blocks, quota = self._store.ask(lambda pool, _: (pool.quotas.blocks(namespace), pool.quotas.most.get(namespace)))
+        return NamespaceUse(namespace, use.found, missed, blocks, quota, use.sent_bytes)
+
+    def _apply_journal(self, store: Store) -> None:
+        changes = store.changes(self._position)
+        self._position = changes.position
+        self.misses.follow(changes, self._clock.now())
+
+
+def _difference(before: Layout, now: Layout) -> str:
+    return render_differences(differences(before, now)) or "the memory layout changed"

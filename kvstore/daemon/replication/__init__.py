@@ -1,0 +1,1 @@
+"""Exchanging cached blocks with peers: remote reads, replicas and migration."""

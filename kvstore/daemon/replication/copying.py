@@ -1,0 +1,109 @@
+"""Building blocks for copying cached blocks between nodes.
+
+The source leases the blocks. The destination opens a grant for those it lacks and caches them under the same keys. The transfer
+is an ordinary hand-off and has the same safety guarantees.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator, Sequence
+
+import grpc.aio
+
+from kvferry.control import BlocksRead, Empty, OpenGrant, ReadBlocks
+from kvferry.errors import KvferryError, ProtocolError
+from kvferry.handoff import Grant, Ticket
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore import prompts
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.types import NodeAddress, OwnerId, PoolCounts, RequestId, decode_owner
+
+__all__ = ["count_missing", "fetch_pool_counts", "lease_prefix", "read", "receiving", "store_received"]
+
+_LEASE_SECONDS = 5.0
+_STATUS_SECONDS = 5.0
+
+
+@contextlib.contextmanager
+def lease_prefix(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> Iterator[int]:
+    """Lease the cached prefix of ``keys`` for a remote read, and yield its length in blocks.
+
+    If ``keys`` is a suffix, its ancestors are leased too and released last, so that they are not evicted before it.
+    """
+    ancestors = node.last_life.store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
+    with contextlib.ExitStack() as held:
+        if ancestors:
+            held.enter_context(_leased(node, OwnerId(f"{owner}-before"), ancestors, namespace))
+        yield held.enter_context(_leased(node, owner, keys, namespace))
+
+
+@contextlib.contextmanager
+def _leased(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namespace) -> Iterator[int]:
+    pool = node.last_life
+    blocks = node.lease(owner, keys, _LEASE_SECONDS, namespace)
+    renewal = asyncio.create_task(_renew_lease(pool.store, owner))
+    try:
+        yield len(blocks)
+    finally:
+        renewal.cancel()
+        node.pushes.release(owner, pool)
+
+
+@contextlib.contextmanager
+def receiving(
+    node: Node, request: RequestId, keys: Sequence[BlockKey], seconds: float, namespace: Namespace = NO_NAMESPACE
+) -> Iterator[Ticket]:
+    """Yield a ticket for the blocks of ``keys`` that this node lacks. Raises the errors of :meth:`Node.open_grant`."""
+    store, tokens = node.life.store, len(keys) * node.life.store.layout.block_tokens
+    grant = node.open_grant(OpenGrant(request, tokens, tuple(keys), seconds, namespace), counts=False)
+    try:
+        yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
+    finally:
+        store.release(decode_owner(request), wanted=True)
+
+
+async def store_received(node: Node, grant: Grant, keys: Sequence[BlockKey]) -> None:
+    """Wait for the grant to complete and cache its blocks under ``keys``. Raises the grant's error if it fails."""
+    blocks = await node.await_grant(grant.grant, grant.epoch)
+    node.life.store.seal(decode_owner(grant.request), blocks, keys)
+
+
+def count_missing(node: Node, ticket: Ticket) -> int:
+    """Return the number of blocks that the ticket's holder must write."""
+    return (ticket.grant.tokens - ticket.grant.cached_tokens) // node.life.store.layout.block_tokens
+
+
+async def read(node: Node, channel: grpc.aio.Channel, lender: NodeAddress, wanted: ReadBlocks, seconds: float) -> BlocksRead:
+    """Read blocks from the peer ``lender`` and cache them. Nothing is read if the peer has evicted any of them."""
+    response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(lender))
+    if response.report is not None:
+        await store_received(node, wanted.ticket.grant, wanted.keys)
+        node.reads.complete(response.report.path, count_missing(node, wanted.ticket))
+    return response
+
+
+async def fetch_pool_counts(info: NodeInfo) -> PoolCounts:
+    """Return a peer's pool counts, or zeros if it does not respond."""
+    channel = rpc.connect(info.control)
+    try:
+        return (await rpc.call(channel, api.GET_STATUS, Empty(), _STATUS_SECONDS, str(info.address))).pool
+    except KvferryError:
+        return PoolCounts(0, 0, 0, 0)
+    finally:
+        await channel.close()
+
+
+async def _renew_lease(store: Store, owner: OwnerId) -> None:
+    """Renew a lease until cancelled.
+
+    If this process stalls, the lease expires and blocks that a peer is still reading enter quarantine.
+    """
+    with contextlib.suppress(ProtocolError):
+        while True:
+            store.renew(owner, _LEASE_SECONDS)
+            await asyncio.sleep(_LEASE_SECONDS / 3)

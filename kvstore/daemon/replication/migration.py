@@ -1,0 +1,200 @@
+"""Migrates a draining node's cached prefixes to a successor, at background priority.
+
+A block's content cannot be verified against its key, so a sender could poison the cache. The successor therefore accepts blocks
+only from a node that the directory lists as draining, with the same model and block size. As with hand-offs, any node that can
+announce itself and reach the control API is trusted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Sequence
+from random import Random
+
+import grpc.aio
+
+from kvferry import logs
+from kvferry.control import TakeOver
+from kvferry.errors import KvferryError, OutOfBlocksError, PeerUnavailableError, Stage, Where
+from kvferry.handoff import Ticket
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.replication.copying import fetch_pool_counts, lease_prefix, receiving, store_received
+from kvferry.kvstore.daemon.replication.peers import can_use, successors
+from kvferry.kvstore.directory import Directory
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import NodeAddress, OwnerId, RequestId
+
+__all__ = ["Migration", "MigrationReceiver"]
+
+log = logging.getLogger(__name__)
+
+_PREFIX_SECONDS = 60.0
+_POLL_SECONDS = 1.0
+_TRIES = 3
+_MAX_REFUSED = 8  # rejected prefixes before another successor is tried
+_MAX_CANDIDATES = 8
+
+
+class Migration:
+    """The sending side of a migration.
+
+    Attributes:
+        successor: The node that receives the blocks.
+        blocks: Number of blocks migrated.
+        why: Why the migration stopped or could not start.
+        moving: Whether blocks are waiting to be migrated.
+        lease: Owner of the lease on the blocks in flight.
+    """
+
+    def __init__(self, node: Node, directory: Directory, random: Random) -> None:
+        self.successor: NodeAddress | None = None
+        self.blocks = 0
+        self.why = ""
+        self.moving = True
+        self.lease: OwnerId | None = None
+        self._node = node
+        self._directory = directory
+        self._random = random
+        self._moved: set[BlockKey] = set()  # the last key of each migrated prefix
+        self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}  # errors by successor and last key
+        self._last_successor: NodeAddress | None = None  # the last successor that accepted blocks
+        self._prompts = 0
+
+    async def run(self) -> None:
+        """Migrate cached prefixes, including new ones, until cancelled or no successor accepts more."""
+        try:
+            _ = self._node.life  # Raises if no worker is attached.
+            for tries_left in reversed(range(_TRIES)):
+                if await self._try_successors():
+                    return
+                self.successor = self._last_successor
+                if tries_left:
+                    await asyncio.sleep(_POLL_SECONDS)
+        except KvferryError as error:
+            self.why = str(error)
+        finally:
+            self.moving = False
+            log.info("cache migration finished: %s", logs.shown(blocks=self.blocks, to=self.successor, why=self.why or None))
+
+    async def _try_successors(self) -> bool:
+        """Try each candidate in turn. Return False if a later retry may make progress."""
+        try:
+            candidates = await self._candidates()
+        except KvferryError as error:
+            self.why = str(error)
+            return False
+        if not candidates:
+            self.why = "no other node of this role serves the same model with the same block size"
+            return True
+        for info, room in candidates:
+            self.successor, self.why = info.address, ""
+            if await self._move_to(info, room):
+                return True
+        return False
+
+    async def _candidates(self) -> list[tuple[NodeInfo, int]]:
+        """Return candidate successors with their block budgets, largest first.
+
+        The budget is half of the candidate's free blocks, so that the migration does not flush its own cache.
+        """
+        ours = self._node.describe()
+        await self._directory.announce(ours, TTL_SECONDS)  # The successor checks that this node is listed as draining.
+        found = successors(ours, await self._directory.nodes())
+        sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
+        rooms = [pool.free // 2 for pool in await asyncio.gather(*map(fetch_pool_counts, sample))]
+        return sorted(zip(sample, rooms, strict=True), key=lambda pair: pair[1], reverse=True)
+
+    async def _move_to(self, info: NodeInfo, room: int) -> bool:
+        """Migrate up to ``room`` blocks, skipping prefixes that do not fit. Return False if another node should be tried."""
+        channel, refused = rpc.connect(info.control), self._refused.setdefault(info.address, {})
+        taken, max_refused = 0, len(refused) + _MAX_REFUSED
+        try:
+            while taken < room:
+                prompts = self._node.life.store.stored_prompts(self._moved | refused.keys())
+                self.moving = bool(prompts or refused)
+                for prompt in prompts:
+                    if taken >= room:
+                        break
+                    try:
+                        taken += await self._move(prompt, channel, info.address)
+                    except OutOfBlocksError as error:
+                        refused[prompt[-1]] = self.why = str(error)
+                    if len(refused) >= max_refused:
+                        return False
+                if not prompts and refused:  # They may fit later.
+                    _, self.why = refused.popitem()
+                    refused.clear()
+                    return False
+                if not prompts:
+                    await asyncio.sleep(_POLL_SECONDS)
+        except KvferryError as error:
+            log.warning("cache migration to a successor failed: %s", logs.shown(successor=info.address, error=error))
+            self.why = str(error)
+            return False
+        finally:
+            await channel.close()
+        self.why = "the migration reached its limit of half of the successor's free blocks"
+        return True
+
+    async def _move(self, keys: Sequence[BlockKey], channel: grpc.aio.Channel, target: NodeAddress) -> int:
+        """Migrate one prefix and return the number of blocks transferred."""
+        self._prompts += 1
+        request = RequestId(f"migration-{self._node.address.incarnation}-{self._prompts}")
+        owner, life = OwnerId(f"{request}/source"), self._node.life
+        self.lease, missing = owner, 0
+        with lease_prefix(self._node, owner, keys) as stored:
+            if not stored:
+                return 0
+            wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PREFIX_SECONDS)
+            async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PREFIX_SECONDS, str(target))) as tickets:
+                async for ticket in tickets:  # One ticket; the stream ends when the blocks are cached.
+                    missing = ticket.grant.tokens - ticket.grant.cached_tokens
+                    if missing:
+                        await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)
+        self._moved.add(keys[stored - 1])
+        blocks = missing // life.store.layout.block_tokens
+        self.blocks += blocks
+        if blocks:
+            self._last_successor = target
+        return blocks
+
+
+class MigrationReceiver:
+    """The receiving side of a migration."""
+
+    def __init__(self, node: Node, directory: Directory) -> None:
+        self._node = node
+        self._directory = directory
+        self._known: NodeAddress | None = None  # The last verified source. A drain cannot be undone.
+
+    async def take(self, request: TakeOver) -> AsyncIterator[Ticket]:
+        """Yield a ticket for the missing blocks of a prefix, and return once they are cached.
+
+        Raises:
+            PeerUnavailableError: The source is not a compatible draining node.
+            KvferryError: The grant could not be opened, or failed.
+        """
+        await self._require_draining(request.source)
+        with receiving(self._node, request.request, request.keys, request.timeout_seconds) as ticket:
+            yield ticket
+            await store_received(self._node, ticket.grant, request.keys)
+
+    async def _require_draining(self, source: NodeAddress) -> None:
+        if source == self._known:
+            return
+        ours = self._node.worker
+        for info in await self._directory.nodes():
+            if info.address == source and info.draining and info.worker is not None and can_use(ours, info.worker):
+                self._known = source
+                return
+        raise PeerUnavailableError(
+            f"{self._node.address} rejected the migration from {source}",
+            where=Where(stage=Stage.GRANT, peer=str(self._node.address)),
+            why="the directory does not list it as draining with the same model and block size",
+        )

@@ -1,0 +1,187 @@
+"""Reads cached prefixes from peers when that is faster than recomputing them.
+
+Directory entries can be stale. If a peer has evicted its stripe or is unreachable, another peer is tried. If none has it, the
+worker recomputes from that block on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import count
+from random import Random
+
+from kvferry.clock import Clock
+from kvferry.control import ReadBlocks
+from kvferry.errors import (
+    DeadlineExceededError,
+    KvferryError,
+    OutOfBlocksError,
+    StaleGrantError,
+)
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.replication.copying import count_missing, receiving
+from kvferry.kvstore.daemon.replication.peers import rank_sources
+from kvferry.kvstore.daemon.replication.striped_read import StripedRead
+from kvferry.kvstore.daemon.replication.stripes import Offer, Stripe, plan_stripes
+from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
+from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
+from kvferry.kvstore.directory import Directory
+from kvferry.logs import shown
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.stored import MissReason
+from kvferry.types import NodeAddress, RequestId, decode_owner
+
+__all__ = ["PeerReader"]
+
+log = logging.getLogger(__name__)
+
+_DIRECTORY = "directory"
+_LOCATE_SECONDS = 0.25
+_LISTING_SECONDS = 1.0
+_MAX_PEERS = 3
+_MAX_READS = 2 * _MAX_PEERS  # Per prompt. A peer that evicted some blocks is retried for the rest.
+# Total time for all reads. It ends before the caller's timeout so that a slow peer can be identified.
+_MAX_SECONDS = RESTORE_SECONDS - 1.0
+# A read's timeout is this base latency plus its size at the lowest useful throughput.
+_BASE_SECONDS = 0.5
+_SLOWEST_BYTES_PER_SECOND = 200e6
+# Cooldown for an unresponsive peer, which gives its directory entry time to expire.
+_COOLDOWN_SECONDS = 3.0
+
+
+class PeerReader:
+    """The source of blocks for ``Restorer`` that reads from peers. Event loop only."""
+
+    def __init__(self, node: Node, directory: Directory, channels: Channels, clock: Clock, random: Random) -> None:
+        self._node = node
+        self._directory = directory
+        self._channels = channels
+        self._clock = clock
+        self._random = random
+        self._numbers = count(1)
+        self._listing: dict[NodeAddress, NodeInfo] = {}
+        self._listed_at = float("-inf")
+        self._cooldowns: dict[NodeAddress | str, float] = {}  # expiry times
+
+    async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
+        """Read the blocks after ``keys[:stored]`` from the fastest peers, and return the new length of the cached prefix."""
+        node, store = self._node, self._node.life.store
+        if (len(keys) - stored) * node.pace.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
+            return stored
+        reading = StripedRead(store, keys, stored, self._clock.now() + _MAX_SECONDS, namespace)
+        offers = await self._find_offers(keys, stored)
+        try:
+            await self._read_range(reading, stored, len(keys), offers)
+        finally:
+            try:
+                num_cached = reading.seal(stored)  # Keep what arrived, even after cancellation.
+            finally:
+                reading.close()
+        return num_cached
+
+    async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
+        """Read as much of blocks [first, end) as is faster than recomputing."""
+        pace, is_large = self._node.pace, end - first > reading.store.layout.blocks // 2  # too large for several grants
+        there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
+        offers = [replace(one, blocks=min(one.blocks, end)) for one in there]
+        chosen = plan_stripes(offers, first, pace.computing(), 1 if is_large else _MAX_PEERS)
+        for peer in {offer.peer.address for offer in offers} - {stripe.peer.address for stripe in chosen}:
+            pace.passed_over(peer)
+        async with asyncio.TaskGroup() as group:
+            for stripe in chosen:
+                group.create_task(self._read_stripe(reading, stripe, offers))
+
+    async def _read_stripe(self, reading: StripedRead, stripe: Stripe, offers: Sequence[Offer]) -> None:
+        """Read a stripe from its peer, and fall back to the other ``offers`` if that fails."""
+        started, misses = self._clock.now(), self._node.lookups.misses
+        if reading.until - started < _BASE_SECONDS or reading.asked >= _MAX_READS:
+            return
+        reading.asked += 1
+        peer, why = stripe.peer.address, MissReason.STALE_INDEX
+        try:
+            num_cached = stripe.first + await self._read(reading, stripe)
+            detail = f"the directory listed it on {peer}"
+        except OutOfBlocksError:  # Other local requests took the free blocks.
+            return
+        except KvferryError as error:
+            if isinstance(error, DeadlineExceededError):
+                self._node.pace.read(peer, stripe.end - stripe.first, self._clock.now() - started)
+            self._start_cooldown(peer, error)
+            why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
+            num_cached, detail = stripe.first, f"{peer}: {error.what}"
+        if num_cached < stripe.end:
+            misses.note(reading.keys[num_cached : stripe.end], why, self._clock.now(), detail)
+            others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is stripe.peer else one for one in offers]
+            await self._read_range(reading, stripe.first, stripe.end, others)
+
+    async def _read(self, reading: StripedRead, stripe: Stripe) -> int:
+        """Return how many leading blocks of the stripe the peer has. They were transferred only if it has all of them."""
+        node, first = self._node, 0 if stripe.first == reading.stored else stripe.first
+        keys, there = reading.keys[first : stripe.end], stripe.first - first
+        request = RequestId(f"read-{node.address.incarnation}-{next(self._numbers)}")
+        seconds = _BASE_SECONDS + len(keys) * reading.store.layout.block_bytes / _SLOWEST_BYTES_PER_SECOND
+        seconds = max(0.0, min(seconds, reading.until - self._clock.now()))
+        with ExitStack() as held:
+            ticket = held.enter_context(receiving(node, request, keys, seconds, reading.namespace))
+            grant, started, report = ticket.grant, self._clock.now(), None
+            num_missing = count_missing(node, ticket)
+            if num_missing:  # A concurrent request may have fetched them.
+                peer = stripe.peer
+                # Only the first stripe may come from disk, because a restore needs the preceding blocks.
+                saved = 0.0 if first else node.pace.saved(peer.address)
+                wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
+                channel = self._channels.to(peer.control)
+                response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(peer.address))
+                report = response.report
+                if report is None:
+                    return max(0, min(response.stored, len(keys) - 1) - there)
+            blocks = await node.await_grant(grant.grant, grant.epoch)
+            if report is not None:
+                node.pace.read(stripe.peer.address, num_missing, self._clock.now() - started)
+                node.reads.complete(report.path, num_missing)
+            reading.take(first, there, decode_owner(request), blocks, held.pop_all())
+            return len(keys) - there
+
+    async def _find_offers(self, keys: Sequence[BlockKey], stored: int) -> list[Offer]:
+        """Return the peers that have more than ``stored`` leading blocks, longest prefix first."""
+        now = self._clock.now()
+        self._cooldowns = {target: until for target, until in self._cooldowns.items() if until > now}
+        if _DIRECTORY in self._cooldowns:
+            return []
+        try:
+            async with asyncio.timeout(_LOCATE_SECONDS):
+                replicas = [each for each in await self._directory.locate(keys) if each.blocks > stored]
+                await self._refresh_listing([replica.address for replica in replicas], now)
+        except TimeoutError:
+            self._start_cooldown(_DIRECTORY, DeadlineExceededError("the directory lookup timed out"))
+            return []
+        except KvferryError as error:
+            self._start_cooldown(_DIRECTORY, error)
+            return []
+        known = {address: info for address, info in self._listing.items() if address not in self._cooldowns}
+        self._random.shuffle(replicas)  # Spread the load over equivalent peers.
+        ours, pace = self._node.describe(), self._node.pace
+        return [
+            Offer(info, blocks, pace.reading(info.address), near=info.endpoint.host == ours.endpoint.host)
+            for info, blocks in rank_sources(ours, replicas, known)[:_MAX_PEERS]
+        ]
+
+    async def _refresh_listing(self, addresses: Collection[NodeAddress], now: float) -> None:
+        """Refresh the cached node list if an address is unknown, at most once per _LISTING_SECONDS."""
+        if not self._listing.keys() >= set(addresses) and now - self._listed_at > _LISTING_SECONDS:
+            self._listing = {info.address: info for info in await self._directory.nodes()}
+            self._listed_at = now
+            await self._channels.close_idle(())
+
+    def _start_cooldown(self, target: NodeAddress | str, error: KvferryError) -> None:
+        """Skip a failed peer or the directory for a while, so that later requests do not wait for it."""
+        self._node.reads.failed(error.reason)
+        self._cooldowns[target] = self._clock.now() + _COOLDOWN_SECONDS
+        log.warning("pausing remote reads after a failure: %s", shown(of=target, seconds=_COOLDOWN_SECONDS, error=error))

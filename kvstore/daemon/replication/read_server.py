@@ -1,0 +1,135 @@
+"""Serves remote reads by writing cached blocks into the reader's grant."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from itertools import count
+from typing import Protocol
+
+from kvferry.control import BlocksRead, ReadBlocks
+from kvferry.errors import LayoutMismatchError, OverloadedError, Stage, Where
+from kvferry.handoff import HandoffReport
+from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.replication.copying import lease_prefix
+from kvferry.kvstore.daemon.replication.peers import same_blocks
+from kvferry.kvstore.daemon.replication.relay import Relay
+from kvferry.kvstore.daemon.replication.replicator import Replicator
+from kvferry.kvstore.daemon.tiers.costs import Cost
+from kvferry.kvstore.daemon.tiers.fill import ProgressCallback
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import OwnerId
+
+__all__ = ["ReadServer"]
+
+_MAX_READ_SECONDS = 10.0
+_MAX_READS = 32
+# With this many concurrent transfers, a 16 MiB read takes 2.4 times as long.
+_BUSY_TRANSFERS = 3
+# Fraction of the reader's deadline that disk reads may use. The rest is left for sending.
+_DISK_SHARE = 0.5
+
+
+class Disk(Protocol):
+    """The part of the disk tier that remote reads use."""
+
+    async def bring_for(
+        self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
+    ) -> int:
+        """Restore the blocks after ``keys[:stored]`` for ``owner``, and return the new length of the cached prefix."""
+
+
+class ReadServer:
+    """Serves ReadBlocks, and reports foreground reads to ``replicas``.
+
+    Blocks are restored from ``disk`` if that is faster than the reader's prefill. Only one remote read uses the disk at a time,
+    which bounds the delay for the local worker.
+    """
+
+    def __init__(self, node: Node, replicas: Replicator, disk: Disk | None = None) -> None:
+        self._node = node
+        self._replicas = replicas
+        self._disk = disk
+        self._disk_lock = asyncio.Lock()
+        self._disk_cost = Cost()
+        self._relayed = 0  # blocks reserved by relays in flight
+        self._num_in_flight = 0
+        self._numbers = count(1)
+
+    async def lend(self, request: ReadBlocks, seconds: float) -> BlocksRead:
+        """Send the requested blocks if all of them are cached.
+
+        Raises:
+            LayoutMismatchError: The reader holds a different shard of the model.
+            OverloadedError: Too many reads are in flight.
+            KvferryError: The transfer failed.
+        """
+        pool, where = self._node.last_life, Where(stage=Stage.PREFILL, peer=str(self._node.address))
+        if not same_blocks(request.ticket.layout, pool.store.layout):
+            raise LayoutMismatchError("cannot serve the read", where=where, why="this node caches a different shard of the model")
+        if self._num_in_flight >= _MAX_READS:
+            raise OverloadedError(f"{_MAX_READS} remote reads are already in flight", where=where, hint="Use another replica.")
+        owner, pushes = OwnerId(f"{request.ticket.grant.request}/source"), self._node.pushes
+        deadline, busy = pushes.clock.now() + min(seconds, _MAX_READ_SECONDS), len(pushes.owners()) >= _BUSY_TRANSFERS
+        self._num_in_flight += 1
+        try:
+            report = None if self._disk is None else await self._send_from_disk(self._disk, pool, request, deadline)
+            if report is None:
+                with lease_prefix(self._node, owner, request.keys, request.namespace) as stored:
+                    if stored < len(request.keys):
+                        return BlocksRead(stored, None)
+                    left = max(0.0, deadline - pushes.clock.now())
+                    report = await pushes.copy(pool, owner, request.ticket, left, _traffic(request))
+        finally:
+            self._num_in_flight -= 1
+        if not request.background:
+            self._replicas.was_read(request, busy=busy)
+        return BlocksRead(len(request.keys), report)
+
+    async def _send_from_disk(
+        self, disk: Disk, pool: PoolGeneration, request: ReadBlocks, deadline: float
+    ) -> HandoffReport | None:
+        """Restore missing blocks from disk while sending them.
+
+        Returns None if all blocks were in memory or some could not be restored in time. Nothing is restored without a worker, or
+        when the engine manages allocation and may be using any block.
+        """
+        keys, saved, clock, store = request.keys, request.saved_seconds, self._node.pushes.clock, pool.store
+        name = f"lent-{next(self._numbers)}"
+        with lease_prefix(self._node, OwnerId(f"{name}/source"), keys) as stored:
+            if stored == len(keys) or self._node.describe().worker is None:
+                return None
+            if saved is not None and (saved <= 0 or not self._disk_cost.pays(saved)):
+                return None
+            taken, left = 0, deadline - clock.now()
+            relay = Relay(self._node, pool, OwnerId(f"{name}/restoring"), request, left, _traffic(request))
+            try:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(left * _DISK_SHARE), self._disk_lock:
+                        taken = min(self._room(store), len(keys) - stored)
+                        if not taken:
+                            return None
+                        self._relayed += taken
+                        started, wanted = clock.now(), keys[: stored + taken]
+                        try:
+                            await disk.bring_for(relay.owner, wanted, stored, relay.came, request.namespace)
+                        finally:
+                            came = sum(block is not None for block in store.find(wanted[stored:]))
+                            if came or clock.now() >= started + left * _DISK_SHARE:
+                                self._disk_cost.took(max(1, came), clock.now() - started)
+                return await relay.sent()
+            finally:
+                self._relayed -= taken
+                await relay.close()
+
+    def _room(self, store: Store) -> int:
+        """Return how many blocks a new relay may use. Relays leave half of the available blocks to local requests."""
+        return max(0, (store.available + self._relayed) // 2 - self._relayed)
+
+
+def _traffic(request: ReadBlocks) -> TrafficClass:
+    return TrafficClass.BACKGROUND if request.background else TrafficClass.STORE

@@ -1,0 +1,135 @@
+"""Replicates cached prefixes to peers, on an operator's request or because they are hot.
+
+The peer fetches the blocks at background priority and in steps, so that neither pool holds them for long. An interrupted copy
+leaves a shorter prefix, which is still usable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from random import Random
+
+from kvferry import logs
+from kvferry.control import CopyProgress, CopyPrompt, FetchBlocks, ReadBlocks
+from kvferry.errors import InvalidRequestError, KvferryError, LayoutMismatchError, Where
+from kvferry.keys import BlockKey
+from kvferry.kvstore import prompts
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.replication.copying import fetch_pool_counts
+from kvferry.kvstore.daemon.replication.hot_prefixes import HotPrefix, HotPrefixTracker, choose_replica_target
+from kvferry.kvstore.daemon.replication.peers import find_replica_targets, same_blocks
+from kvferry.kvstore.directory import Directory
+from kvferry.layout import FieldDifference, render_differences
+from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.transfer.plan import require_compatible, require_same_fingerprint
+from kvferry.types import NodeAddress
+
+__all__ = ["Replicator"]
+
+log = logging.getLogger(__name__)
+audit = logging.getLogger("kvferry.audit")
+
+# One step takes about 0.6 s over loopback TCP while hand-offs limit background traffic to 1/16 of the link.
+_STEP_BYTES = 64 << 20
+_STEP_SECONDS = 10.0
+_MAX_CANDIDATES = 8
+
+
+class Replicator:
+    """The sending side of replication. Event loop only."""
+
+    def __init__(self, node: Node, directory: Directory, random: Random) -> None:
+        self._node = node
+        self._directory = directory
+        self._random = random
+        self._demand = HotPrefixTracker()
+        self._hot: asyncio.Queue[HotPrefix] = asyncio.Queue(1)  # Prefixes that become hot while it is full are skipped.
+
+    def was_read(self, request: ReadBlocks, *, busy: bool) -> None:
+        """Record a foreground read by a peer, and queue the prefix if it became hot."""
+        had = request.ticket.grant.cached_tokens // request.ticket.layout.block_tokens
+        reader, now = request.ticket.target.node, self._node.pushes.clock.now()
+        hot = self._demand.was_read(reader, request.keys, had, now, busy=busy)
+        if hot is not None and self._node.lifecycle.takes_work and not self._hot.full():
+            self._hot.put_nowait(hot)
+
+    async def run(self) -> None:
+        """Replicate hot prefixes one at a time, until cancelled."""
+        while True:
+            hot = await self._hot.get()
+            try:
+                await self._replicate(hot)
+            except KvferryError as error:
+                log.info("cannot replicate a hot prefix: %s", logs.shown(blocks=len(hot.keys), error=error))
+
+    async def copy_prompt(self, wanted: CopyPrompt, by: str) -> AsyncIterator[CopyProgress]:
+        """Copy a prefix to a node, which may evict other blocks for it. ``by`` identifies the caller in the audit log.
+
+        Raises:
+            InvalidRequestError: The prefix or the node is unknown.
+            KvferryError: The node is incompatible, or the transfer failed.
+        """
+        store, here = self._node.last_life.store, self._node.address.node
+        keys = store.ask(lambda pool, _: prompts.keys_of(pool, wanted.key))
+        if not keys:
+            raise InvalidRequestError(f"{here} has no cached prefix {wanted.key!r}", field="key")
+        listing = {info.address.node: info for info in await self._directory.nodes()}
+        info = listing.get(wanted.node)
+        if info is None or wanted.node == here:
+            others = ", ".join(sorted(listing.keys() - {here})) or "none"
+            raise InvalidRequestError(f"there is no other node {wanted.node!r}", why=f"known nodes: {others}", field="node")
+        if info.worker is not None:  # A node without a worker reports that itself.
+            _require_usable(store, info.worker, info.address)
+        audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))
+        async with contextlib.aclosing(self._copy(info, keys, spare_only=False)) as steps:
+            async for progress in steps:
+                yield progress
+
+    async def _replicate(self, hot: HotPrefix) -> None:
+        store = self._node.last_life.store
+        # Include the ancestors, because readers may have requested only a suffix.
+        keys = store.ask(lambda pool, _: prompts.keys_up_to(pool, hot.keys[-1]))
+        if not keys:
+            return
+        have = {each.address.node for each in await self._directory.locate(keys) if each.blocks == len(keys)}
+        have |= {self._node.address.node, *hot.readers}
+        found = find_replica_targets(store.layout, store.fingerprint, await self._directory.nodes(), have)
+        sample = self._random.sample(found, min(len(found), _MAX_CANDIDATES))
+        info = choose_replica_target(zip(sample, await asyncio.gather(*map(fetch_pool_counts, sample)), strict=True), len(keys))
+        if info is None:
+            return
+        async for _ in self._copy(info, keys, spare_only=True):
+            pass
+        self._node.replicas += 1
+        shown = logs.shown(prefix=keys[-1].hex()[:12], blocks=len(keys), to=info.address, readers=len(hot.readers))
+        log.info("replicated a hot prefix: %s", shown)
+
+    async def _copy(self, info: NodeInfo, keys: Sequence[BlockKey], *, spare_only: bool) -> AsyncGenerator[CopyProgress, None]:
+        step, copied = max(1, _STEP_BYTES // self._node.last_life.store.layout.block_bytes), 0
+        channel = rpc.connect(info.control)
+        try:
+            for end in (*range(step, len(keys), step), len(keys)):
+                wanted = FetchBlocks(self._node.address, tuple(keys[:end]), spare_only)
+                copied += await rpc.call(channel, api.FETCH_BLOCKS, wanted, _STEP_SECONDS, str(info.address))
+                yield CopyProgress(end, len(keys), copied)
+        finally:
+            await channel.close()
+
+
+def _require_usable(store: Store, theirs: WorkerInfo, address: NodeAddress) -> None:
+    """Raise a mismatch error unless the worker ``theirs`` can use the blocks of ``store``."""
+    require_same_fingerprint(store.fingerprint, theirs.fingerprint, str(address))
+    require_compatible(store.layout, theirs.layout, str(address))
+    if not same_blocks(theirs.layout, store.layout):
+        differing = [
+            FieldDifference(name, str(getattr(store.layout, name)), str(getattr(theirs.layout, name)))
+            for name in ("block_tokens", "held_layers", "held_heads")
+            if getattr(store.layout, name) != getattr(theirs.layout, name)
+        ]
+        why = render_differences(differing) or "blocks of a model with sliding windows are incomplete"
+        raise LayoutMismatchError(f"{address} cannot use these blocks", where=Where(peer=str(address)), why=why)

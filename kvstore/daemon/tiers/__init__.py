@@ -1,0 +1,1 @@
+"""The disk and object tiers, and restoring blocks on a cache miss."""

@@ -1,0 +1,104 @@
+"""Estimates the time per block of local prefill and of reads from each peer. Pure; ``now`` is monotonic seconds."""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+
+from kvferry.types import NodeAddress, OwnerId
+
+__all__ = ["READ_OVERHEAD_SECONDS", "Cost", "CostModel"]
+
+READ_OVERHEAD_SECONDS = 0.005
+"""Fixed cost of a remote read: about 1.4 ms for the directory lookup and 3.6 ms for a small shared-memory read."""
+
+_WEIGHT = 0.25  # weight of the newest sample in the moving averages
+# A source's estimate decays each time it is skipped, so that a source that was slow once is tried again.
+_DECAY = 0.98
+_MAX_PEERS = 256
+# The initial prefill estimate is high enough that every read looks worthwhile.
+_COMPUTING_SECONDS = 1.0
+
+
+class Cost:
+    """The moving average of one source's ``seconds`` per block, initially 0."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+
+    def took(self, blocks: int, seconds: float) -> None:
+        """Record a read that completed or timed out after ``seconds``."""
+        self.seconds += _WEIGHT * (seconds / blocks - self.seconds)
+
+    def passed_over(self) -> None:
+        """Decay the estimate after the source was skipped as too slow."""
+        self.seconds *= _DECAY
+
+    def pays(self, most: float) -> bool:
+        """Return whether a block takes less than ``most`` seconds. If not, decay the estimate."""
+        if self.seconds < most:
+            return True
+        self.passed_over()
+        return False
+
+
+class CostModel:
+    """Moving averages of seconds per block for local prefill and for each peer."""
+
+    def __init__(self) -> None:
+        self._computing: float | None = None
+        self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()  # least recently read first
+        self._started: dict[OwnerId, float] = {}
+        self._filled: tuple[OwnerId | None, float] = None, -math.inf  # owner and time of the last seal
+        self._other_filled = -math.inf  # time of the last seal by a different owner
+
+    def begin(self, owner: OwnerId, now: float) -> None:
+        """Record that ``owner`` has acquired its blocks and starts prefill."""
+        self._started[owner] = now
+
+    def computed(self, owner: OwnerId, blocks: int, now: float) -> None:
+        """Record that ``owner`` sealed blocks.
+
+        Only its first seal is a sample, because later ones may come from decoding. It is skipped if another request ran in
+        between.
+        """
+        started, (latest, when) = self._started.pop(owner, None), self._filled
+        if latest != owner:
+            self._other_filled = when
+        self._filled = owner, now
+        if started is not None and blocks and self._other_filled <= started:
+            each = (now - started) / blocks
+            self._computing = each if self._computing is None else self._computing + _WEIGHT * (each - self._computing)
+
+    def forget(self, owner: OwnerId) -> None:
+        """Stop timing an owner that released its blocks."""
+        self._started.pop(owner, None)
+
+    def worker_left(self) -> None:
+        """Stop timing all owners."""
+        self._started.clear()
+
+    def read(self, peer: NodeAddress, blocks: int, seconds: float) -> None:
+        """Record a read from ``peer`` that completed or timed out after ``seconds``."""
+        cost = self._reading.setdefault(peer, Cost())
+        self._reading.move_to_end(peer)
+        cost.took(blocks, max(0.0, seconds - READ_OVERHEAD_SECONDS))
+        if len(self._reading) > _MAX_PEERS:
+            self._reading.popitem(last=False)
+
+    def passed_over(self, peer: NodeAddress) -> None:
+        """Decay the estimate of a peer that was skipped as too slow."""
+        if peer in self._reading:
+            self._reading[peer].passed_over()
+
+    def computing(self) -> float:
+        """Return the prefill time per block in seconds."""
+        return _COMPUTING_SECONDS if self._computing is None else self._computing
+
+    def reading(self, peer: NodeAddress) -> float:
+        """Return the read time per block in seconds, excluding the fixed cost. It is 0 for an unknown peer."""
+        return self._reading[peer].seconds if peer in self._reading else 0.0
+
+    def saved(self, peer: NodeAddress) -> float | None:
+        """Return the seconds per block saved by reading from ``peer``, or None before the first prefill sample."""
+        return None if self._computing is None else self._computing - self.reading(peer)

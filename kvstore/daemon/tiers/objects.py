@@ -1,0 +1,210 @@
+"""The shared object-store tier: uploads cached blocks, and restores them when that is faster than recomputing.
+
+Every block is uploaded unless it is evicted first or the bucket already has it. Uploads run at most half of the time. Only
+corrupt objects are deleted; expiry is left to the bucket's lifecycle rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Sequence
+from itertools import count, islice
+from typing import TypeVar
+
+from kvferry.clock import Clock
+from kvferry.errors import KvferryError
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.threads import OwnThreads
+from kvferry.kvstore.daemon.tiers.costs import Cost
+from kvferry.kvstore.daemon.tiers.fill import BATCH_BYTES, fill, ignore_progress
+from kvferry.kvstore.daemon.tiers.slot_buffer import SlotBuffer
+from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, name_of, sound
+from kvferry.logs import shown
+from kvferry.node import TierUse
+from kvferry.transfer.regions import Bytes
+from kvferry.types import BlockId, OwnerId
+
+__all__ = ["ObjectTier"]
+
+log = logging.getLogger(__name__)
+
+R = TypeVar("R")
+
+_POLL_SECONDS = 0.1
+# Assumed fixed latency of a restore: two S3 round trips.
+_LATENCY_SECONDS = 0.05
+# Half of the time budget of all sources. Blocks that arrive before the timeout are kept.
+_READ_SECONDS = 2.0
+# One S3 connection delivers about 90 MB/s, so reads run in parallel within a memory limit.
+_MAX_READ_AT_ONCE = 16
+_MAX_READ_BYTES = 128 << 20
+_WRITTEN_AT_ONCE = 4
+# Limit copying and checksumming so that the engine keeps the other cores.
+_THREADS = 2
+
+
+class _Pool:
+    """The tier's state for one pool generation."""
+
+    def __init__(self, store: Store) -> None:
+        layout = store.layout
+        self.store = store
+        self.folder = folder_of(layout, store.fingerprint)
+        self.backlog = RunBacklog()
+        self.buffers = [SlotBuffer(layout, layout.block_bytes, RUN_BLOCKS) for _ in range(_WRITTEN_AT_ONCE)]
+        self.written = self.restored = self.damaged = 0  # blocks
+        self.read_at_once = min(_MAX_READ_AT_ONCE, max(2, _MAX_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
+
+
+class ObjectTier:
+    """The object tier of one pool, and a source for ``Restorer``. Event loop only."""
+
+    def __init__(self, node: Node, arena: Bytes, bucket: Bucket, clock: Clock) -> None:
+        self._node = node
+        self._arena = arena
+        self._bucket = bucket
+        self._clock = clock
+        self._threads = OwnThreads()
+        self._thread_slots = asyncio.Semaphore(_THREADS)
+        self._pool: _Pool | None = None
+        self._reading = asyncio.Lock()  # One restore at a time bounds the memory use.
+        self._numbers = count(1)
+        self._cost = Cost()
+
+    def use(self) -> TierUse | None:
+        """Return the counters, or None before the first worker. A corrupt object counts with all its blocks."""
+        pool = self._pool
+        return TierUse(pool.written, pool.restored, pool.damaged) if pool is not None else None
+
+    async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
+        """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
+        keys = keys[: len(keys) // RUN_BLOCKS * RUN_BLOCKS]
+        computing = self._node.pace.computing()
+        if not self._cost.pays(computing):
+            return stored
+        break_even = max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
+        if len(keys) < stored + break_even:
+            return stored
+        if self._reading.locked():  # The running restore could use up this request's time.
+            return stored
+        async with self._reading:
+            pool = self._current()
+            if pool is None or not self._bucket.works(Ask.HAS, Ask.READ):
+                return stored
+            owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
+            started = self._clock.now()
+            deadline = started + _READ_SECONDS
+            min_blocks = -(-(stored + break_even) // RUN_BLOCKS) * RUN_BLOCKS
+            try:
+                exists = await self._bucket.has(name_of(pool.folder, keys[:min_blocks]))
+                if not exists or not self._node.serves(pool.store):  # A new generation may own the arena by now.
+                    return stored
+                restored = await fill(
+                    pool.store,
+                    self._arena,
+                    owner,
+                    keys,
+                    stored,
+                    lambda done: self._read(pool, keys, done, deadline),
+                    ignore_progress,
+                    namespace,
+                )
+            except KvferryError:  # The bucket logs its errors.
+                return stored
+            finally:
+                pool.store.release(owner, wanted=True)
+            pool.restored += len(restored)
+            now = self._clock.now()
+            if restored or now >= deadline:
+                self._cost.took(max(1, len(restored)), max(0.0, now - started - _LATENCY_SECONDS))
+            return restored.stop
+
+    async def run(self) -> None:
+        """Upload cached blocks until cancelled."""
+        while True:
+            started = self._clock.now()
+            pool = self._current()
+            if pool is not None and self._bucket.works(Ask.HAS, Ask.WRITE):
+                pool.backlog.follow(pool.store.changes(pool.backlog.position))
+                runs = pool.backlog.next(_WRITTEN_AT_ONCE)
+                await asyncio.gather(*(self._write(pool, run, buffer) for run, buffer in zip(runs, pool.buffers, strict=False)))
+            await asyncio.sleep(max(_POLL_SECONDS, self._clock.now() - started))
+
+    async def close(self) -> None:
+        """Wait for the threads that access the arena. Call this after :meth:`run` has ended."""
+        await asyncio.to_thread(self._threads.shutdown)
+
+    def _current(self) -> _Pool | None:
+        """Return the state for the current pool generation, or None if there is none."""
+        store = self._node.store_or_none
+        if store is not None and (self._pool is None or self._pool.store is not store):
+            self._pool = _Pool(store)
+        return self._pool if store is not None else None
+
+    async def _write(self, pool: _Pool, run: Run, buffer: SlotBuffer) -> None:
+        """Upload a run unless it exists. A run that changes during the copy is retried later."""
+        keys = [block.key for block in run]
+        name = name_of(pool.folder, keys)
+        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+            if not await self._bucket.has(name):
+                blocks = [block for block in pool.store.find(keys) if block is not None]
+                if len(blocks) < len(run):
+                    return
+                records = await self._in_thread(lambda: _gather(self._arena, run, blocks, buffer))
+                pool.backlog.follow(pool.store.changes(pool.backlog.position))
+                if self._node.store_or_none is not pool.store or not pool.backlog.unchanged(run):
+                    return
+                await self._bucket.write(name, (buffer.memory.data, records))
+                pool.written += len(run)
+            pool.backlog.done(run)
+
+    async def _read(
+        self, pool: _Pool, keys: Sequence[BlockKey], first: int, deadline: float
+    ) -> AsyncGenerator[tuple[SlotBuffer, int]]:
+        """Yield (buffer, number of blocks) for ``keys[first:]`` with read-ahead, until a run is missing, corrupt or late."""
+        size = pool.store.layout.block_bytes
+        skip = first % RUN_BLOCKS
+        runs = (keys[at : at + RUN_BLOCKS] for at in range(first - skip, len(keys), RUN_BLOCKS))
+        tasks = (asyncio.create_task(self._get(pool, run, deadline)) for run in runs)
+        reading = deque(islice(tasks, pool.read_at_once))
+        batch = max(1, BATCH_BYTES // size)
+        try:
+            while reading and (memory := await reading.popleft()) is not None:
+                for place in range(skip, RUN_BLOCKS, batch):
+                    yield pool.buffers[0].over(memory[place * size :]), min(batch, RUN_BLOCKS - place)
+                    await asyncio.sleep(0)  # Let other tasks run.
+                skip = 0
+                reading.extend(islice(tasks, 1))
+        finally:
+            for task in reading:
+                task.cancel()
+            await asyncio.gather(*reading, return_exceptions=True)
+
+    async def _get(self, pool: _Pool, keys: Sequence[BlockKey], deadline: float) -> Bytes | None:
+        """Download and verify a run. Return None if it is missing, corrupt or late."""
+        name = name_of(pool.folder, keys)
+        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+            data = await self._bucket.read(name, deadline - self._clock.now())
+            if data is None or await self._in_thread(lambda: sound(data, keys, pool.store.layout.block_bytes)):
+                return data
+            log.warning("deleting a corrupt object: %s", shown(name=name))
+            pool.damaged += len(keys)
+            await self._bucket.remove(name)
+        return None
+
+    async def _in_thread(self, work: Callable[[], R]) -> R:
+        async with self._thread_slots:
+            return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+
+
+def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], buffer: SlotBuffer) -> bytes:
+    """Copy blocks from the arena into ``buffer`` and return their checksum records."""
+    buffer.fill(arena, blocks)
+    return checksummed(run, buffer.memory)

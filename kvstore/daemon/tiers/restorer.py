@@ -1,0 +1,119 @@
+"""Fills cache misses from disk, peers and the object store before a worker receives its blocks.
+
+The request waits, so restores have a short timeout and the worker computes whatever is still missing. Restored blocks take the
+place of blocks that the request would have allocated anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from itertools import count
+from typing import Protocol
+
+from kvferry.control import Acquire, Acquired
+from kvferry.errors import CancelledByCallerError, Stage, Where
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.types import OwnerId, request_of
+
+__all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
+
+RESTORE_SECONDS = 4.0
+"""Total time for all sources: half of the worker's RPC timeout."""
+
+_MAX_AT_ONCE = 16
+_LEASE_SECONDS = RESTORE_SECONDS + 1.0
+
+
+class Source(Protocol):
+    """A place outside the arena from which cached blocks can be restored."""
+
+    async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
+        """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
+
+        A failing source returns ``stored`` instead of raising. Cancellation must leave no partially written block cached.
+        """
+
+
+class Restorer:
+    """Serves Acquire, trying ``sources`` in order for missing blocks. Event loop only."""
+
+    def __init__(self, node: Node, sources: Sequence[Source]) -> None:
+        self._node = node
+        self._sources = sources
+        self._leases: dict[OwnerId, OwnerId] = {}  # for each waiting owner, the lease on its cached prefix
+        self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # by lease
+        self._in_flight: dict[BlockKey, asyncio.Future[None]] = {}  # by the first key being restored
+        self._numbers = count(1)
+
+    async def acquire(self, request: Acquire) -> Acquired:
+        """Restore as much of the prefix as possible, then acquire the request's blocks.
+
+        Raises:
+            CancelledByCallerError: The owner was released or the worker detached in the meantime.
+        """
+        store, owner = self._node.life.store, request.owner
+        if not self._sources or not request.keys or owner in self._leases or len(self._leases) >= _MAX_AT_ONCE:
+            return store.acquire(owner, request.keys, request.blocks, request.namespace)
+        lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RESTORE_SECONDS) as self._timeouts[lease]:
+                    await self._restore(lease, request)
+            if self._leases.get(owner) != lease:
+                raise CancelledByCallerError(f"{owner} was cancelled", where=Where(stage=Stage.PREFILL))
+            return store.acquire(owner, request.keys, request.blocks, request.namespace)
+        finally:
+            self._timeouts.pop(lease, None)
+            store.release(lease)
+            if self._leases.get(owner) == lease:
+                del self._leases[owner]
+
+    def give_up(self, owner: OwnerId) -> None:
+        """Cancel the owner's pending acquisition, if any."""
+        timeout = self._timeouts.get(self._leases.pop(owner, owner))
+        if timeout is not None and not timeout.expired():
+            timeout.reschedule(0.0)
+
+    def worker_left(self) -> None:
+        """Cancel all pending acquisitions."""
+        for owner in list(self._leases):
+            self.give_up(owner)
+
+    async def _restore(self, lease: OwnerId, request: Acquire) -> None:
+        """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""
+        keys, before = request.keys, -1
+        while (stored := self._hold(lease, keys)) > before and self._has_room(request, stored):
+            other = self._in_flight.get(keys[stored])
+            if other is None:
+                await self._try_sources(lease, keys, stored, request.namespace)
+                return
+            await asyncio.wait({other})
+            before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
+
+    async def _try_sources(self, lease: OwnerId, keys: Sequence[BlockKey], stored: int, namespace: Namespace) -> None:
+        first = keys[stored]
+        done = self._in_flight[first] = asyncio.get_running_loop().create_future()
+        try:
+            for source in self._sources:
+                if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
+                    stored = self._hold(lease, keys)
+            done.set_result(None)
+        finally:
+            del self._in_flight[first]
+            done.cancel()
+
+    def _hold(self, lease: OwnerId, keys: Sequence[BlockKey]) -> int:
+        """Atomically replace the lease with one on the cached prefix of ``keys``, and return its length.
+
+        The lease does not count as a cache hit. The request's own acquisition does.
+        """
+        self._node.life.store.release(lease, wanted=True)
+        return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False))
+
+    def _has_room(self, request: Acquire, stored: int) -> bool:
+        """Return whether blocks are missing and the pool has room for the whole request."""
+        missing = request.blocks - stored
+        return stored < len(request.keys) and missing <= self._node.life.store.available

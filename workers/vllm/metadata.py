@@ -1,0 +1,94 @@
+"""The transfers that the scheduler side assigns to the ranks for one engine step. Pure."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.params import Source
+from kvferry.workers.vllm.split_scheduler import SplitQuery
+from kvferry.workers.vllm.store_planner import EMPTY_STORE_PLAN, StorePlan
+
+__all__ = ["EMPTY_PLAN", "Adapter", "Load", "Prompt", "StepPlan", "digest_of"]
+
+_DIGEST_BYTES = 16
+
+
+def digest_of(tokens: Sequence[int] | None) -> bytes:
+    """Hash a prompt's token IDs; pass None for a prompt of embeddings.
+
+    Two engines can tokenize one request differently, for example if the chat template includes the date.
+    """
+    return blake2b(array("I", tokens or ()).tobytes(), digest_size=_DIGEST_BYTES).digest()
+
+
+@dataclass(frozen=True, slots=True)
+class Adapter:
+    """The LoRA adapter of a request, by this engine's ID and path. The worker adds its content to the hand-off digest."""
+
+    id: int
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """A prompt whose prefill this step completes, and whose KV a decode instance will request.
+
+    Attributes:
+        name: The transfer ID by which it is requested.
+        blocks: Its blocks in token order, for each KV cache group.
+        digest: Identifies its tokens and other inputs.
+        tokens: The split point under split prefill, otherwise 0.
+    """
+
+    request: RequestId
+    name: RequestId
+    blocks: tuple[tuple[BlockId, ...], ...]
+    digest: bytes = b""
+    tokens: int = 0
+    adapter: Adapter | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """KV to receive from a prefill instance.
+
+    Attributes:
+        blocks: The destination blocks, in the order that ``groups.py`` defines.
+        cached_tokens: Number of leading tokens that are already present.
+        digest: Identifies the prompt's tokens and other inputs.
+        in_step: Whether this step computes the suffix while the KV arrives.
+    """
+
+    request: RequestId
+    source: Source
+    blocks: tuple[BlockId, ...]
+    cached_tokens: int
+    digest: bytes = b""
+    in_step: bool = False
+    adapter: Adapter | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StepPlan:
+    """The connector's work for one step.
+
+    Attributes:
+        unwanted: Requests that were offered earlier but then aborted.
+        declined: Remote prompts whose KV this engine will not request.
+        stored: Operations on the KV store.
+        asked: Split points to query.
+    """
+
+    prompts: tuple[Prompt, ...] = ()
+    loads: tuple[Load, ...] = ()
+    unwanted: tuple[RequestId, ...] = ()
+    declined: tuple[Source, ...] = ()
+    stored: StorePlan = EMPTY_STORE_PLAN
+    asked: tuple[SplitQuery, ...] = ()
+
+
+EMPTY_PLAN = StepPlan()

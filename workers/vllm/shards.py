@@ -1,0 +1,83 @@
+"""Maps KV heads between engines with different tensor-parallel sizes. Pure.
+
+The heads are divided into ``max_tp_size`` equal shards, and each shard is handed off separately. vLLM stores a block's heads
+consecutively, so a block of n shards can be treated as n smaller blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from kvferry.errors import ConfigError, LayoutMismatchError, Stage, Where
+from kvferry.layout import Axis, Kind, Layout
+from kvferry.types import BlockId, RequestId
+
+__all__ = ["HeadShards", "assign_shards"]
+
+
+@dataclass(frozen=True, slots=True)
+class HeadShards:
+    """The head shards of one rank.
+
+    Attributes:
+        ranks: The engine's tensor-parallel size.
+        own: Number of shards per rank.
+        is_cut: Whether ``max_tp_size`` is set. If not, each rank is one shard and peers must have the same size.
+    """
+
+    rank: int = 0
+    ranks: int = 1
+    own: int = 1
+    is_cut: bool = False
+
+    def fit(self, ranks: int) -> bool:
+        """Return whether an engine with ``ranks`` ranks can exchange these shards."""
+        return ranks == self.ranks or (self.is_cut and ranks > 0 and self.ranks * self.own % ranks == 0)
+
+    def layout(self, whole: Layout) -> Layout:
+        """Return the layout in which each block is one shard. Raises LayoutMismatchError if shards are not contiguous."""
+        if not self.is_cut:
+            return whole
+        is_contiguous = whole.order[:3] == (Axis.LAYER, Axis.BLOCK, Axis.HEAD)
+        if whole.kind is Kind.LATENT or whole.head_copies > 1 or whole.heads % self.own or not is_contiguous:
+            raise LayoutMismatchError(
+                "max_tp_size (most_ranks) cannot be used with this model",
+                where=Where(stage=Stage.ATTACH),
+                why=f"its {whole.total_heads} KV heads cannot be split into {self.ranks * self.own} contiguous shards",
+                hint="Remove the setting, and give prefill and decode instances the same --tensor-parallel-size.",
+            )
+        return replace(whole, heads=whole.heads // self.own, blocks=whole.blocks * self.own, tp_rank=0, tp_size=1)
+
+    def blocks(self, blocks: Sequence[BlockId], part: int) -> tuple[BlockId, ...]:
+        """Return the IDs, in the shard layout, of the local shard ``part`` of ``blocks``."""
+        return tuple(BlockId(block * self.own + part) for block in blocks)
+
+    @property
+    def first(self) -> int:
+        """The engine-wide index of this rank's first shard, or 0 without ``max_tp_size``."""
+        return self.rank * self.own if self.is_cut else 0
+
+    def names(self, request: RequestId) -> tuple[RequestId, ...]:
+        """Return the request ID of each local shard's hand-off."""
+        return (request,) if self.own == 1 else tuple(RequestId(f"{request}#{part}") for part in range(self.own))
+
+    def sources(self, addresses: Sequence[str]) -> list[tuple[str, int]]:
+        """Return the source address and engine-wide index of each local shard, given the addresses of the source's ranks."""
+        if not self.is_cut:
+            return [(addresses[self.rank], 0)]
+        theirs = self.ranks * self.own // len(addresses)
+        return [(addresses[part // theirs], part) for part in range(self.first, self.first + self.own)]
+
+
+def assign_shards(rank: int, ranks: int, most_ranks: int) -> HeadShards:
+    """Return a rank's shards. ``most_ranks`` is ``max_tp_size``, or 0 if unset. Raises ConfigError if it does not fit."""
+    if not most_ranks:
+        return HeadShards(rank, ranks)
+    if most_ranks < ranks or most_ranks % ranks:
+        raise ConfigError(
+            f"max_tp_size (most_ranks) cannot be {most_ranks} for an engine of {ranks} ranks",
+            why="it must be a multiple of the tensor-parallel size",
+            hint="Set it to the largest --tensor-parallel-size among the prefill and decode instances.",
+        )
+    return HeadShards(rank, ranks, most_ranks // ranks, is_cut=True)

@@ -1,0 +1,87 @@
+"""The worker side of split prefill: tracks a prefix that arrives layer by layer while the step computes the suffix."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import aclosing, suppress
+
+from kvferry.control import AwaitGrant
+from kvferry.errors import KvferryError
+from kvferry.handoff import Grant
+from kvferry.proto.codec import api, rpc
+from kvferry.types import RequestId
+from kvferry.workers.attachment import Attachment
+from kvferry.workers.vllm.metadata import Load
+
+__all__ = ["IncomingPrefix"]
+
+
+class IncomingPrefix:
+    """The one prefix in flight, if any; the object is truthy until its transfer ends.
+
+    The engine thread waits and the event loop reports progress. After a failure the step continues on incomplete KV, and
+    :meth:`take_lost` reports it so that vLLM discards the result.
+    """
+
+    def __init__(self) -> None:
+        self._progress = threading.Condition()
+        self._load: Load | None = None
+        self._layers = 0
+        self._lost: Load | None = None
+
+    def __bool__(self) -> bool:
+        return self._load is not None
+
+    def begin(self, load: Load) -> None:
+        """Start tracking the prefix of the prompt whose suffix this step computes."""
+        with self._progress:
+            self._load, self._layers = load, 0
+
+    def wait(self, layers: float, seconds: float) -> RequestId | None:
+        """Block until the first ``layers`` layers have arrived or the transfer ends.
+
+        Args:
+            layers: Pass ``math.inf`` to wait for the end of the transfer.
+            seconds: Stall timeout, restarted whenever a layer arrives.
+
+        Returns:
+            The request ID if the transfer stalled, otherwise None.
+        """
+        with self._progress:
+            while self._load is not None and self._layers < layers:
+                before = self._layers
+                self._progress.wait(seconds)
+                if self._load is not None and self._layers == before:
+                    return self._load.request
+        return None
+
+    def take_lost(self) -> Load | None:
+        """Return and clear the last load if it failed."""
+        with self._progress:
+            lost, self._lost = self._lost, None
+        return lost
+
+    def ended(self, request: RequestId, *, failed: bool) -> None:
+        """Record the end of a request's transfer. Other requests than the tracked one are ignored."""
+        with self._progress:
+            if self._load is not None and self._load.request == request:
+                self._load, self._lost = None, self._load if failed else None
+                self._progress.notify_all()
+
+    def give_up(self) -> None:
+        """Fail the tracked load, because the KV cache must leave the sidecar's arena."""
+        with self._progress:
+            if self._load is not None:
+                self._load, self._lost = None, self._load
+                self._progress.notify_all()
+
+    async def follow(self, attachment: Attachment, request: RequestId, grant: Grant) -> None:
+        """Follow the grant's progress. Errors are ignored here because the hand-off itself reports them."""
+        wanted = AwaitGrant(grant.grant, grant.epoch)
+        with suppress(KvferryError):
+            async with aclosing(rpc.stream(attachment.channel, api.AWAIT_LAYERS, wanted, None, attachment.daemon)) as counts:
+                async for layers in counts:
+                    with self._progress:
+                        if self._load is not None and self._load.request == request:
+                            self._layers = layers
+                            self._progress.notify_all()

@@ -1,0 +1,389 @@
+"""One rank's client for the KV store, which copies blocks between the engine's KV cache and the sidecar's store pool.
+
+While a request runs, the store holds its cached prefix and room for the rest of the prompt. Each block is copied and cached at
+the end of the step that fills it. If the store is unavailable or full, requests run without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from kvferry import logs
+from kvferry.control import Acquire, Empty, Seal
+from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
+from kvferry.keys import BlockKey, Fingerprint, block_keys
+from kvferry.layout import Axis, Layout
+from kvferry.node import WorkerInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.types import BlockId, RequestId, prefill_owner
+from kvferry.workers.attachment import Attachment, keep_attached
+from kvferry.workers.vllm.events import Change, RankBlockTracker, StoredBlock, blocks_of
+from kvferry.workers.vllm.store_planner import BlockSpan, StoreLookup, StorePlan
+
+__all__ = ["NOTHING_FETCHED", "Fetched", "StoreClient", "pages_of"]
+
+log = logging.getLogger(__name__)
+
+R = TypeVar("R")
+Pages = npt.NDArray[np.uint8]
+"""A view of a pool with the shape [layers, blocks, bytes per layer and block]."""
+
+# Longer than the 4 s that the store may spend restoring blocks from disk or peers.
+_CALL_SECONDS = 6.0
+# How long an idle step waits for pending calls, which normally take 1 to 2 ms.
+_SETTLE_SECONDS = 0.005
+_FOLLOW_AGAIN_SECONDS = 1.0
+
+
+def pages_of(memory: npt.NDArray[np.uint8], layout: Layout) -> Pages:
+    """Return a view of the pool at the start of ``memory``."""
+    sizes = {Axis.LAYER: layout.layers, Axis.BLOCK: layout.blocks}
+    outer = [axis for axis in layout.order if axis in sizes]
+    pages = memory[: layout.pool_bytes].reshape(*(sizes[axis] for axis in outer), -1)
+    return pages if outer[0] is Axis.LAYER else pages.swapaxes(0, 1)
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """The ``requests`` whose store reads have finished. ``lost`` is the subset that failed."""
+
+    requests: frozenset[RequestId] = frozenset()
+    lost: frozenset[RequestId] = frozenset()
+
+
+NOTHING_FETCHED = Fetched()
+
+
+@dataclass(slots=True)
+class _Held:
+    """A prompt's store blocks. The first ``written`` are filled, the first ``stored`` are sealed; ``named`` has their events."""
+
+    keys: list[BlockKey]
+    blocks: tuple[BlockId, ...]
+    written: int
+    named: tuple[StoredBlock, ...]
+    stored: int = 0
+
+
+class StoreClient:
+    """The store client. The engine thread calls its public methods; within a step only :meth:`keep` blocks for a copy.
+
+    Args:
+        worker: The description to attach with.
+        loop: The event loop for RPCs.
+        copying: Held during each block copy. Hold it to move the KV cache.
+        follows: Whether to track the store's contents for KV events.
+        locate: Finds the store pool in a sidecar with several pools; see ``keep_attached``.
+    """
+
+    def __init__(
+        self,
+        socket_dir: Path,
+        worker: WorkerInfo,
+        loop: asyncio.AbstractEventLoop,
+        copying: threading.Lock,
+        *,
+        follows: bool = False,
+    ) -> None:
+        self._socket_dir = socket_dir
+        self._worker = worker
+        self._loop = loop
+        self._copying = copying
+        self._lock = threading.Lock()  # Guards the results that the loop passes to the engine thread.
+        self._session: Attachment | None = None
+        self._pages: Pages | None = None  # the store's pool
+        self._engine: Pages | None = None
+        self._held: dict[RequestId, _Held] = {}
+        self._found: dict[RequestId, int | None] = {}
+        self._fetched: set[RequestId] = set()
+        self._lost: set[RequestId] = set()
+        self._follows = follows
+        self._tracker = RankBlockTracker()
+        self._is_followed = False  # whether the store reports evictions
+        self._following: asyncio.Task[None] | None = None
+        self._calls: dict[RequestId, asyncio.Task[None]] = {}  # the tail of each request's chain of calls
+        self._attached = asyncio.Event()
+        self._attaching: asyncio.Task[None]
+        loop.call_soon_threadsafe(self._attach)
+
+    @property
+    def is_there(self) -> bool:
+        """Whether the store is attached."""
+        return self._session is not None
+
+    def close(self) -> None:
+        """Detach from the store, which releases this engine's holds."""
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._cancel)
+
+    def change_weights(self, fingerprint: Fingerprint) -> None:
+        """Retract the KV events of the old weights, and attach to the store again if the fingerprint has changed with them."""
+        asyncio.run_coroutine_threadsafe(self._change_weights(fingerprint), self._loop).result()
+
+    def refuse(self, orders: StorePlan) -> None:
+        """Fail the lookups and copies of a step that was planned for other weights. Their requests go on without the store."""
+        fetches = {part.request for part in orders.fetches}
+        with self._lock:
+            self._fetched |= fetches
+            self._lost |= fetches
+        for request in (*fetches, *(find.request for find in orders.finds), *(part.request for part in orders.keeps)):
+            self._mark_lost(request)
+
+    def use(self, memory: npt.NDArray[np.uint8]) -> None:
+        """Set the memory of the engine's KV cache. The caller must hold ``copying``."""
+        self._engine = pages_of(memory, self._worker.layout)
+
+    def find(self, wanted: Iterable[StoreLookup]) -> None:
+        """Start lookups. :meth:`take_found` returns the results."""
+        for find in wanted:
+            self._call(find.request, self._find(find))
+
+    def fetch(self, parts: Iterable[BlockSpan]) -> None:
+        """Start copying stored blocks into the engine's cache. :meth:`take_fetched` returns the results."""
+        for part in parts:
+            self._call(part.request, self._fetch(part))
+
+    def keep(self, parts: Iterable[BlockSpan]) -> None:
+        """Copy computed blocks into the store. The engine may reuse them when this returns."""
+        for part in parts:
+            blocks = self._copy(part, to_engine=False)
+            if blocks is None:
+                self._mark_lost(part.request)
+            elif blocks:
+                self._call(part.request, self._seal(part, blocks))
+
+    def let_go(self, requests: Iterable[RequestId]) -> None:
+        """Release the store blocks of finished requests."""
+        for request in requests:
+            self._call(request, self._release(request))
+
+    def take_found(self) -> dict[RequestId, int | None]:
+        """Return and clear the lookup results: the number of stored blocks, or None if the store cannot serve the request."""
+        with self._lock:
+            found, self._found = self._found, {}
+        return found
+
+    def take_fetched(self) -> Fetched:
+        """Return and clear the finished reads."""
+        with self._lock:
+            fetched = Fetched(frozenset(self._fetched), frozenset(self._lost))
+            self._fetched, self._lost = set(), set()
+        return fetched
+
+    def take_changes(self) -> tuple[Change, ...]:
+        """Return and clear the changes for KV events."""
+        with self._lock:
+            return self._tracker.take()
+
+    def settle(self) -> None:
+        """Wait briefly for pending calls if KV events are enabled.
+
+        Events are published only with a step, and an idle step may be the last for a long time.
+        """
+        if self._follows:
+            asyncio.run_coroutine_threadsafe(self._settled(), self._loop).result()
+
+    # --- the event loop -----------------------------------------------------------------------------------------------
+
+    async def _settled(self) -> None:
+        if self._calls:
+            await asyncio.wait(self._calls.values(), timeout=_SETTLE_SECONDS)
+
+    def _attach(self) -> None:
+        self._attached.clear()
+        self._attaching = asyncio.create_task(self._keep_attached())
+
+    def _cancel(self) -> None:
+        self._attaching.cancel()
+        if self._following is not None:
+            self._following.cancel()
+
+    async def _change_weights(self, fingerprint: Fingerprint) -> None:
+        if self._calls:
+            await asyncio.wait(self._calls.values(), timeout=_CALL_SECONDS)
+        with self._lock:
+            self._tracker.lost()
+        if fingerprint == self._worker.fingerprint:
+            return
+        seconds = _CALL_SECONDS if self.is_there else 0
+        self._cancel()
+        await self._unmap()  # does not yield, so copying stops before the store sees the attachment end
+        await asyncio.wait([self._attaching])
+        self._worker = replace(self._worker, fingerprint=fingerprint)
+        self._attach()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._attached.wait(), seconds)
+
+    async def _keep_attached(self) -> None:
+        try:
+            await keep_attached(self._socket_dir, self._worker, self._on_attached, self._on_lost)
+        except KvferryError as error:
+            log.error("the KV store is disabled because its daemon refused this engine: %s", error)
+
+    async def _on_attached(self, attachment: Attachment) -> None:
+        with self._copying:
+            self._session, self._pages = attachment, pages_of(attachment.arena.array, attachment.attached.layout)
+        self._attached.set()
+        self._is_followed = self._follows
+        if self._follows:
+            self._following = asyncio.create_task(self._follow(attachment))
+
+    async def _follow(self, session: Attachment) -> None:
+        """Follow the store's evictions until the session ends."""
+        try:
+            while True:
+                async with aclosing(rpc.stream(session.channel, api.AWAIT_EVICTIONS, Empty(), None, session.daemon)) as evictions:
+                    async for keys in evictions:
+                        self._apply_evictions(keys)
+                await asyncio.sleep(_FOLLOW_AGAIN_SECONDS)
+        except PeerUnavailableError:
+            pass  # The Attach stream reports the loss.
+        except KvferryError as error:
+            log.warning("KV events omit the store, because its daemon does not report evictions: %s", error)
+            self._is_followed = False
+            with self._lock:
+                self._tracker.lost()
+
+    def _apply_evictions(self, evicted: Sequence[BlockKey]) -> None:
+        """Apply a batch of evictions. The empty first batch means that any block that is not held may be gone."""
+        held = {key for prompt in self._held.values() for key in prompt.keys[: prompt.stored]}
+        with self._lock:
+            self._tracker.evicted(evicted or self._tracker.keys, held)
+
+    async def _on_lost(self, _: PeerUnavailableError) -> None:
+        await self._unmap()
+
+    async def _find(self, find: StoreLookup) -> None:
+        worker, session, stored = self._worker, self._session, None
+        try:
+            if session is None:
+                return
+            extra_keys = [find.weights.encode()] if find.weights else []
+            keys = block_keys(find.namespace, worker.fingerprint, worker.layout.block_tokens, find.token_ids, extra_keys)
+            got = await self._request(
+                session, api.ACQUIRE, Acquire(prefill_owner(find.request), tuple(keys), len(keys), find.namespace)
+            )
+            with self._copying:
+                if got is not None and self._session is session:
+                    stored = got.cached_blocks
+                    held = self._held[find.request] = _Held(keys, got.blocks, stored, blocks_of(find))
+                    self._mark_stored(held, stored)
+        finally:  # The request cannot be scheduled without a result.
+            with self._lock:
+                self._found[find.request] = stored
+
+    async def _fetch(self, part: BlockSpan) -> None:
+        copied: tuple[BlockId, ...] | None = None
+        try:
+            copied = await asyncio.to_thread(self._copy, part, to_engine=True)
+        finally:  # The request cannot be scheduled without a result.
+            if copied is None:
+                self._mark_lost(part.request)
+            with self._lock:
+                self._fetched.add(part.request)
+                if copied is None:
+                    self._lost.add(part.request)
+
+    def _mark_lost(self, request: RequestId) -> None:
+        """Tell the scheduler to stop using the store for a request, so that it does not retry the read."""
+        with self._lock:
+            self._found[request] = None
+
+    async def _seal(self, part: BlockSpan, blocks: tuple[BlockId, ...]) -> None:
+        session, held = self._session, self._held.get(part.request)
+        if session is None or held is None:
+            return
+        end = part.first + len(part.blocks)
+        keys = held.keys[end - len(blocks) : end]
+        response = await self._request(session, api.SEAL, Seal(prefill_owner(part.request), blocks, tuple(keys)))
+        if response is not None and self._session is session and end - len(blocks) <= held.stored:
+            self._mark_stored(held, end)
+
+    def _mark_stored(self, held: _Held, blocks: int) -> None:
+        """Record that the first ``blocks`` blocks of a prompt are cached."""
+        if self._is_followed:
+            with self._lock:
+                self._tracker.stored(held.keys[held.stored : blocks], held.named[held.stored : blocks])
+        held.stored = blocks
+
+    async def _release(self, request: RequestId) -> None:
+        with self._copying:
+            self._held.pop(request, None)
+        if self._session is not None:
+            await self._request(self._session, api.RELEASE, prefill_owner(request))
+
+    async def _request(self, session: Attachment, method: rpc.Rpc[Any, R], request: object) -> R | None:
+        """Call the store and return None on failure. A timeout ends the session, because the store's state is then unknown."""
+        try:
+            return await rpc.call(session.channel, method, request, _CALL_SECONDS, session.daemon)
+        except DeadlineExceededError:
+            await self._unmap()  # Stop copying before the store sees the disconnect and reuses the blocks.
+            await session.channel.close()
+        except KvferryError as error:
+            log.debug("the KV store refused a request: %s", logs.shown(method=method.method, why=error))
+        return None
+
+    async def _unmap(self) -> None:
+        """Unmap the store. No copy accesses its memory after this returns."""
+        with self._copying:
+            session, self._session, self._pages = self._session, None, None
+            self._held.clear()
+        with self._lock:
+            self._tracker.lost()
+        if session is not None:
+            session.arena.close()
+
+    def _copy(self, part: BlockSpan, *, to_engine: bool) -> tuple[BlockId, ...] | None:
+        """Copy blocks one at a time, and return the store blocks copied, or None if they are no longer held.
+
+        Writes skip blocks that this rank already stores, which happens when another rank had a shorter prefix.
+        """
+        copied: list[BlockId] = []
+        for index, ours in enumerate(part.blocks, part.first):
+            with self._copying:
+                held = self._held.get(part.request)
+                if held is None or self._pages is None or self._engine is None:
+                    return None
+                theirs, is_stored = held.blocks[index], index < held.written
+                if index > held.written or (to_engine and not is_stored):
+                    return None
+                if to_engine:
+                    self._engine[:, ours] = self._pages[:, theirs]
+                elif is_stored:
+                    continue
+                else:
+                    self._pages[:, theirs] = self._engine[:, ours]
+                    held.written += 1
+            copied.append(theirs)
+        return tuple(copied)
+
+    def _call(self, request: RequestId, call: Coroutine[Any, Any, None]) -> None:
+        """Schedule ``call`` after the request's earlier calls. Thread-safe."""
+
+        async def run_after(before: asyncio.Task[None] | None) -> None:
+            if before is not None:
+                await before
+            try:
+                await call
+            except Exception:  # The request's later calls must still run.
+                log.exception("KV store call failed: %s", logs.shown(request=request))
+
+        def begin() -> None:
+            task = self._calls[request] = asyncio.ensure_future(run_after(self._calls.get(request)))
+            task.add_done_callback(on_done)
+
+        def on_done(task: asyncio.Task[None]) -> None:
+            if self._calls.get(request) is task:
+                del self._calls[request]
+
+        self._loop.call_soon_threadsafe(begin)
