@@ -76,4 +76,4 @@ async def test_a_step_ends_before_the_daemon_takes_the_blocks_back(tmp_path: Fil
         await asyncio.gather(answer, return_exceptions=True)
         await channel.close()
     assert order == ["the step ends", "the worker leaves"]
-    assert said[0] == "the worker is stopping: it was told to. Retry."
+    assert said[0] == "the worker is stopping: shutdown was requested. Retry."
