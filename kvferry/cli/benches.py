@@ -10,6 +10,7 @@ from kvferry.bench.directory.config import BenchDirectoryConfig
 from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.eviction.config import BenchEvictionConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
+from kvferry.bench.router.config import BenchRouterConfig
 from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.vllm.config import BenchVllmConfig
 from kvferry.config import Common
@@ -41,6 +42,9 @@ _BENCHES = {
     "disk": _Benchmark("Disk tier throughput, compared with raw I/O.", BenchDiskConfig, ("--disk-dir /var/tmp",)),
     "eviction": _Benchmark(
         "Hit ratios of the eviction policies on a trace.", BenchEvictionConfig, ("--trace trace.jsonl.gz --blocks 1000,10000",)
+    ),
+    "router": _Benchmark(
+        "Prefix hit ratio, CPU time and scaling of the router.", BenchRouterConfig, ("--vllm-router vllm-router",)
     ),
     "vllm": _Benchmark(
         "Serving latency of vLLM with different KV connectors.",

@@ -1,0 +1,1 @@
+"""The router benchmark: prefix hit ratio, CPU cost and scaling, over mock vLLM engines."""

@@ -1,0 +1,111 @@
+"""``kvferry bench router``: runs the routers in turn over the same mock engines, then kvferry's with a large fleet."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import resource
+import shutil
+import sys
+from contextlib import AsyncExitStack
+from dataclasses import asdict
+from itertools import islice
+from os.path import expanduser
+from pathlib import Path
+from statistics import median
+
+from rich import box
+from rich.console import Console
+from rich.table import Table
+
+from kvferry.bench.router.config import BenchRouterConfig
+from kvferry.bench.router.engine import MockEngine
+from kvferry.bench.router.fleet import FleetResult
+from kvferry.bench.router.routers import build_commands, spawn, start_router
+from kvferry.bench.router.serving import Round, measure_round
+from kvferry.bench.router.workload import Turn, compute_best_hit_ratio, generate_chats
+from kvferry.bench.validation import require_at_least
+from kvferry.errors import ConfigError, PeerUnavailableError
+from kvferry.launch.cluster import run_directory
+
+__all__ = ["run"]
+
+_NUM_PREFILLS, _NUM_DECODES = 4, 2
+_METRICS = {
+    "hit_ratio": ("prefix hit ratio", ".3f"),
+    "busiest_share": ("share of busiest prefill", ".2f"),
+    "request_cpu_ms": ("CPU per request, ms", ".2f"),
+    "token_cpu_us": ("CPU per streamed token, µs", ".1f"),
+}
+
+
+def run(config: BenchRouterConfig) -> int:
+    """Run the router benchmark and return exit status 0.
+
+    Raises:
+        ConfigError: An option is invalid.
+        PeerUnavailableError: A router failed to start or to serve a request.
+    """
+    require_at_least(2, output_tokens=config.output_tokens, instances=config.instances or 2)
+    peer = shutil.which(expanduser(config.vllm_router))  # noqa: PTH111 - Path would drop a leading ./
+    if config.vllm_router and not peer:
+        raise ConfigError(f"--vllm-router {config.vllm_router} is not an executable", hint="Run pip install vllm-router.")
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each instance takes a connection.
+    workloads = [list(islice(generate_chats(seed), config.chats)) for seed in range(config.rounds)]
+    with run_directory(None) as run_dir:
+        rounds = asyncio.run(_compare_routers(config, peer, workloads, run_dir))
+        fleet = asyncio.run(_measure_fleet(config, run_dir)) if config.instances else None
+    best = [compute_best_hit_ratio(chats) for chats in workloads]
+    if config.json:
+        rows = [{"router": name, "seed": seed, **asdict(each)} for name in rounds for seed, each in enumerate(rounds[name])]
+        print(json.dumps({"rows": rows, "best_hit_ratios": best, "fleet": fleet and asdict(fleet)}))
+    else:
+        _show(rounds, median(best), fleet)
+    return 0
+
+
+async def _compare_routers(
+    config: BenchRouterConfig, peer: str | None, workloads: list[list[list[Turn]]], run_dir: Path
+) -> dict[str, list[Round]]:
+    async with AsyncExitStack() as stack:
+        handoffs: dict[str, int] = {}
+        prefills = [await stack.enter_async_context(MockEngine(handoffs).serve()) for _ in range(_NUM_PREFILLS)]
+        decodes = [await stack.enter_async_context(MockEngine(handoffs).serve()) for _ in range(_NUM_DECODES)]
+        commands = build_commands(peer, [each.url for each in prefills], [each.url for each in decodes], run_dir)
+        routers = [await stack.enter_async_context(start_router(name, command, run_dir)) for name, command in commands.items()]
+        rounds: dict[str, list[Round]] = {name: [] for name in commands}
+        for number, chats in enumerate(workloads, 1):
+            for router in routers if number % 2 else reversed(routers):
+                print(f"round {number} of {config.rounds}: {router.name}", file=sys.stderr)
+                rounds[router.name].append(await measure_round(router, prefills, chats, config.streams, config.output_tokens))
+    return rounds
+
+
+async def _measure_fleet(config: BenchRouterConfig, run_dir: Path) -> FleetResult:
+    print(f"{config.instances:,} instances: kvferry", file=sys.stderr)
+    result, log = run_dir / "fleet.json", run_dir / "fleet.log"
+    async with MockEngine({}).serve() as engine:
+        arguments = map(str, (result, engine.url, config.instances, config.decisions))
+        async with spawn([sys.executable, "-P", "-m", FleetResult.__module__, *arguments], log) as process:
+            if status := await process.wait():
+                why = log.read_text(errors="replace").strip().rpartition("\n")[2] or f"exit status {status}"
+                hint = "Lower --instances, or raise the limit on open files."
+                raise PeerUnavailableError(f"the router failed with {config.instances} instances", why=why, hint=hint)
+    return FleetResult(**json.loads(result.read_text()))
+
+
+def _show(rounds: dict[str, list[Round]], best_hit_ratio: float, fleet: FleetResult | None) -> None:
+    table = Table(f"{_NUM_PREFILLS}P{_NUM_DECODES}D, median (range)", *rounds, box=box.SIMPLE_HEAD)
+    for key, (heading, spec) in _METRICS.items():
+        columns = [[getattr(each, key) for each in measured] for measured in rounds.values()]
+        table.add_row(heading, *(f"{median(each):{spec}} ({min(each):{spec}}-{max(each):{spec}})" for each in columns))
+    Console().print(table)
+    print(f"  One unbounded cache would have a hit ratio of {best_hit_ratio:.3f}.")
+    if fleet:
+        table = Table(f"{fleet.instances:,} instances", "kvferry", box=box.SIMPLE_HEAD)
+        table.add_row("CPU per join, ms", f"{fleet.join_ms:.1f}")
+        table.add_row("CPU per decision p50 / p99, ms", f"{fleet.decision_p50_ms:.2f} / {fleet.decision_p99_ms:.2f}")
+        table.add_row("CPU while idle, cores", f"{fleet.idle_cores:.2f}")
+        table.add_row("peak memory, MB", f"{fleet.peak_mb:.0f}")
+        Console().print(table)

@@ -1,0 +1,129 @@
+"""Mock engines that serve vLLM's chat API and the ``kv_transfer_params`` protocol of its NixlConnector."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import AsyncIterator
+from typing import Any
+
+from aiohttp import web
+from pydantic_core import from_json, to_json
+
+from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, PrefixCache, tokenize
+
+__all__ = ["HOST", "TOKEN", "MockEngine"]
+
+HOST = "127.0.0.1"
+TOKEN = " word"  # noqa: S105 - the text of every output token
+
+_CACHE_BLOCKS = 4096
+_PREFILL_TOKEN_SECONDS = 20e-6
+_STEP_SECONDS = 0.02
+# Unstreamed responses are generated faster than real time, to keep the benchmark short.
+_UNSTREAMED_TOKEN_SECONDS = 0.5e-3
+
+
+class MockEngine:
+    """One prefill or decode instance. It also serves health checks under any path prefix, to stand in for a large fleet.
+
+    Args:
+        handoffs: The prompt length of each pending hand-off, by request ID. All engines share it.
+
+    Attributes:
+        num_prompt_tokens: Tokens of the prompts that it prefilled, of which ``num_cached_tokens`` were cache hits.
+    """
+
+    def __init__(self, handoffs: dict[str, int]) -> None:
+        self.url = ""
+        self._port = 0
+        self._handoffs = handoffs
+        self._compute = asyncio.Lock()
+        self._num_generated = 0
+        self.reset()
+
+    def reset(self) -> None:
+        """Empty the prefix cache and zero its counters."""
+        self._cache = PrefixCache(_CACHE_BLOCKS)
+        self.num_prompt_tokens = self.num_cached_tokens = 0
+
+    @contextlib.asynccontextmanager
+    async def serve(self) -> AsyncIterator[MockEngine]:
+        """Listen on a free loopback port and set ``url``."""
+        application = web.Application()
+        application.router.add_post("/v1/chat/completions", self._complete)
+        for prefix in ("", "/{instance}"):
+            application.router.add_get(f"{prefix}/health", self._get_health)
+            application.router.add_get(f"{prefix}/v1/models", self._get_models)
+            application.router.add_get(f"{prefix}/metrics", self._get_metrics)
+        runner = web.AppRunner(application, access_log=None, handler_cancellation=True, keepalive_timeout=5)
+        await runner.setup()
+        try:
+            await web.TCPSite(runner, HOST, 0, backlog=4096).start()
+            self._port = runner.addresses[0][1]
+            self.url = f"http://{HOST}:{self._port}"
+            yield self
+        finally:
+            await runner.cleanup()
+
+    async def _get_health(self, _: web.Request) -> web.Response:
+        return web.Response()
+
+    async def _get_models(self, _: web.Request) -> web.Response:
+        return web.json_response({"object": "list", "data": [{"id": MODEL, "object": "model", "parent": None}]})
+
+    async def _get_metrics(self, _: web.Request) -> web.Response:
+        name = "vllm:generation_tokens_total"
+        return web.Response(text=f'# TYPE {name} counter\n{name}{{model_name="{MODEL}"}} {self._num_generated}\n')
+
+    async def _complete(self, request: web.Request) -> web.StreamResponse:
+        body = from_json(await request.read())
+        tokens, params, num_output = tokenize(body["messages"]), body.get("kv_transfer_params") or {}, body["max_tokens"]
+        head = {"id": f"chatcmpl-{secrets.token_hex(16)}", "created": int(time.time()), "model": MODEL}
+        handoff = None
+        if params.get("do_remote_decode"):
+            handoff = await self._prefill(str(head["id"]), tokens)
+        elif self._handoffs.pop(params.get("remote_request_id", ""), None) != len(tokens):
+            raise web.HTTPBadRequest(text="the router sent a decode request without a matching prefill")
+        elif body.get("stream"):
+            return await self._stream(request, head, num_output)
+        else:
+            await asyncio.sleep(num_output * _UNSTREAMED_TOKEN_SECONDS)
+        self._num_generated += num_output
+        choice = {"index": 0, "message": {"role": "assistant", "content": TOKEN * num_output}, "finish_reason": "length"}
+        usage = {"prompt_tokens": len(tokens), "completion_tokens": num_output, "total_tokens": len(tokens) + num_output}
+        result = {**head, "object": "chat.completion", "choices": [choice], "usage": usage, "kv_transfer_params": handoff}
+        return web.Response(body=to_json(result), content_type="application/json")
+
+    async def _prefill(self, request_id: str, tokens: list[str]) -> dict[str, Any]:
+        """Compute the uncached tokens, one prompt at a time, and return the decode request's transfer parameters."""
+        async with self._compute:
+            num_cached = self._cache.admit(tokens)
+            await asyncio.sleep((len(tokens) - num_cached) * _PREFILL_TOKEN_SECONDS)
+        self.num_prompt_tokens += len(tokens)
+        self.num_cached_tokens += num_cached
+        self._handoffs[request_id] = len(tokens)
+        return {
+            "do_remote_prefill": True,
+            "do_remote_decode": False,
+            "remote_block_ids": [list(range(-(-len(tokens) // BLOCK_TOKENS)))],
+            "remote_engine_id": f"engine-{self._port}",
+            "remote_request_id": request_id,
+            "remote_host": HOST,
+            "remote_port": self._port,
+            "tp_size": 1,
+        }
+
+    async def _stream(self, request: web.Request, head: dict[str, Any], num_tokens: int) -> web.StreamResponse:
+        """Send one event per engine step. All streams advance together, as in a decode batch."""
+        response = web.StreamResponse(headers={"content-type": "text/event-stream; charset=utf-8"})
+        await response.prepare(request)
+        for reason in [*[None] * (num_tokens - 1), "length"]:
+            await asyncio.sleep(_STEP_SECONDS - time.monotonic() % _STEP_SECONDS)
+            choice = {"index": 0, "delta": {"content": TOKEN}, "logprobs": None, "finish_reason": reason, "token_ids": None}
+            await response.write(b"data: %b\n\n" % to_json({**head, "object": "chat.completion.chunk", "choices": [choice]}))
+            self._num_generated += 1
+        await response.write(b"data: [DONE]\n\n")
+        return response

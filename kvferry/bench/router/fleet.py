@@ -1,0 +1,142 @@
+"""Measures kvferry's router with a large fleet. It runs as a process of its own, so that its memory is the router's."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+import sys
+import time
+from collections import deque
+from dataclasses import asdict, dataclass
+from itertools import chain, islice
+from pathlib import Path
+from statistics import median
+
+from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, generate_chats
+from kvferry.clock import SystemClock
+from kvferry.config import RouterConfig
+from kvferry.errors import InternalError
+from kvferry.handoff import DataEndpoint
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.layout import DType, Layout
+from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
+from kvferry.router.app import Router
+from kvferry.router.backends.vllm.request import Call, VllmRequest
+from kvferry.router.instances import VLLM, Pair
+from kvferry.router.registry import Record
+from kvferry.router.scheduling.policy import Failures
+from kvferry.types import Incarnation, NodeAddress, NodeId, Role
+
+__all__ = ["FleetResult"]
+
+_NUM_JOINS = 9
+_TTL_SECONDS = 3600.0
+_START_SECONDS = 120.0
+_IDLE_SECONDS = 5.0
+_REQUESTS_PER_INSTANCE = 2
+
+
+@dataclass(frozen=True, slots=True)
+class FleetResult:
+    """The router's cost with ``instances`` vLLM instances. All times are CPU times.
+
+    Attributes:
+        join_ms: Median from the announcement of one more instance until it is ready.
+        decision_p50_ms: Median for hashing a prompt, choosing its instances and recording the choice.
+        idle_cores: CPU seconds per second for health checks and directory polling.
+        peak_mb: Peak resident memory of the process.
+    """
+
+    instances: int
+    join_ms: float
+    decision_p50_ms: float
+    decision_p99_ms: float
+    idle_cores: float
+    peak_mb: float
+
+
+async def _measure(url: str, num_instances: int, num_decisions: int) -> FleetResult:
+    router = Router(RouterConfig(), EmbeddedDirectory(SystemClock()))
+    try:
+        await _announce_fleet(router, url, num_instances)
+        idle_cores = await _measure_idle(router, num_instances)
+        decisions = sorted(await _time_decisions(router, num_decisions))
+        joins = [await _time_join(router, url, num_instances + number) for number in range(_NUM_JOINS)]
+    finally:
+        await router.close()
+    p99 = decisions[math.ceil(0.99 * num_decisions) - 1]
+    return FleetResult(num_instances, 1e3 * median(joins), 1e3 * median(decisions), 1e3 * p99, idle_cores, _read_peak_mb())
+
+
+def _describe_node(url: str, number: int) -> NodeInfo:
+    """Return a sidecar's announcement. Two of every three instances prefill."""
+    layout = Layout(layers=32, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=BLOCK_TOKENS)
+    role, target = Role.PREFILL if number % 3 else Role.DECODE, url.removeprefix("http://")
+    worker = WorkerInfo(role, "", MODEL, "", 8192, layout, Fingerprint(MODEL, "0", "bfloat16"))
+    address = NodeAddress(NodeId(f"bench-{number}"), Incarnation(f"{number:016x}"))
+    return NodeInfo(
+        address, target, DataEndpoint("bench", "", target), None, engine=EngineInfo(VLLM, f"{url}/{number}", 1, worker)
+    )
+
+
+async def _announce_fleet(router: Router, url: str, num_instances: int) -> None:
+    for number in range(num_instances):
+        await router.cluster.directory.announce(_describe_node(url, number), _TTL_SECONDS)
+
+
+async def _measure_idle(router: Router, num_instances: int) -> float:
+    """Run the router's background work until all instances are ready, then return the cores that it uses and stop it."""
+    records, watching = router.cluster.registry.records, asyncio.create_task(router.watch_cluster())
+    try:
+        async with asyncio.timeout(_START_SECONDS):
+            while sum(record.is_ready for record in records.values()) < num_instances:  # noqa: ASYNC110 - it has no event
+                await asyncio.sleep(0.1)
+        cpu, wall = time.process_time(), time.monotonic()
+        await asyncio.sleep(_IDLE_SECONDS)
+        return (time.process_time() - cpu) / (time.monotonic() - wall)
+    finally:
+        watching.cancel()
+        await asyncio.wait([watching])
+
+
+async def _time_decisions(router: Router, num_decisions: int) -> list[float]:
+    cluster, seconds = router.cluster, []
+    in_flight: deque[tuple[Record, Record]] = deque()
+    for turn in islice(chain.from_iterable(generate_chats(0)), num_decisions):
+        call = Call("/v1/chat/completions", {}, turn.to_body(), 0)
+        before = time.process_time()
+        request = VllmRequest("bench", call, router.backend.vllm, 0.0, math.inf, math.inf)
+        prefill, decode = await cluster.acquire(await request.prepare(), Failures(), math.inf)
+        request.start(Pair(prefill.instance, decode.instance))
+        seconds.append(time.process_time() - before)
+        in_flight.append((prefill, decode))
+        if len(in_flight) > _REQUESTS_PER_INSTANCE * len(cluster.registry.records):
+            for record in in_flight.popleft():
+                record.load -= 1
+    return seconds
+
+
+async def _time_join(router: Router, url: str, number: int) -> float:
+    await _announce_fleet(router, url, number)  # Renewals arrive as new objects, which cost more to compare.
+    await asyncio.sleep(0.01)  # Lets overdue timers run before the measurement.
+    cluster, node = router.cluster, _describe_node(url, number)
+    before = time.process_time()
+    await cluster.directory.announce(node, _TTL_SECONDS)
+    cluster.apply_listing(await cluster.directory.nodes(), router.backend)
+    for pair in cluster.registry.take_due(-math.inf, 1):  # Only first probes are due that early.
+        cluster.registry.record_probe(pair, await router.backend.probe(pair), cluster.clock.now())
+    seconds = time.process_time() - before
+    if not cluster.registry.records[f"{url}/{number}"].is_ready:
+        raise InternalError("a new instance did not become ready")
+    return seconds
+
+
+def _read_peak_mb() -> float:
+    return int(re.findall(r"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_text())[0]) * 1024 / 1e6
+
+
+if __name__ == "__main__":  # Arguments: the result file, the mock engine's URL, and the numbers of instances and decisions.
+    Path(sys.argv[1]).write_text(json.dumps(asdict(asyncio.run(_measure(sys.argv[2], *map(int, sys.argv[3:]))))))

@@ -1,0 +1,115 @@
+"""Starts the routers under test and sends requests to them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+from pydantic_core import to_json
+
+from kvferry.bench.router.engine import HOST, TOKEN
+from kvferry.bench.router.workload import Turn
+from kvferry.errors import PeerUnavailableError
+from kvferry.launch.cluster import directory_of, free_port
+from kvferry.lifeline import die_with_parent
+from kvferry.options import environment_of_children
+
+__all__ = ["RouterProcess", "build_commands", "spawn", "start_router"]
+
+_START_SECONDS = 60.0
+_MAX_QUOTED = 500
+_CPUCLOCK_SCHED = 2
+
+
+@dataclass(frozen=True, slots=True)
+class RouterProcess:
+    """A running router and the client session for it."""
+
+    name: str
+    pid: int
+    session: aiohttp.ClientSession
+
+    def read_cpu_seconds(self) -> float:
+        """Return the user and kernel time of all its threads, from the clock that clock_getcpuclockid(3) names."""
+        return time.clock_gettime(~self.pid << 3 | _CPUCLOCK_SCHED)
+
+    async def complete(self, turn: Turn, *, stream: bool = False) -> None:
+        """Send a chat request. Raises PeerUnavailableError unless every output token arrives."""
+        body = to_json({**turn.to_body(), "stream": stream})
+        try:
+            async with self.session.post("/v1/chat/completions", data=body) as response:
+                text = await response.text()
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise PeerUnavailableError(f"{self.name} failed a request", why=repr(error)) from error
+        if response.status != 200 or text.count(TOKEN) != turn.max_tokens:
+            raise PeerUnavailableError(f"{self.name} failed a request", why=f"HTTP {response.status}: {text[-_MAX_QUOTED:]}")
+
+
+def build_commands(
+    vllm_router: str | None, prefills: Sequence[str], decodes: Sequence[str], run_dir: Path
+) -> dict[str, list[str]]:
+    """Return each router's command line without its port. Both keep their default tuning, and neither logs requests."""
+    common = [f"--host={HOST}", "--log-level=warning"]
+    common += [*(f"--prefill={url}" for url in prefills), *(f"--decode={url}" for url in decodes)]
+    own = [sys.executable, "-P", "-m", "kvferry.cli", "router", f"--directory-listen={directory_of(run_dir)}"]
+    commands = {"kvferry": [*own, *common]}
+    if vllm_router:
+        commands["vllm-router"] = [
+            *(vllm_router, "--vllm-pd-disaggregation", "--policy=cache_aware", "--worker-startup-check-interval=1"),
+            *(f"--prometheus-host={HOST}", f"--prometheus-port={free_port(HOST, 0)}", *common),
+        ]
+    return commands
+
+
+@contextlib.asynccontextmanager
+async def spawn(command: Sequence[str], log: Path) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run a process with its output in ``log``, and kill it on exit."""
+    with log.open("wb") as output:
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *command,
+                env=environment_of_children() | {"NO_PROXY": HOST, "no_proxy": HOST},
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                preexec_fn=partial(die_with_parent, signal.SIGKILL),
+            )
+        except OSError as error:
+            raise PeerUnavailableError(f"cannot run {command[0]}", why=error.strerror or str(error)) from error
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+@contextlib.asynccontextmanager
+async def start_router(name: str, command: Sequence[str], run_dir: Path) -> AsyncIterator[RouterProcess]:
+    """Yield a router once it has served a disaggregated request. Raises PeerUnavailableError if it does not start."""
+    port, log, deadline = free_port(HOST, 0), run_dir / f"{name}.log", time.monotonic() + _START_SECONDS
+    async with (
+        spawn([*command, f"--port={port}"], log) as process,
+        aiohttp.ClientSession(
+            f"http://{HOST}:{port}", connector=aiohttp.TCPConnector(limit=0), headers={"content-type": "application/json"}
+        ) as session,
+    ):
+        router = RouterProcess(name, process.pid, session)
+        while True:
+            try:
+                await router.complete(Turn([{"role": "user", "content": "hello"}], 1))
+                break
+            except PeerUnavailableError as error:
+                if process.returncode is not None or time.monotonic() > deadline:
+                    why = log.read_text(errors="replace")[-_MAX_QUOTED:].strip() or error.why
+                    raise PeerUnavailableError(f"{name} did not start", why=why) from error
+            await asyncio.sleep(0.1)
+        yield router
