@@ -6,7 +6,8 @@ import pytest
 
 # Matches skip reasons that name something the Makefile installs or builds. Skips for missing hardware stay skips.
 _DEPENDENCY = re.compile(
-    r"redis|chromium|matplotlib|pyverbs|perftest|xxhash|not built|not installed|could not import|no module named", re.IGNORECASE
+    r"redis|chromium|libibverbs-dev|matplotlib|pyverbs|perftest|xxhash|not built|not installed|could not import|no module named",
+    re.IGNORECASE,
 )
 
 

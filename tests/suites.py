@@ -6,6 +6,7 @@ import pytest
 
 # Directories and files that are slow as a whole. Individual tests use `pytest.mark.slow`.
 SLOW_PATHS = (
+    "tests/bench/test_bench_reuse.py",
     "tests/conformance/test_native_leaks.py",
     "tests/e2e/chaos/",
     "tests/e2e/test_admin_page.py",
