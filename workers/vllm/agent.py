@@ -145,19 +145,19 @@ class TransferAgent:
         seconds = self._settings.attach_seconds if self.tie.attachment else 0
         asyncio.run_coroutine_threadsafe(self._attach(seconds), self._loop).result()
 
-    def begin(self, plan: StepPlan) -> None:
+    def begin(self, orders: StepPlan) -> None:
         """Offer the prompts that this step completes, and withdraw or decline those that are no longer needed."""
         with self._lock:
-            for prompt in plan.prompts:
+            for prompt in orders.prompts:
                 if self._outgoing.is_wanted(prompt.request):  # Preemption freed the blocks that a peer is reading.
                     self._spawn(self._abort(prompt.request, prefill_owner))
                 self._ended.sent.discard(prompt.request)
                 started = self._awaited.pop(prompt.name, None)
                 if started is not None:
                     self._loop.call_soon_threadsafe(started.set)
-            for request in (*self._outgoing.begin(plan.prompts), *plan.unwanted):
+            for request in (*self._outgoing.begin(orders.prompts), *orders.unwanted):
                 self._drop(request)
-        for source in plan.declined:
+        for source in orders.declined:
             for address in source.addresses[self._shards.rank :: self._shards.ranks]:  # The source may have more ranks.
                 self._spawn(self._decline(source.name, address))
 

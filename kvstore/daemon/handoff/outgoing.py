@@ -79,7 +79,7 @@ class OutgoingTransfers:
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
     _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
     _ended: deque[_Ended] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
-    _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
+    _turns: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
     """Serializes connection attempts per peer."""
     _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "kvferry-push"))
 
@@ -225,7 +225,7 @@ class OutgoingTransfers:
 
         Attempts run one at a time on a dedicated thread, so that an unresponsive peer cannot exhaust the shared thread pool.
         """
-        async with self._connect_locks.setdefault(target, asyncio.Lock()):
+        async with self._turns.setdefault(target, asyncio.Lock()):
             if not engine.is_linked(target):
                 return await in_own_thread(begin)
         return await self._begin(begin)

@@ -36,15 +36,15 @@ class StripedRead:
     until: float
     namespace: Namespace
     asked: int = 0
-    _stripes: dict[int, _ReceivedStripe] = field(default_factory=dict)  # by index of the first transferred block
+    _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)  # by index of the first transferred block
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
         """Add a stripe that starts at key ``first`` and had ``there`` blocks cached. Closing ``held`` releases it."""
-        self._stripes[first + there] = _ReceivedStripe(first, owner, blocks, held)
+        self._parts[first + there] = _ReceivedStripe(first, owner, blocks, held)
 
     def seal(self, stored: int) -> int:
         """Cache the stripes that continue the first ``stored`` blocks without a gap, and return the new prefix length."""
-        while (stripe := self._stripes.get(stored)) is not None and self.store.blocks_of(stripe.owner) == stripe.blocks:
+        while (stripe := self._parts.get(stored)) is not None and self.store.blocks_of(stripe.owner) == stripe.blocks:
             first, stored = stored, stripe.first + len(stripe.blocks)
             before = self.keys[stripe.first - 1] if stripe.first else None
             self.store.seal(stripe.owner, stripe.blocks[first - stripe.first :], self.keys[first:stored], before)
@@ -52,5 +52,5 @@ class StripedRead:
 
     def close(self) -> None:
         """Release the stripes from last to first, so that the pool evicts suffixes before prefixes."""
-        for first in sorted(self._stripes, reverse=True):
-            self._stripes[first].held.close()
+        for first in sorted(self._parts, reverse=True):
+            self._parts[first].held.close()

@@ -43,27 +43,27 @@ class BlocksService:
     async def get_lookups(self, request: RequestId, _: rpc.Call) -> tuple[Lookup, ...]:
         return self._node.lookups.of(request)
 
-    async def find_blocks(self, request: FindBlocks, _: rpc.Call) -> int:
-        ages = self._node.last_life.store.ask(lambda pool, now: prompts.ages(pool, request.keys, now))
-        disk = self._index() if request.disk and not request.min_age_seconds else None
-        for index, (key, age) in enumerate(zip(request.keys, ages, strict=True)):
-            if age < request.min_age_seconds if age is not None else disk is None or key not in disk:
+    async def find_blocks(self, wanted: FindBlocks, _: rpc.Call) -> int:
+        ages = self._node.last_life.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
+        disk = self._index() if wanted.disk and not wanted.min_age_seconds else None
+        for index, (key, age) in enumerate(zip(wanted.keys, ages, strict=True)):
+            if age < wanted.min_age_seconds if age is not None else disk is None or key not in disk:
                 return index
         return len(ages)
 
-    async def list_prompts(self, request: ListPrompts, _: rpc.Call) -> StoredPrompts:
-        limit, store = min(request.most, _MAX_PROMPTS), self._node.last_life.store
-        disk = self._index() if request.disk else None
+    async def list_prompts(self, wanted: ListPrompts, _: rpc.Call) -> StoredPrompts:
+        limit, store = min(wanted.most, _MAX_PROMPTS), self._node.last_life.store
+        disk = self._index() if wanted.disk else None
         if disk is None:
-            return store.ask(lambda pool, now: prompts.list_prompts(pool.stored(), request.key, limit, now))
+            return store.ask(lambda pool, now: prompts.list_prompts(pool.stored(), wanted.key, limit, now))
         # Listing a million disk blocks takes seconds, so do it off the event loop.
         memory, now = store.ask(lambda pool, now: (prompts.copied(pool), now))
-        return await asyncio.to_thread(prompts.list_prompts, {**disk.records(), **memory}, request.key, limit, now)
+        return await asyncio.to_thread(prompts.list_prompts, {**disk.records(), **memory}, wanted.key, limit, now)
 
-    async def pin_prompt(self, request: PinPrompt, call: rpc.Call) -> int:
-        blocks = self._node.last_life.store.ask(lambda pool, _: prompts.pin_prompt(pool, request.key, request.pin))
-        did = f"pin-{request.pin.value}" if request.pin else "unpin"
-        audit.info("%s", logs.shown(did=did, key=request.key, blocks=blocks, by=call.peer))
+    async def pin_prompt(self, wanted: PinPrompt, call: rpc.Call) -> int:
+        blocks = self._node.last_life.store.ask(lambda pool, _: prompts.pin_prompt(pool, wanted.key, wanted.pin))
+        did = f"pin-{wanted.pin.value}" if wanted.pin else "unpin"
+        audit.info("%s", logs.shown(did=did, key=wanted.key, blocks=blocks, by=call.peer))
         return blocks
 
     async def evict_prompt(self, key: str, call: rpc.Call) -> int:
