@@ -77,7 +77,7 @@ def _read_config(path: Path) -> dict[str, Any]:
 def _source(model_dir: Path, config: Mapping[str, Any]) -> str | None:
     file = model_dir / "chat_template.jinja"
     if file.exists():
-        return file.read_text(encoding="utf-8")
+        return file.read_text(encoding="utf-8-sig")
     source = config.get("chat_template")
     if isinstance(source, list):  # Named templates; "default" is the one for plain conversations.
         source = next((entry.get("template") for entry in source if entry.get("name") == "default"), None)

@@ -117,7 +117,7 @@ def load(model_dir: Path) -> ModelText:
     except OSError as error:
         raise ModelFilesError(f"the model directory {model_dir} cannot be read", why=str(error), hint=hint) from error
     try:
-        tokenizer = Tokenizer.from_file(str(model_dir / "tokenizer.json"))
+        tokenizer = Tokenizer.from_str((model_dir / "tokenizer.json").read_text("utf-8-sig"))
     except Exception as error:  # the library raises bare Exceptions for whatever is wrong with the file
         hint = "Routers need the model's tokenizer.json."
         raise ModelFilesError(f"the tokenizer in {model_dir} cannot be loaded", why=str(error), hint=hint) from error

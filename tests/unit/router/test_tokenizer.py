@@ -84,3 +84,11 @@ async def test_each_model_is_loaded_once_and_a_failure_is_not_kept(tmp_path: Pat
     first, second = await asyncio.gather(tokenizers.of(worker(tmp_path)), tokenizers.of(worker(tmp_path)))
     assert first is second
     assert await tokenizers.of(worker(tmp_path)) is first
+
+
+@pytest.mark.parametrize("name", ["chat_template.jinja", "tokenizer.json"])
+def test_a_byte_order_mark_does_not_change_prompts(name, text, tmp_path):
+    path = tiny_tokenizer(tmp_path) / name
+    path.write_text(path.read_text("utf-8"), "utf-8-sig")
+    messages = [Message(role="user", content="hi")]
+    assert load(tmp_path).chat_prompt(messages, 1000) == text.chat_prompt(messages, 1000)
