@@ -148,6 +148,16 @@ class Run(Generic[T]):
             self._drained.clear()
             await self._drained.wait()
 
+    def bypass(self, send: Callable[[T], bool], output: T) -> bool:
+        """Offer mid-stream output to ``send`` instead of queueing it, and return whether it was sent.
+
+        Such output does not change the state machine. It is offered only if the consumer has finished with all earlier output.
+        """
+        if self._readable.is_set() or self._end is not None or not send(output):
+            return False
+        self.last_token_at = self._now()
+        return True
+
     def _handle(self, event: steps.Event, output: T | None = None) -> None:
         self._execute(self._machine.handle(event, self._now()), output)
 

@@ -172,6 +172,10 @@ class Exchange:
         self.response.headers.update({**headers, "x-request-id": self.id})
         await self.response.prepare(self._request)
 
+    def get_chunk_transport(self) -> asyncio.Transport | None:
+        """Return the client's connection if the started response is chunked, which it is not for HTTP/1.0."""
+        return self._request.transport if self.response.headers.get("transfer-encoding") == "chunked" else None
+
     async def send_event(self, value: dict[str, Any]) -> None:
         await self.response.write(b"data: %b\n\n" % to_json(value))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -81,7 +80,7 @@ def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None)
     if "input" in body:  # The Responses API.
         limits |= {"max_output_tokens": 1, "store": False}
     common = {name: early[name] for name in _COMMON if name in early} if early else {}
-    return _encode({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common}})
+    return to_json({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common}})
 
 
 def params_in(answer: bytes) -> dict[str, Any] | None:
@@ -106,8 +105,4 @@ def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> byt
     sampling = rest.get("sampling_params")  # /inference/v1/generate accepts them here too.
     if isinstance(sampling, dict) and isinstance(sampling.get("extra_args"), dict):
         sampling["extra_args"].pop("kv_transfer_params", None)
-    return _encode({**rest, "kv_transfer_params": params} if params else rest)
-
-
-def _encode(body: Mapping[str, Any]) -> bytes:
-    return json.dumps(body, separators=(",", ":")).encode()
+    return to_json({**rest, "kv_transfer_params": params} if params else rest)

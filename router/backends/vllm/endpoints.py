@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import re
 import secrets
@@ -91,6 +92,8 @@ async def _relay(request: VllmRequest, exchange: Exchange) -> None:
                 continue
             if not exchange.response.prepared:
                 await exchange.start_stream(request.headers)
+                if transport := exchange.get_chunk_transport():
+                    request.forward = partial(_forward, transport)
             if output.endswith(DONE):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
             await exchange.response.write(_annotate_events(output, run) if annotates and _FINAL_EVENT.search(output) else output)
@@ -99,6 +102,14 @@ async def _relay(request: VllmRequest, exchange: Exchange) -> None:
         run.first_token_at = None  # The time of the first token is not observable.
         body = _annotate(body, run) if annotates else body
         exchange.respond(web.Response(body=body, status=request.status, headers=request.headers))
+
+
+def _forward(transport: asyncio.Transport, chunk: bytes) -> bool:
+    """Write a framed chunk, unless the client is behind or gone, or :func:`_relay` needs to see the chunk's events."""
+    if transport.is_closing() or transport.get_write_buffer_size() or DONE in chunk or _FINAL_EVENT.search(chunk):
+        return False
+    transport.write(chunk)
+    return True
 
 
 def _annotate_events(events: bytes, run: Run[bytes]) -> bytes:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 import secrets
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,6 +18,7 @@ from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.client import EngineCrashedError, filter_headers
 from kvferry.router.backends.vllm.prediction import is_at
+from kvferry.router.backends.vllm.stream import read_events
 from kvferry.router.dispatch import Run
 from kvferry.router.instances import VLLM, Pair
 from kvferry.router.lifecycle import Rules
@@ -54,6 +55,7 @@ class VllmRequest:
         status: Status of the response to pass on, together with ``headers``.
         refusal: Body of an instance's 4xx response. The run then ends with InvalidRequestError.
         aggregation_reason: Why the last attempt had no hand-off, if it had none.
+        forward: Sends a framed HTTP chunk straight to the client, or returns False to receive it as output of the run.
     """
 
     def __init__(self, id_: str, call: Call, backend: VllmBackend, arrived: float, deadline: float, idle_seconds: float) -> None:
@@ -65,6 +67,7 @@ class VllmRequest:
         self.is_stream = False
         self.refusal: bytes | None = None
         self.aggregation_reason: str | None = None
+        self.forward: Callable[[bytes], bool] = lambda _: False
         self._backend = backend
         self._model = backend.resolve_model(str(call.body.get("model") or ""))
         self._unsplittable = bodies.find_aggregation_reason(call.body) if call.path in SPLIT_PATHS else "endpoint"
@@ -125,20 +128,19 @@ class _Attempt:
             raise StaleGrantError("the KV is not at the predicted address", why="the prefill instance's connector has changed")
 
     async def decode(self) -> None:
-        request, rest, self._is_decoding = self._request, b"", True
+        request, output, self._is_decoding = self._request, b"", True
         self._monitors[self._decode].note_request(self._prefill if self._params else None)
         body = self._call.form or bodies.for_decode(self._call.body, self._params)
         async with self._report_crash(Part.DECODE), self._open(self._decode, body) as response:
             request.status, request.headers = response.status, filter_headers(response.headers)
             request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
             if request.is_stream:
-                async for part in response.content.iter_any():  # Whole events only, so that an error event can follow.
-                    events, end, rest = (rest + part).rpartition(b"\n\n")
-                    if end:
-                        await self._emit(events + end, last=False)
+                async for output, is_last in read_events(response, self._forward):
+                    if not is_last:
+                        await self._emit(output, last=False)
             else:
-                rest = await response.read()
-        await self._emit(rest, last=True)
+                output = await response.read()
+        await self._emit(output, last=True)
 
     def abort(self, why: str) -> None:
         held, self._held = self._held, None
@@ -176,6 +178,9 @@ class _Attempt:
         predictor.answered(self._prefill, params, self._call.size, now() - started)
         self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
         return params
+
+    def _forward(self, chunk: bytes) -> bool:
+        return self._run.bypass(self._request.forward, chunk)
 
     async def _emit(self, output: bytes, *, last: bool) -> None:
         if self._is_prefilling:

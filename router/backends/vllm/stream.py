@@ -1,0 +1,78 @@
+"""Reads a stream of server-sent events, with a fast path that relays tokens directly from socket to socket.
+
+vLLM sends each token as one HTTP chunk, which the client can receive unchanged. Relaying it in the socket's callback avoids
+parsing it and waking two tasks, which is most of the cost of a token. Everything else goes through aiohttp's parser.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import cast
+
+import aiohttp
+
+__all__ = ["read_events"]
+
+
+async def read_events(response: aiohttp.ClientResponse, forward: Callable[[bytes], bool]) -> AsyncIterator[tuple[bytes, bool]]:
+    """Yield (batch of whole events, False), so that an error event can follow any batch, and finally (remainder, True).
+
+    While the caller waits for a batch, ``forward`` may be offered an HTTP chunk of whole events, including its framing. If it
+    returns True, those events are not yielded.
+    """
+    tap, rest = _Tap(response, forward), b""
+    try:
+        while part := await response.content.readany():
+            # If the parser turned exactly one chunk into exactly its payload, it now expects the start of a chunk.
+            is_aligned = tap.last_parsed == b"%x\r\n%b\r\n" % (len(part), part)
+            tap.last_parsed = None
+            events, end, rest = (rest + part).rpartition(b"\n\n")
+            if end:
+                yield events + end, False
+            tap.may_forward = is_aligned and not rest and tap.last_parsed is None
+    finally:
+        tap.may_forward = False
+    yield rest, True
+
+
+class _Tap(asyncio.Protocol):
+    """Sits between a response's socket and aiohttp's protocol until the body ends.
+
+    Attributes:
+        last_parsed: The bytes that were most recently passed to aiohttp.
+        may_forward: The parser is between two chunks, and all its output has been consumed.
+    """
+
+    def __init__(self, response: aiohttp.ClientResponse, forward: Callable[[bytes], bool]) -> None:
+        self.last_parsed: bytes | None = None
+        self.may_forward = False
+        self._forward = forward
+        if response.connection and (transport := response.connection.transport) and not transport.is_closing():
+            self._transport, self._inner = transport, cast("asyncio.Protocol", transport.get_protocol())
+            transport.set_protocol(self)
+            response.content.on_eof(self._detach)  # Only a connection whose body has ended is reused.
+
+    def data_received(self, data: bytes) -> None:
+        if self.may_forward and data.endswith(b"\n\n\r\n"):
+            size, _, payload = data.partition(b"\r\n")
+            if size == b"%x" % (len(payload) - 2) and self._forward(data):
+                return
+        self.may_forward, self.last_parsed = False, data
+        self._inner.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return self._inner.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._inner.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._inner.resume_writing()
+
+    def _detach(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.set_protocol(self._inner)

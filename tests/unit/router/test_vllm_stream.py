@@ -1,0 +1,99 @@
+"""The token fast path preserves a stream's bytes and order, however the stream is cut into chunks and packets."""
+
+import asyncio
+import contextlib
+from itertools import pairwise
+from random import Random
+
+import aiohttp
+import pytest
+
+from kvferry.router.backends.vllm.stream import read_events
+
+END = b"0\r\n\r\n"
+
+
+def frame(payload):
+    return b"%x\r\n%b\r\n" % (len(payload), payload)
+
+
+@contextlib.asynccontextmanager
+async def open_response():
+    """Yield a chunked response whose body the test feeds to the connection's protocol."""
+
+    async def respond(reader, writer):
+        with contextlib.closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")
+            await reader.read()
+        closed.set()
+
+    closed = asyncio.Event()
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        async with (
+            aiohttp.ClientSession() as session,
+            session.get(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}") as response,
+        ):
+            yield response
+        await closed.wait()
+
+
+async def relay(packets, rng=None):
+    """Return (events, whether they took the fast path) for each output. ``rng`` varies timing and refuses some chunks."""
+    outputs = []
+
+    def forward(chunk):
+        if accepts := not rng or rng.random() < 0.8:
+            outputs.append((chunk.partition(b"\r\n")[2][:-2], True))
+        return accepts
+
+    async def pause(steps):
+        for _ in range(rng.randint(0, 2 * steps) if rng else steps):
+            await asyncio.sleep(0)
+
+    async def consume():
+        async for events, _ in read_events(response, forward):
+            await pause(1)
+            outputs.append((events, False))
+
+    async with open_response() as response:
+        transport, protocol = response.connection.transport, response.connection.protocol
+        consuming = asyncio.create_task(consume())
+        for packet in packets:
+            await pause(3)
+            transport.get_protocol().data_received(packet)
+        if packets[-1] != END:
+            transport.abort()
+        await consuming
+        assert transport.get_protocol() is protocol
+    return outputs
+
+
+async def test_tokens_after_the_first_take_the_fast_path():
+    outputs = await relay([frame(b"a\n\n"), frame(b"b\n\n"), frame(b"c\n\n"), END])
+    assert outputs == [(b"a\n\n", False), (b"b\n\n", True), (b"c\n\n", True), (b"", False)]
+
+
+async def test_payload_that_looks_like_a_chunk_is_not_forwarded():
+    inner = frame(b"b\n\n")
+    outputs = await relay([frame(b"a\n\n"), b"%x\r\nx\n\n" % (3 + len(inner)), inner, b"\r\n", END])
+    assert b"".join(events for events, _ in outputs) == b"a\n\nx\n\n" + inner
+
+
+async def test_a_lost_connection_raises():
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await relay([frame(b"a\n\n"), frame(b"b\n\n")])
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_any_segmentation_preserves_whole_events(seed):
+    def recut(parts):
+        whole, ends = b"".join(parts), [sum(map(len, parts[:count])) for count in range(len(parts)) if rng.random() < 0.9]
+        return [whole[start:end] for start, end in pairwise(sorted({0, *ends, *rng.sample(range(len(whole)), 20), len(whole)}))]
+
+    rng = Random(seed)
+    events = [b"data: %d\n\n" % rng.randrange(3) for _ in range(200)]
+    outputs = await relay([*recut([frame(each) for each in recut(events)]), END], rng)
+    assert b"".join(each for each, _ in outputs) == b"".join(events)
+    assert all(each.endswith(b"\n\n") for each, _ in outputs[:-1])
+    assert any(is_fast for _, is_fast in outputs)
