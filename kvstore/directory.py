@@ -6,6 +6,7 @@ daemon is never mistaken for its predecessor.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -57,6 +58,7 @@ class EmbeddedDirectory:
         self._clock = clock
         self._entries: dict[NodeAddress, _Entry] = {}
         self._placements = Placements()
+        self._next_expiry = math.inf  # No entry expires earlier, so most calls need not scan them.
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
         """List ``node`` for the next ``ttl_seconds``. Raises OverloadedError at the node limit."""
@@ -65,7 +67,10 @@ class EmbeddedDirectory:
         if len(self._entries) >= _MAX_NODES and node.address not in self._entries:
             hint = "Check whether daemons are restarting in a loop."
             raise OverloadedError(f"the directory has reached its limit of {_MAX_NODES} nodes", hint=hint)
-        self._entries[node.address] = _Entry(node, self._clock.now() + ttl_seconds)
+        known, expires = self._entries.get(node.address), self._clock.now() + ttl_seconds
+        # A renewal keeps the old object, so that the router can compare listings by identity.
+        self._entries[node.address] = _Entry(known.node if known and known.node == node else node, expires)
+        self._next_expiry = min(self._next_expiry, expires)
 
     async def withdraw(self, address: NodeAddress) -> None:
         self._entries.pop(address, None)
@@ -74,8 +79,8 @@ class EmbeddedDirectory:
     async def nodes(self) -> tuple[NodeInfo, ...]:
         self._forget_expired()
         self._placements.give_back()  # Routers keep polling, so memory is reclaimed even after the last node has left.
-        found = sorted(self._entries, key=lambda address: (address.node, address.incarnation))
-        return tuple(self._entries[address].node for address in found)
+        nodes = [entry.node for entry in self._entries.values()]
+        return tuple(sorted(nodes, key=lambda node: (node.address.node, node.address.incarnation)))
 
     async def report(self, report: InventoryReport) -> InventoryDigest:
         """Apply a node's inventory changes and return its digest. Raises OverloadedError at the placement limit."""
@@ -88,6 +93,9 @@ class EmbeddedDirectory:
 
     def _forget_expired(self) -> None:
         now = self._clock.now()
+        if now < self._next_expiry:
+            return
         for address in [address for address, entry in self._entries.items() if entry.expires <= now]:
             del self._entries[address]
             self._placements.forget(address)
+        self._next_expiry = min((entry.expires for entry in self._entries.values()), default=math.inf)

@@ -76,7 +76,7 @@ class Cluster:
         registry.set_instances(instances, self.clock.now())
         self.num_decode_instances = sum(instance.role.decodes for instance in instances)
         for node in registry.nodes():
-            if before.pop(node.address.node, None) != node:
+            if (known := before.pop(node.address.node, None)) is not node and known != node:
                 worker = node.engine.worker if node.engine else node.worker
                 role = worker.role.value if worker else "no worker"
                 log.info("%s", shown(node=node.address, state=node.state.value, role=role, model=worker and worker.model))

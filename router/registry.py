@@ -24,6 +24,8 @@ __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]
 
 _NUM_PROBE_PARTNERS = 4
 _HEALTH_CHECK_SECONDS = 2.0
+# Checking a large fleet all at once would overload the router, so that the checks of healthy instances time out.
+_MAX_HEALTH_CHECKS = 128
 _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 0.5, 5.0
 # The first cooldown is short, because the request may have caused the failure.
 _MIN_COOLDOWN_SECONDS, _MAX_COOLDOWN_SECONDS = 0.25, 8.0
@@ -133,6 +135,14 @@ class _Index:
         return [each for other, group in groups if not instance.kv_format.find_mismatch(other) for each in group.values()]
 
 
+def _take_health_checks(due: Sequence[PairStatus]) -> list[Pair]:
+    waiting = [status for status in due if not status.is_probing]
+    taken = waiting[: max(0, _MAX_HEALTH_CHECKS - (len(due) - len(waiting)))]
+    for status in taken:
+        status.is_probing = True
+    return [status.pair for status in taken]
+
+
 class Registry:
     """The router's view of the cluster, updated from listings, probe results and failed calls."""
 
@@ -210,25 +220,25 @@ class Registry:
         """Return the pairs to probe now. Report each result to :meth:`record_probe`.
 
         At most ``limit`` hand-off probes run at once, and no instance is in all of them, so a hung one cannot block the rest.
-        Instances that were never probed go first. Health checks of standalone instances are not limited.
+        Instances that were never probed go first. Health checks of standalone instances have their own limit.
         """
         pending = [each for each in self._pairs.values() if each.next_probe <= now and self._is_listed(each)]
+        pending.sort(key=lambda each: each.next_probe)
+        checks = _take_health_checks([each for each in pending if each.pair.decode.standalone])
+        pending = [each for each in pending if not each.pair.decode.standalone]
         running = [each for each in pending if each.is_probing]
         busy = Counter(name for each in running for name in set(each.pair.key))
-        pending.sort(key=lambda each: each.next_probe)
         taken: list[Pair] = []
         for max_covered, status in product((0, 1, 2), pending):
             pair = status.pair
-            if status.is_probing or (len(running) + len(taken) >= limit and not pair.decode.standalone):
+            if status.is_probing or len(running) + len(taken) >= limit:
                 continue
             num_covered = sum(name in busy or self.records[name].was_probed for name in pair.key)
-            if pair.decode.standalone or (
-                num_covered <= max_covered and all(busy[name] < max(1, limit - 1) for name in pair.key)
-            ):
+            if num_covered <= max_covered and all(busy[name] < max(1, limit - 1) for name in pair.key):
                 status.is_probing = True
                 busy.update(set(pair.key))
                 taken.append(pair)
-        return taken
+        return checks + taken
 
     def record_probe(self, pair: Pair, result: HandoffReport | KvferryError | None, now: float) -> bool:
         """Apply a probe's result and return whether it differs from the previous one. Outdated probes are ignored."""
@@ -273,7 +283,7 @@ class Registry:
                 min(2 * record.cooldown_seconds, _MAX_COOLDOWN_SECONDS) if is_repeat else _MIN_COOLDOWN_SECONDS
             )
             record.cooldown_until = now + record.cooldown_seconds
-            self._pairs[name, name].next_probe = now
+            self._pairs[name, name].next_probe = -math.inf  # Ahead of any backlog of routine checks.
 
     def pair_failed(self, pair: Pair, error: KvferryError, now: float) -> None:
         """Take a pair out of service until a probe succeeds. Both instances keep serving with other partners."""
@@ -383,7 +393,8 @@ class Registry:
                 num_wanted = min(_NUM_PROBE_PARTNERS, len(partners))
                 for record in group.values():
                     if record.instance.standalone:
-                        self._track(record, side, record)
+                        if record.instance.name not in record.pairs[side]:
+                            self._track(record, side, record)
                         continue
                     while len(record.pairs[side].keys() & self.records.keys()) < num_wanted:
                         self._track(record, side, partners[self._next_partner % len(partners)])

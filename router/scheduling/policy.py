@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from operator import itemgetter
+from heapq import merge
+from itertools import tee
+from operator import attrgetter, itemgetter
 
 from kvferry.errors import KvferryError
 from kvferry.router.instances import REFERENCE, Pair
@@ -17,6 +20,7 @@ _MIN_HIT_RATIO = 0.3
 # Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
 _MAX_FAILURES = 3
 _COOLDOWN_COST = 1e6
+_RANK, _LAST_CHOSEN = itemgetter(0, 1, 2), attrgetter("last_chosen")
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,17 +82,16 @@ def _find_cheapest(
 ) -> Pair | None:
     best, best_cost = None, (float("inf"), 0.0, 0, 0)
     for prefills, decodes in registry.find_ready(demand.model, demand.engine):
-        ranked = _rank(decodes, demand.num_tokens, hits, 0, failures.decodes, now)
+        ranked, candidates = tee(_rank(decodes, demand.num_tokens, hits, 0, failures.decodes, now))
+        if (first := next(candidates, None)) is None:
+            continue
         for prefill_cost, _, turn, prefill in _rank(
             prefills, demand.num_tokens - 1, hits, demand.hit_weight, failures.prefills, now
         ):
-            if (
-                not ranked
-                or prefill.cooldown_until > now
-                or (prefill_cost + ranked[0][0], ranked[0][1], turn, ranked[0][2]) >= best_cost
-            ):
+            if prefill.cooldown_until > now or (prefill_cost + first[0], first[1], turn, first[2]) >= best_cost:
                 break
-            for decode_cost, miss, decode_turn, decode in ranked:
+            ranked, candidates = tee(ranked)
+            for decode_cost, miss, decode_turn, decode in candidates:
                 if (cost := (prefill_cost + decode_cost, miss, turn, decode_turn)) >= best_cost:
                     break
                 pair = Pair(prefill.instance, decode.instance)
@@ -99,15 +102,21 @@ def _find_cheapest(
 
 def _rank(
     records: Iterable[Record], num_tokens: int, hits: Mapping[str, float], weight: float, excluded: Collection[str], now: float
-) -> list[tuple[float, float, int, Record]]:
-    """Return (cost, negated hit ratio, last chosen, record) for each eligible instance, best first."""
-    ranked = []
+) -> Iterator[tuple[float, float, int, Record]]:
+    """Yield (cost, negated hit ratio, last chosen, record) for each eligible instance, best first.
+
+    Callers rarely need more than the first few. So instances whose cost is just their load are sorted one load level at a time.
+    """
+    adjusted, by_load = [], defaultdict(list)
     for record in records:
-        instance = record.instance
-        if num_tokens <= instance.max_tokens and instance.name not in excluded:
-            hit = hits.get(instance.name, 0.0)
+        if record.instance.name in hits or record.cooldown_until > now:
+            hit = hits.get(record.instance.name, 0.0)
             cost = record.load - weight * hit + (_COOLDOWN_COST if record.cooldown_until > now else 0.0)
-            ranked.append((cost, -hit, record.last_chosen, record))
-    for column in (2, 1, 0):  # Three stable sorts of numbers are faster than one sort of tuples.
-        ranked.sort(key=itemgetter(column))
-    return ranked
+            adjusted.append((cost, -hit, record.last_chosen, record))
+        else:
+            by_load[record.load].append(record)
+    plain = ((load, 0.0, each.last_chosen, each) for load in sorted(by_load) for each in sorted(by_load[load], key=_LAST_CHOSEN))
+    for entry in merge(sorted(adjusted, key=_RANK), plain, key=_RANK):
+        instance = entry[-1].instance
+        if num_tokens <= instance.max_tokens and instance.name not in excluded:
+            yield entry

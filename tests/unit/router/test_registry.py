@@ -301,3 +301,16 @@ def test_routing_history_is_scoped_approximate_and_bounded():
     for scope in range(2):
         history.record(hash_prefixes(scope, prompt), ("q",))
     assert not history.match(hash_prefixes("tenant", prompt))
+
+
+def test_health_checks_of_a_large_fleet_are_bounded_and_reach_every_instance():
+    registry = Registry()
+    registry.set_instances([Instance(f"d{number}", Role.DECODE, standalone=True) for number in range(300)], 0)
+    for now in (0, 10, 20):
+        due = registry.take_due(now, 1)
+        assert (len(due), registry.take_due(now, 1)) == (128, [])
+        for pair in due:
+            registry.record_probe(pair, None, now)
+    assert all(record.is_ready for record in registry.records.values())
+    registry.instance_failed("d299", ERROR, 30)
+    assert label(registry.take_due(30, 1)[0]) == "d299-d299"
