@@ -100,7 +100,8 @@ def _show(rounds: dict[str, list[Round]], best_hit_ratio: float, fleet: FleetRes
     for key, (heading, spec) in _METRICS.items():
         columns = [[getattr(each, key) for each in measured] for measured in rounds.values()]
         table.add_row(heading, *(f"{median(each):{spec}} ({min(each):{spec}}-{max(each):{spec}})" for each in columns))
-    Console().print(table)
+    console = Console(width=None if sys.stdout.isatty() else 120)
+    console.print(table)
     print(f"  One unbounded cache would have a hit ratio of {best_hit_ratio:.3f}.")
     if fleet:
         table = Table(f"{fleet.instances:,} instances", "kvferry", box=box.SIMPLE_HEAD)
@@ -108,4 +109,4 @@ def _show(rounds: dict[str, list[Round]], best_hit_ratio: float, fleet: FleetRes
         table.add_row("CPU per decision p50 / p99, ms", f"{fleet.decision_p50_ms:.2f} / {fleet.decision_p99_ms:.2f}")
         table.add_row("CPU while idle, cores", f"{fleet.idle_cores:.2f}")
         table.add_row("peak memory, MB", f"{fleet.peak_mb:.0f}")
-        Console().print(table)
+        console.print(table)

@@ -24,6 +24,8 @@ from kvferry.options import environment_of_children
 
 __all__ = ["RouterProcess", "build_commands", "spawn", "start_router"]
 
+# cache_aware routes by prompt, like kvferry. consistent_hash needs clients to name their session in a header.
+_PEER_POLICIES = ("cache_aware", "consistent_hash")
 _START_SECONDS = 60.0
 _MAX_QUOTED = 500
 _CPUCLOCK_SCHED = 2
@@ -41,11 +43,13 @@ class RouterProcess:
         """Return the user and kernel time of all its threads, from the clock that clock_getcpuclockid(3) names."""
         return time.clock_gettime(~self.pid << 3 | _CPUCLOCK_SCHED)
 
-    async def complete(self, turn: Turn, *, stream: bool = False) -> None:
+    async def complete(self, turn: Turn, session_id: int = 0, *, stream: bool = False) -> None:
         """Send a chat request. Raises PeerUnavailableError unless every output token arrives."""
         body = to_json({**turn.to_body(), "stream": stream})
         try:
-            async with self.session.post("/v1/chat/completions", data=body) as response:
+            async with self.session.post(
+                "/v1/chat/completions", data=body, headers={"x-session-id": str(session_id)}
+            ) as response:
                 text = await response.text()
         except (aiohttp.ClientError, TimeoutError) as error:
             raise PeerUnavailableError(f"{self.name} failed a request", why=repr(error)) from error
@@ -56,14 +60,16 @@ class RouterProcess:
 def build_commands(
     vllm_router: str | None, prefills: Sequence[str], decodes: Sequence[str], run_dir: Path
 ) -> dict[str, list[str]]:
-    """Return each router's command line without its port. Both keep their default tuning, and neither logs requests."""
+    """Return each router's command line without its port. All keep their default tuning, and none logs requests."""
     common = [f"--host={HOST}", "--log-level=warning"]
     common += [*(f"--prefill={url}" for url in prefills), *(f"--decode={url}" for url in decodes)]
     own = [sys.executable, "-P", "-m", "kvferry.cli", "router", f"--directory-listen={directory_of(run_dir)}"]
     commands = {"kvferry": [*own, *common]}
-    if vllm_router:
-        commands["vllm-router"] = [
-            *(vllm_router, "--vllm-pd-disaggregation", "--policy=cache_aware", "--worker-startup-check-interval=1"),
+    if not vllm_router:
+        return commands
+    for policy in _PEER_POLICIES:
+        commands[f"vllm-router {policy}"] = [
+            *(vllm_router, "--vllm-pd-disaggregation", f"--policy={policy}", "--worker-startup-check-interval=1"),
             *(f"--prometheus-host={HOST}", f"--prometheus-port={free_port(HOST, 0)}", *common),
         ]
     return commands

@@ -56,19 +56,19 @@ async def measure_round(
 async def _time_streams(router: RouterProcess, num_streams: int, num_tokens: int) -> float:
     turns = [Turn([{"role": "user", "content": str(number)}], num_tokens) for number in range(num_streams)]
     before = router.read_cpu_seconds()
-    await asyncio.gather(*(router.complete(turn, stream=True) for turn in turns))
+    await asyncio.gather(*(router.complete(turn, number, stream=True) for number, turn in enumerate(turns)))
     return router.read_cpu_seconds() - before
 
 
 async def _time_chats(router: RouterProcess, chats: Sequence[Sequence[Turn]]) -> float:
     open_chats, in_flight = asyncio.Semaphore(_MAX_OPEN_CHATS), asyncio.Semaphore(_MAX_IN_FLIGHT)
 
-    async def run_chat(chat: Sequence[Turn]) -> None:
+    async def run_chat(number: int, chat: Sequence[Turn]) -> None:
         async with open_chats:
             for turn in chat:
                 async with in_flight:
-                    await router.complete(turn)
+                    await router.complete(turn, number)
 
     before = router.read_cpu_seconds()
-    await asyncio.gather(*map(run_chat, chats))
+    await asyncio.gather(*(run_chat(number, chat) for number, chat in enumerate(chats)))
     return router.read_cpu_seconds() - before
