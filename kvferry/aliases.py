@@ -238,7 +238,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "kvferry.kvstore.daemon.migration": {"Takeovers": "kvferry.kvstore.daemon.replication.migration:MigrationReceiver"},
     "kvferry.kvstore.daemon.neighbours": {"Neighbours": "kvferry.kvstore.daemon.replication.peer_reader:PeerReader"},
     "kvferry.kvstore.daemon.node": {
-        "Attendance": "kvferry.kvstore.daemon.pools.node:WorkerSession",
+        "Attendance": "kvferry.kvstore.daemon.attachment.session:WorkerSession",
         "NewLife": "kvferry.kvstore.daemon.pools.node:GenerationFactory",
     },
     "kvferry.kvstore.daemon.pace": {

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import dataclasses
 import ipaddress
+import os
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import MISSING, dataclass
 from enum import Enum
@@ -25,6 +27,8 @@ from kvferry.types import Path as DataPath
 from kvferry.values import format_size, name_list, parse_duration, parse_size
 
 __all__ = [
+    "DEFAULT_POOL_BYTES",
+    "DEFAULT_SOCKET_DIR",
     "Bandwidth",
     "Common",
     "DaemonConfig",
@@ -42,6 +46,10 @@ __all__ = [
     "WorkerConfig",
     "require_reachable",
 ]
+
+DEFAULT_POOL_BYTES = 1 << 30
+# Independent of TMPDIR, which may differ between a sidecar and its engine. Both check that the directory is private.
+DEFAULT_SOCKET_DIR = Path(f"/tmp/kvferry-{os.getuid()}")  # noqa: S108
 
 # Stands in for "no timeout". Deadlines must be finite: they are sent to peers and bound how long blocks stay reserved.
 _NO_TIMEOUT_SECONDS = 7 * 86400.0
@@ -248,7 +256,13 @@ _context = partial(
 )
 # Other requests wait for a prefill step, which takes about 1 s for 256 tokens of the default model on one core.
 _chunk_tokens = partial(_model, 256, "Maximum number of prompt tokens per step (chunked prefill).", positive=True)
-_pool_bytes = partial(_memory, 1 << 30, "Size of a daemon's shared-memory arena for KV blocks.", parse_size, positive=True)
+_pool_bytes = partial(
+    _memory,
+    DEFAULT_POOL_BYTES,
+    "Size of the shared-memory arena for each rank's KV blocks. The default grows to fit a vLLM's KV cache.",
+    parse_size,
+    positive=True,
+)
 _arena_dir = partial(
     _memory,
     None,
@@ -331,16 +345,51 @@ class Common:
         return f"{type(self).__name__}({', '.join(shown)})"
 
 
+def _parse_engine_url(text: str) -> str:
+    port = text.strip().removeprefix(":")
+    return port if port.isdecimal() and values.parse_port(port) else values.parse_url(text)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class DaemonConfig(Common):
     """Run the sidecar daemon for one engine. It owns the KV memory, caches blocks and transfers them to other daemons."""
 
-    node: str = _cluster(MISSING, "Unique name of this daemon and its engine in the cluster.", values.parse_name)
-    socket_dir: Path = _cluster(MISSING, "Directory for the Unix sockets used by the engine and by local peers.", metavar="DIR")
+    node: str = _cluster(
+        "",
+        "Unique name of this daemon and its engine in the cluster. By default, the host name, followed by the last component of "
+        "--socket-dir if that is set.",
+        values.parse_name,
+    )
+    socket_dir: Path = _cluster(
+        DEFAULT_SOCKET_DIR,
+        "Directory for the Unix sockets used by the engine and by local peers.",
+        metavar="DIR",
+        default_text=str(DEFAULT_SOCKET_DIR.with_name("kvferry-UID")),
+    )
     directory: str = _cluster(
-        MISSING,
-        "Cluster directory to register with: a router's --directory-listen address (HOST:PORT or unix:PATH), or a Redis URL.",
+        "",
+        "Cluster directory to register with: a router's --directory-listen address (HOST:PORT or unix:PATH), or a Redis URL. "
+        "Without it, routers do not discover the engine and the store is not shared.",
         values.parse_directory,
+    )
+    role: Role | None = _cluster(
+        None,
+        "Role under which a vLLM is announced to routers. By default, that of its kv_role. A vLLM is announced only if this "
+        "option or --engine-url is set.",
+        partial(values.parse_enum, members=(Role.PREFILL, Role.DECODE, Role.BOTH)),
+        variable="ENGINE_ROLE",
+        metavar="{prefill,decode,both}",
+    )
+    engine_url: str = _cluster(
+        "",
+        "URL at which routers reach the vLLM, or its port on the daemon's advertised host. With --role, the default is 8000.",
+        _parse_engine_url,
+    )
+    store_bytes: int = _memory(
+        0,
+        "Size of the KV store (shared prefix cache) for each rank of a vLLM. 0 disables it. The disk and object tiers and quotas "
+        "then apply to each rank's store.",
+        parse_size,
     )
     listen: str = _network("127.0.0.1:0", "Address of the gRPC control API. Port 0 selects a free port.", values.parse_target)
     advertise: str = _advertise()
@@ -386,6 +435,8 @@ class DaemonConfig(Common):
         yield from _tenant_warnings(self.quota, self.bandwidth)
         if self.disk_dir is None:
             yield from self._ignored("without --disk-dir", "disk_bytes", "disk_write")
+        if not self.directory:
+            yield from self._ignored("without --directory", "role", "engine_url")
         if self.eviction is not Eviction.TTL:
             yield from self._ignored("without --eviction ttl", "ttl")
         elif not self.ttl:
@@ -552,10 +603,26 @@ class UpCommandConfig(_EngineClusterConfig):
 
     store_bytes: int = _memory(
         0,
-        "Size of the KV store (shared prefix cache) next to each prefill instance. 0 disables it. Requires --engine vllm. "
+        "Size of the KV store (shared prefix cache) for each prefill rank. 0 disables it. Requires --engine vllm. "
         "Sliding-window models do not use the store.",
         parse_size,
     )
+    prefill_tp_size: int = _model(
+        1, "Tensor-parallel size of each prefill instance. Requires --engine vllm.", positive=True, metavar="N"
+    )
+    decode_tp_size: int = _model(
+        1, "Tensor-parallel size of each decode instance. Requires --engine vllm.", positive=True, metavar="N"
+    )
+    vllm_args: str = _model(
+        "",
+        "Extra arguments for every vllm serve, quoted as for a shell: --vllm-args='--enforce-eager --max-num-seqs 8'.",
+        lambda text: shlex.join(shlex.split(text)),
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from _EngineClusterConfig.warnings(self)
+        if self.engine is not Engine.VLLM:
+            yield from self._ignored("without --engine vllm", "prefill_tp_size", "decode_tp_size", "vllm_args")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

@@ -30,11 +30,13 @@ __all__ = [
     "HandOver",
     "ListPrompts",
     "OpenGrant",
+    "OpenRank",
     "PinPrompt",
     "PrefillOutput",
     "PrefillWork",
     "PromptKeys",
     "PushOpen",
+    "RankPools",
     "ReadBlocks",
     "Receive",
     "RevokeGrant",
@@ -197,6 +199,40 @@ class FetchBlocks:
     source: NodeAddress
     keys: tuple[BlockKey, ...]
     spare_only: bool
+
+
+@dataclass(frozen=True, slots=True)
+class OpenRank:
+    """Asks a sidecar for the pools of one tensor-parallel rank.
+
+    Attributes:
+        kind: The engine's protocol, such as "vllm".
+        local_rank: The rank's index among those that share this sidecar.
+        num_shards: Number of KV head shards per rank.
+        wants_store: Whether the rank would use a store pool.
+    """
+
+    kind: str
+    rank: int
+    local_rank: int
+    tp_size: int
+    num_shards: int
+    wants_store: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RankPools:
+    """The response to :class:`OpenRank`.
+
+    Attributes:
+        transfer: The transfer pool's subdirectory of the socket directory. Empty for the directory itself.
+        store: The store pool's subdirectory. Empty if there is no store.
+        connector: The HOST:PORT at which the sidecar serves ConnectorService. Empty if it has no TCP control address.
+    """
+
+    transfer: str
+    store: str
+    connector: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,6 +81,71 @@ HANDOFF_OUTCOME_FAILED: HandoffOutcome.ValueType  # 2
 Global___HandoffOutcome: _TypeAlias = HandoffOutcome  # noqa: Y015
 
 @_typing.final
+class OpenRankRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    LOCAL_RANK_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    TP_SIZE_FIELD_NUMBER: _builtins.int
+    NUM_SHARDS_FIELD_NUMBER: _builtins.int
+    WANTS_STORE_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """The engine's protocol, such as "vllm"."""
+    local_rank: _builtins.int
+    """The rank's index among those that share this sidecar."""
+    rank: _builtins.int
+    tp_size: _builtins.int
+    num_shards: _builtins.int
+    """Number of KV head shards per rank."""
+    wants_store: _builtins.bool
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        local_rank: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        tp_size: _builtins.int = ...,
+        num_shards: _builtins.int = ...,
+        wants_store: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "rank", b"rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenRankRequest: _TypeAlias = OpenRankRequest  # noqa: Y015
+
+@_typing.final
+class OpenRankResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    CONNECTOR_FIELD_NUMBER: _builtins.int
+    transfer: _builtins.str
+    """The transfer pool's subdirectory of the socket directory. Empty for the directory itself."""
+    store: _builtins.str
+    """The store pool's subdirectory. Empty if there is no store."""
+    connector: _builtins.str
+    """HOST:PORT of the sidecar's ConnectorService. Empty if it has no TCP control address."""
+    def __init__(
+        self,
+        *,
+        transfer: _builtins.str = ...,
+        store: _builtins.str = ...,
+        connector: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connector", b"connector", "store", b"store", "transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenRankResponse: _TypeAlias = OpenRankResponse  # noqa: Y015
+
+@_typing.final
 class OpenGrantRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -84,7 +84,7 @@ def greet(
     """
     where = Where(stage=Stage.CONNECT, peer=str(target), path=hello.path)
     try:
-        send_with_descriptors(sock, encode(hello), fds)
+        send_with_descriptors(sock, encode(replace(hello, target=target.node)), fds)
         response, peer_fds = read_frame_with_descriptors(sock, seconds, MAX_REGIONS)
     except OSError as error:
         hint = "Check whether its daemon is stalled or overloaded."

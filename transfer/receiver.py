@@ -84,7 +84,7 @@ class Receiver:
         regions: Memory to serve. The caller keeps ownership.
         gate: Receives arrival, checksum and failure events.
         unix_path: Socket to create, replacing a stale one. :meth:`close` removes it.
-        tcp_listen: HOST:PORT to listen on. Port 0 selects a free port.
+        tcp_listen: HOST:PORT to listen on. Port 0 selects a free port. With None, pass TCP connections to :meth:`serve`.
         refusals: Counts rejected connections and operations.
         verify: With FULL, peers that do not send checksums are rejected.
 
@@ -100,7 +100,7 @@ class Receiver:
         regions: Regions,
         gate: Gate,
         unix_path: FilePath,
-        tcp_listen: str,
+        tcp_listen: str | None,
         refusals: Refusals,
         verify: Verify = Verify.OFF,
     ) -> None:
@@ -112,7 +112,7 @@ class Receiver:
         self._refusals = refusals
         self._verify = verify
         self._count_refusal = refusals.at(Port.DATA)
-        self._counted = dict.fromkeys(_REFUSAL_REASONS, 0)
+        self._counted = {status: regions.endpoint.refused[status] for status in _REFUSAL_REASONS}
         self._lock = threading.Lock()
         self._handshakes: dict[InboundHandshake, threading.Thread] = {}
         self._ending: set[int] = set()  # links being dropped, whose control messages are ignored
@@ -123,7 +123,8 @@ class Receiver:
         try:
             self._listeners.append(_listen_unix(unix_path))
             self._unix_inode = _inode(unix_path)
-            self._listeners.append(_listen_tcp(tcp_listen))
+            if tcp_listen is not None:
+                self._listeners.append(_listen_tcp(tcp_listen))
         except ConfigError:
             self._close_listeners()
             raise
@@ -193,6 +194,10 @@ class Receiver:
             log.warning("could not accept connection %s", shown(why=error))
             self._closed.wait(_ACCEPT_RETRY_SECONDS)
             return
+        self.serve(sock)
+
+    def serve(self, sock: socket.socket) -> None:
+        """Take ownership of an accepted connection and start its handshake. Do not call this once :meth:`close` has begun."""
         sock.setblocking(True)
         handshake = InboundHandshake(sock, self._identity, self._regions, self._peers, self._count_refusal, self._verify)
         with self._lock:

@@ -145,6 +145,7 @@ class Hello:
         regions: The initiator's regions, indexed by region ID.
         queue: The queue pair to connect to, for ``Path.RDMA``.
         checksums: Whether the initiator sends CHECKSUMS frames. Older versions do not.
+        target: Name of the node to connect to, for a port that several pools share. Older versions send none.
     """
 
     identity: Identity
@@ -154,6 +155,7 @@ class Hello:
     regions: tuple[RegionInfo, ...]
     queue: QueueAddress | None = None
     checksums: bool = True
+    target: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,9 +262,11 @@ def decode(number: int, body: bytes | bytearray | memoryview) -> Frame:
 
 def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
     match frame:
-        case Hello(identity, path, link, stream, regions, queue, checksums):
+        case Hello(identity, path, link, stream, regions, queue, checksums, target):
             request: dict[str, Any] = {"path": path.value, "link": link, "stream": stream, "regions": _region_fields(regions)}
             request["checksums"] = checksums
+            if target:
+                request["target"] = target
             if queue is not None:
                 request["queue"] = asdict(queue)
             return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
@@ -305,7 +309,9 @@ def _read_hello(body: bytes) -> Hello:
     stream = checked.number(fields["stream"], 1 << 16)
     queue = read_queue(fields["queue"]) if "queue" in fields else None
     regions, checksums = _read_regions(fields["regions"]), checked.flag(fields.get("checksums", False))
-    return Hello(_read_identity(fields), Path(fields["path"]), link, stream, regions, queue, checksums)
+    if not isinstance(target := fields.get("target", ""), str):
+        raise ValueError("the target must be a node name")
+    return Hello(_read_identity(fields), Path(fields["path"]), link, stream, regions, queue, checksums, target)
 
 
 def _read_welcome(body: bytes) -> Welcome:

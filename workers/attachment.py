@@ -157,13 +157,14 @@ async def keep_attached(
     worker: WorkerInfo,
     attached: Callable[[Attachment], Awaitable[None]],
     detached: Callable[[PeerUnavailableError], Awaitable[None]],
+    locate: Callable[[Path], Awaitable[Path]] | None = None,
 ) -> None:
     """Stay attached to the daemon at ``socket_dir`` until cancelled, reconnecting as needed.
 
     Args:
         attached: Called with each new session.
         detached: Called when a session has ended and its channel is closed. Reconnection waits until it returns.
-        locate: Called before each attempt. Returns the directory of the pool to attach to, in place of ``socket_dir``.
+        locate: Called with ``socket_dir`` before each attempt. Returns the directory of the pool to attach to.
 
     Raises:
         KvferryError: The daemon rejected the worker permanently, for example because its pool is too small.
@@ -172,7 +173,7 @@ async def keep_attached(
     loop = asyncio.get_running_loop()
     while True:
         try:
-            await _attach_once(socket_dir, worker, attached, detached)
+            await _attach_once(await locate(socket_dir) if locate else socket_dir, worker, attached, detached)
         except OverloadedError:
             taken_since = taken_since if taken_since is not None else loop.time()
             if loop.time() - taken_since > _STILL_TAKEN_SECONDS:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import asdict
 
 from google.protobuf.message import Message
 
@@ -25,11 +26,13 @@ from kvferry.control import (
     HandOver,
     ListPrompts,
     OpenGrant,
+    OpenRank,
     PinPrompt,
     PrefillOutput,
     PrefillWork,
     PromptKeys,
     PushOpen,
+    RankPools,
     ReadBlocks,
     Receive,
     RevokeGrant,
@@ -64,6 +67,7 @@ __all__ = [
     "EXTEND",
     "FETCH_BLOCKS",
     "FIND_BLOCKS",
+    "GET_HANDOFF",
     "GET_LOAD",
     "GET_LOOKUPS",
     "GET_PROMPT_KEYS",
@@ -73,6 +77,7 @@ __all__ = [
     "LIST_PROMPTS",
     "LOCATE",
     "OPEN_GRANT",
+    "OPEN_RANK",
     "PIN_PROMPT",
     "PREFILL",
     "PUSH",
@@ -218,6 +223,17 @@ FETCH_BLOCKS: Rpc[FetchBlocks, int] = Rpc(
         lambda message: int(message.copied),
     ),
 )
+OPEN_RANK: Rpc[OpenRank, RankPools] = Rpc(
+    _ATTACHMENT,
+    "OpenRank",
+    Wire(daemon_pb2.OpenRankRequest, lambda rank: daemon_pb2.OpenRankRequest(**asdict(rank)), daemon.read_open_rank),
+    Wire(
+        daemon_pb2.OpenRankResponse,
+        lambda pools: daemon_pb2.OpenRankResponse(**asdict(pools)),
+        lambda message: RankPools(message.transfer, message.store, message.connector),
+    ),
+    stage=Stage.ATTACH,
+)
 ATTACH: Rpc[WorkerInfo, Attached] = Rpc(
     _ATTACHMENT,
     "Attach",
@@ -321,6 +337,20 @@ HAND_OVER: Rpc[HandOver, HandoffReport] = Rpc(
         lambda message: shared.read_report(message.report),
     ),
     stage=Stage.HANDOFF,
+)
+GET_HANDOFF: Rpc[RequestId, HandoffReport] = Rpc(
+    _CONNECTOR,
+    "GetHandoff",
+    Wire(
+        worker_pb2.GetHandoffRequest,
+        lambda request: worker_pb2.GetHandoffRequest(request=request),
+        lambda message: RequestId(message.request),
+    ),
+    Wire(
+        worker_pb2.GetHandoffResponse,
+        lambda report: worker_pb2.GetHandoffResponse(report=shared.write_report(report)),
+        lambda message: shared.read_report(message.report),
+    ),
 )
 DECLINE: Rpc[RequestId, Empty] = Rpc(
     _CONNECTOR,

@@ -21,6 +21,7 @@ from kvferry.control import (
     Extend,
     FetchBlocks,
     OpenGrant,
+    OpenRank,
     PushOpen,
     ReadBlocks,
     Receive,
@@ -69,6 +70,7 @@ __all__ = [
     "read_extended",
     "read_fetch_blocks",
     "read_open_grant",
+    "read_open_rank",
     "read_push",
     "read_read_blocks",
     "read_receive",
@@ -339,6 +341,13 @@ def read_fetch_blocks(message: daemon_pb2.FetchBlocksRequest) -> FetchBlocks:
     if not message.keys:
         raise ValueError("at least one block is fetched")
     return FetchBlocks(read_address(message.source), read_keys(message.keys), message.spare_only)
+
+
+def read_open_rank(message: daemon_pb2.OpenRankRequest) -> OpenRank:
+    if not message.local_rank <= message.rank < message.tp_size or not message.num_shards:
+        raise ValueError("expected local_rank <= rank < tp_size, and at least one shard")
+    kind = read_name(message.kind)
+    return OpenRank(kind, message.rank, message.local_rank, message.tp_size, message.num_shards, message.wants_store)
 
 
 def write_attached(value: Attached) -> daemon_pb2.AttachResponse:

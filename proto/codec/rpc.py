@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Generic, NoReturn, TypeVar
+from weakref import WeakKeyDictionary
 
 import grpc
 import grpc.aio
@@ -25,7 +26,7 @@ from kvferry.proto.codec.errors import from_rpc_error, to_status
 from kvferry.proto.codec.places import Places
 from kvferry.refusals import Refused
 
-__all__ = ["Call", "Handler", "Rpc", "Wire", "bind", "call", "connect", "new_server", "serve", "stream"]
+__all__ = ["Call", "Handler", "Rpc", "Wire", "bind", "call", "connect", "new_server", "serve", "stream", "with_route"]
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,10 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
     # A proxy named in the environment must never see control traffic.
     ("grpc.enable_http_proxy", 0),
 )
+
+
+_ROUTE_KEY = "kvferry-route-bin"
+_call_options: WeakKeyDictionary[grpc.aio.Channel, dict[str, Any]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +105,12 @@ class Call:
         """Where the caller called from, for logs."""
         return str(self._context.peer())
 
+    @property
+    def route(self) -> str:
+        """The route in the caller's target (see :func:`with_route`), or "" if it has none."""
+        routes = (value for key, value in self._context.invocation_metadata() or () if key == _ROUTE_KEY)
+        return next((value.decode(errors="replace") for value in routes if isinstance(value, bytes)), "")
+
     def remaining_seconds(self) -> float | None:
         """Time for the work; None if the caller set no deadline.
 
@@ -112,9 +123,18 @@ class Call:
 Handler = Callable[[Any, Call], Any]
 
 
+def with_route(target: str, route: str) -> str:
+    """Return a target whose calls carry ``route`` as metadata. A sidecar reads it to select a pool, or a peer to relay to."""
+    return f"{target}#{route}"
+
+
 def connect(target: str) -> grpc.aio.Channel:
-    """A lazy channel to "HOST:PORT" or "unix:PATH" with kvferry's limits; close it with ``await channel.close()``."""
-    return grpc.aio.insecure_channel(target, options=_OPTIONS)
+    """Return a lazily connected channel to ``HOST:PORT`` or ``unix:PATH``, with an optional ``#ROUTE``. The caller closes it."""
+    address, _, route = target.partition("#")
+    channel = grpc.aio.insecure_channel(address, options=_OPTIONS)
+    if route:
+        _call_options[channel] = {"metadata": ((_ROUTE_KEY, route.encode(errors="replace")),)}
+    return channel
 
 
 async def call(channel: grpc.aio.Channel, rpc: Rpc[Q, A], request: Q, timeout: float, peer: str) -> A:
@@ -124,7 +144,7 @@ async def call(channel: grpc.aio.Channel, rpc: Rpc[Q, A], request: Q, timeout: f
     """
     multi: grpc.aio.UnaryUnaryMultiCallable[Message, bytes] = channel.unary_unary(rpc.path, _serialize)
     try:
-        answer = await multi(rpc.request.write(request), timeout=timeout)
+        answer = await multi(rpc.request.write(request), timeout=timeout, **_call_options.get(channel, {}))
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:
         raise _failure(error, rpc, peer) from error
     return _read(rpc.response, answer, rpc.method, peer)
@@ -137,7 +157,7 @@ async def stream(
     multi: grpc.aio.UnaryStreamMultiCallable[Message, bytes] = channel.unary_stream(rpc.path, _serialize)
     running = None
     try:
-        running = multi(rpc.request.write(request), timeout=timeout)
+        running = multi(rpc.request.write(request), timeout=timeout, **_call_options.get(channel, {}))
         async for answer in running:
             yield _read(rpc.response, answer, rpc.method, peer)
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:

@@ -63,13 +63,13 @@ async def test_a_prompt_is_copied_in_steps_behind_all_other_traffic(
         Worker(there.socket_dir, worker_info(Role.PREFILL)) as target,
     ):
         classes = []
-        opened = here.node.last_life.engine.open
+        opened = here.node.last_generation.engine.open
 
         def noted(ticket: Any, blocks: Any, timeout: float, traffic: TrafficClass, namespace: Namespace) -> Any:
             classes.append((len(ticket.grant.blocks), traffic))
             return opened(ticket, blocks, timeout, traffic, namespace)
 
-        monkeypatch.setattr(here.node.last_life.engine, "open", noted)
+        monkeypatch.setattr(here.node.last_generation.engine, "open", noted)
         pages = await store(source, "chat", KEYS[:4], seed=1)
         own = await store(target, "own", KEYS[:1], seed=2)
         await workers_listed(tmp_path, 2)

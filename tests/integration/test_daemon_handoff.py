@@ -59,8 +59,8 @@ async def pair(tmp_path: FilePath) -> AsyncIterator[Pair[LocalDaemon]]:
         await target.start()
         yield Pair(source, target, directory)
         for daemon in (source, target):
-            if daemon.node._life is not None:
-                daemon.node._life.store.check_invariants()
+            if daemon.node._generation is not None:
+                daemon.node._generation.store.check_invariants()
             await daemon.close()
 
 
@@ -173,7 +173,7 @@ async def test_cached_blocks_outlive_the_worker_but_not_a_change_of_model(pair: 
 
 
 async def test_only_who_had_the_engine_for_itself_says_how_fast_it_computes(pair: Pair[LocalDaemon]) -> None:
-    pace = pair.source.node.pace
+    pace = pair.source.node.costs
     async with Worker(pair.source.socket_dir, worker_info()) as worker:
         unknown = pace.computing()
         held = {owner: await worker.acquire(OwnerId(owner), 1) for owner in "ab"}

@@ -100,8 +100,8 @@ async def daemons(folder: FilePath, path: PathPolicy, *names: str) -> AsyncItera
         yield found
         for daemon in found:
             await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
-            assert daemon.node._life is not None
-            daemon.node._life.store.check_invariants()
+            assert daemon.node._generation is not None
+            daemon.node._generation.store.check_invariants()
 
 
 def missed(here: LocalDaemon, request: str) -> list[tuple[int, int, MissReason]]:
@@ -137,7 +137,7 @@ async def test_what_one_tenant_reads_takes_no_blocks_of_another(tmp_path: FilePa
         Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
     ):
         await store(source, "chat", KEYS[:4], seed=1)
-        pool = here.node.life.store._pool
+        pool = here.node.generation.store._pool
         pool.quotas = Quotas({reader: 4})
         others = [BlockKey(number.to_bytes(16, "big")) for number in range(1, worker.layout.blocks - 3)]
         for namespace, keys in ((Namespace("other"), others), (reader, KEYS[8:12])):
@@ -171,7 +171,7 @@ async def test_what_is_taken_from_a_reader_meanwhile_is_computed(tmp_path: FileP
 
     async def lends(lender: ReadServer, request: ReadBlocks, seconds: float) -> BlocksRead:
         grant = request.ticket.grant
-        assert here.node.life.store.revoke(grant.grant, grant.epoch, StaleGrantError("its time is over"))
+        assert here.node.generation.store.revoke(grant.grant, grant.epoch, StaleGrantError("its time is over"))
         return await lend(lender, request, seconds)
 
     monkeypatch.setattr(ReadServer, "lend", lends)
@@ -239,8 +239,8 @@ async def test_a_neighbour_that_hangs_says_nothing_of_the_others(tmp_path: FileP
     ):
         for holder in (before, source):
             await store(holder, "chat", KEYS[:4], seed=1)
-        here.node.pace.begin(OwnerId("r"), 0.0)
-        COMPUTED(here.node.pace, OwnerId("r"), 1, 0.01)
+        here.node.costs.begin(OwnerId("r"), 0.0)
+        COMPUTED(here.node.costs, OwnerId("r"), 1, 0.01)
         PLACES.append(Replica(hanging.node.address, 4))
         assert (await worker.acquire(OwnerId("a"), 4, KEYS[:4])).cached_blocks == 0
         PLACES[:] = [Replica(there.node.address, 4)]
@@ -307,7 +307,7 @@ def take_apart(here: LocalDaemon, *others: Control) -> None:
     here.node.endpoint = replace(here.node.endpoint, host="of its own")
     for other in others:
         assert other.info is not None
-        here.node.pace.read(other.info.address, 1, 0.045)
+        here.node.costs.read(other.info.address, 1, 0.045)
 
 
 @pytest.mark.parametrize("known", [(8, 8), (3, 8)], ids=["two replicas", "one has the first part"])
@@ -328,7 +328,7 @@ async def test_parts_come_from_several_at_once(tmp_path: FilePath, known: tuple[
         assert np.array_equal(worker.pages()[:, :, list(found.blocks[:8])], pages)
         assert (await here.status()).reads == (ReadCount("complete", Path.TCP, 2, 8),)
         await worker.release(OwnerId("r"))
-        assert here.node.life.store.stored_prompts(()) == (tuple(KEYS[:8]),), "they are one prompt"
+        assert here.node.generation.store.stored_prompts(()) == (tuple(KEYS[:8]),), "they are one prompt"
 
 
 @pytest.mark.parametrize("hanging", ["a", "b"])
@@ -354,7 +354,7 @@ async def test_the_part_of_one_that_hangs_comes_from_another(tmp_path: FilePath,
 
 def _first(store: Store) -> tuple[GrantId, Epoch]:
     """The grant for the first part, which comes from who has least."""
-    grant = next(iter(store._open.values()))
+    grant = next(iter(store._ledger.unadopted.values()))
     return grant.grant, grant.epoch
 
 
@@ -387,7 +387,7 @@ async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FileP
 
         monkeypatch.setattr(neighbours, "rpc", SimpleNamespace(call=answered))
         reading = asyncio.create_task(worker.acquire(OwnerId("r"), len(keys), keys))
-        store_here = here.node.life.store
+        store_here = here.node.generation.store
         async with asyncio.timeout(30):
             while not store_here._open or store_here._grants.is_untouched(*_first(store_here)):  # noqa: ASYNC110 - no event says so
                 await asyncio.sleep(0)

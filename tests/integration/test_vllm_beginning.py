@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers.vllm import agent as carrier
+from kvferry.workers.vllm import agent as agent_module
 from kvferry.workers.vllm.agent import TransferAgent
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
 from kvferry.workers.vllm.params import Source
@@ -41,8 +41,8 @@ class Engines:
         source = Source("engine", (self.prefill.address,), NAME, early=True)
         self.decode.load([Load(R, source, HERE, POOL.block_tokens, in_step=True)])
 
-    def pages(self, carrier: TransferAgent) -> np.ndarray:
-        attachment = carrier.tie.daemon()
+    def pages(self, agent: TransferAgent) -> np.ndarray:
+        attachment = agent.connection.select_session()
         assert attachment is not None
         return attachment.arena.array[: POOL.pool_bytes].view(np.float32).reshape(POOL.pool_shape)
 
@@ -50,14 +50,14 @@ class Engines:
 @pytest.fixture
 async def engines(tmp_path: Path) -> AsyncIterator[Engines]:
     async with processes(tmp_path) as daemons, contextlib.AsyncExitStack() as stack:
-        carriers = []
+        agents = []
         for daemon, role in ((daemons.source, Role.PREFILL), (daemons.target, Role.DECODE)):
-            carrier = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(role, POOL), target=""))
-            stack.push_async_callback(asyncio.to_thread, carrier.close)
-            await asyncio.to_thread(carrier.start)
-            carrier.tie.use(carrier.tie.daemon())
-            carriers.append(carrier)
-        yield Engines(daemons, *carriers)
+            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(role, POOL), target=""))
+            stack.push_async_callback(asyncio.to_thread, agent.close)
+            await asyncio.to_thread(agent.start)
+            agent.connection.use(agent.connection.select_session())
+            agents.append(agent)
+        yield Engines(daemons, *agents)
 
 
 async def test_a_step_has_each_layer_when_it_needs_it(engines: Engines) -> None:
@@ -74,19 +74,19 @@ async def test_a_step_has_each_layer_when_it_needs_it(engines: Engines) -> None:
         await waiting
         assert np.array_equal(come[layer][:, HERE[1:]], sent[layer][:, THERE[1:]])
     assert not await asyncio.to_thread(engines.decode.take_lost)
-    ended = engines.decode.take_ended([])
-    assert (ended.came, ended.received) == (1, set()), "no request waits for it"
+    ended = engines.decode.take_finished([])
+    assert (ended.num_loaded, ended.received) == (1, set()), "no request waits for it"
 
 
 async def test_a_step_goes_on_without_a_beginning_that_does_not_come(engines: Engines, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing may come there any more when the engine computes it again: the other one hangs."""
-    monkeypatch.setattr(carrier, "_LAYER_SECONDS", 0.2)
+    monkeypatch.setattr(agent_module, "_LAYER_SECONDS", 0.2)
     engines.begin()
     engines.prefill.layer_written()
     await asyncio.to_thread(engines.decode.wait_for_layers, 1)
     await asyncio.to_thread(engines.decode.wait_for_layers, 2)
     assert await asyncio.to_thread(engines.decode.take_lost) == HERE[1:]
-    ended = engines.decode.take_ended([])
+    ended = engines.decode.take_finished([])
     assert not ended.received
     assert not ended.failed
     engines.prefill.end()
@@ -103,8 +103,8 @@ async def test_a_step_goes_on_without_its_daemon(engines: Engines) -> None:
     try:
         await asyncio.to_thread(os.waitid, os.P_PID, target.pid, os.WSTOPPED)
         assert await asyncio.to_thread(engines.decode.take_lost) == HERE[1:]
-        assert engines.decode.tie.daemon() is None
-        engines.decode.tie.use(None)
+        assert engines.decode.connection.select_session() is None
+        engines.decode.connection.use(None)
     finally:
         target.send_signal(signal.SIGCONT)
 
@@ -116,7 +116,7 @@ async def test_how_much_another_engine_computes_is_known_when_it_comes_to_the_en
     told: dict[RequestId, int] = {}
 
     async def knows(request: RequestId) -> bool:
-        told.update(engines.decode.take_told())
+        told.update(engines.decode.take_split_points())
         return request in told
 
     await eventually(lambda: knows(RequestId("lost")), "nobody computes it")

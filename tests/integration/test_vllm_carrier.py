@@ -48,42 +48,42 @@ async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_dae
     await server.start()
     async with processes(tmp_path) as pair:
         info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
-        carrier = TransferAgent(Settings(pair.target.socket_dir), info)
+        agent = TransferAgent(Settings(pair.target.socket_dir), info)
         try:
-            await asyncio.to_thread(carrier.start)
-            attachment = carrier.tie.daemon()
+            await asyncio.to_thread(agent.start)
+            attachment = agent.connection.select_session()
             assert attachment is not None
-            carrier.tie.use(attachment)
-            carrier.load([Load(R, source, (BlockId(3), BlockId(4)), 0)])
+            agent.connection.use(attachment)
+            agent.load([Load(R, source, (BlockId(3), BlockId(4)), 0)])
             await asked.wait()
             pair.target.process.send_signal(signal.SIGSTOP)
             await asyncio.to_thread(os.waitid, os.P_PID, pair.target.process.pid, os.WSTOPPED)
             # What gRPC does after some seconds of silence.
-            asyncio.run_coroutine_threadsafe(attachment.channel.close(), carrier._loop)
+            asyncio.run_coroutine_threadsafe(attachment.channel.close(), agent._loop)
 
             async def lost() -> bool:
-                return carrier.tie.daemon() is None
+                return agent.connection.select_session() is None
 
             async def ended() -> bool:
-                return carrier.take_ended([]).failed == {R}
+                return agent.take_finished([]).failed == {R}
 
             await eventually(lost, "lost")
             await asyncio.sleep(0.1)  # for what should not happen
-            assert not carrier.take_ended([]).received
-            carrier.tie.use(None)
+            assert not agent.take_finished([]).received
+            agent.connection.use(None)
             await eventually(ended, "ended")
         finally:
             pair.target.process.send_signal(signal.SIGCONT)
-            await asyncio.to_thread(carrier.close)
+            await asyncio.to_thread(agent.close)
             await server.stop(0)
 
 
 @pytest.mark.parametrize("how", ["declined", "given up"])
 async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(how: str) -> None:
     """Who was to ask for it early may find all of it in its cache, or lose its client."""
-    carrier = TransferAgent(Settings(None), replace(worker_info(Role.PREFILL, replace(LAYOUT, blocks=9)), target=""))
-    await asyncio.to_thread(carrier.start)
-    channel, name = rpc.connect(carrier.address), RequestId("name")
+    agent = TransferAgent(Settings(None), replace(worker_info(Role.PREFILL, replace(LAYOUT, blocks=9)), target=""))
+    await asyncio.to_thread(agent.start)
+    channel, name = rpc.connect(agent.address), RequestId("name")
     try:
         if how == "declined":
             await rpc.call(channel, api.DECLINE, name, 30.0, "engine")
@@ -91,24 +91,24 @@ async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(ho
             early = asyncio.create_task(rpc.call(channel, api.HAND_OVER, HandOver(name, TICKET, early=True), 30.0, "engine"))
 
             async def waits() -> bool:
-                return name in carrier._awaited
+                return name in agent._awaited
 
             await eventually(waits, "it waits")
             early.cancel()
 
         async def unwanted() -> bool:
-            return not carrier._outgoing.may_come(name)
+            return not agent._outgoing.may_come(name)
 
         await eventually(unwanted, "it is heard")
         prompts = Prompt(R, name, ((BlockId(1),),)), Prompt(RequestId("s"), RequestId("other"), ((BlockId(2),),))
-        carrier.begin(StepPlan(prompts))
-        carrier.end()
-        assert carrier.take_ended([R, "s"]).sent == {R}
+        agent.begin(StepPlan(prompts))
+        agent.end()
+        assert agent.take_finished([R, "s"]).sent == {R}
         with pytest.raises(PeerUnavailableError, match="has no daemon"):  # it does not wait
             await rpc.call(channel, api.HAND_OVER, HandOver(name, TICKET, early=True), 30.0, "engine")
     finally:
         await channel.close()
-        await asyncio.to_thread(carrier.close)
+        await asyncio.to_thread(agent.close)
 
 
 async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,22 +122,22 @@ async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: p
     server = await rpc.new_server([[(api.AWAIT_PROMPT, await_prompt)]])
     source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R)
     await server.start()
-    carrier = TransferAgent(Settings(None), replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target=""))
-    await asyncio.to_thread(carrier.start)
+    agent = TransferAgent(Settings(None), replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target=""))
+    await asyncio.to_thread(agent.start)
     try:
         async with asyncio.timeout(30.0):
-            await asyncio.to_thread(carrier.wait_for_prompts)  # there is none to wait for
-            carrier.ask([SplitQuery(R, source)])
-            waiting = asyncio.create_task(asyncio.to_thread(carrier.wait_for_prompts))
+            await asyncio.to_thread(agent.wait_for_loads)  # there is none to wait for
+            agent.query_split_points([SplitQuery(R, source)])
+            waiting = asyncio.create_task(asyncio.to_thread(agent.wait_for_loads))
             assert not (await asyncio.wait([waiting], timeout=0.1))[0]
             told.set()
             await waiting
-            assert carrier.take_told() == {R: 12}
-            carrier.load([Load(R, source, (BlockId(3),), 0)])
-            await asyncio.to_thread(carrier.wait_for_prompts)
-            assert carrier.take_ended([]).failed == {R}, "there is no daemon"
+            assert agent.take_split_points() == {R: 12}
+            agent.load([Load(R, source, (BlockId(3),), 0)])
+            await asyncio.to_thread(agent.wait_for_loads)
+            assert agent.take_finished([]).failed == {R}, "there is no daemon"
     finally:
-        await asyncio.to_thread(carrier.close)
+        await asyncio.to_thread(agent.close)
         await server.stop(0)
 
 
@@ -156,33 +156,31 @@ async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: in
             daemons.append(daemon)
             whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
             parts = assign_shards(rank, ranks, most)
-            carrier = TransferAgent(
-                Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts
-            )
-            stack.push_async_callback(asyncio.to_thread, carrier.close)
-            await asyncio.to_thread(carrier.start)
-            attachment = carrier.tie.daemon()
+            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            stack.push_async_callback(asyncio.to_thread, agent.close)
+            await asyncio.to_thread(agent.start)
+            attachment = agent.connection.select_session()
             assert attachment is not None
-            carrier.tie.use(attachment)
-            return carrier, attachment.arena.array[: whole.pool_bytes].view(np.float32).reshape(whole.pool_shape)
+            agent.connection.use(attachment)
+            return agent, attachment.arena.array[: whole.pool_bytes].view(np.float32).reshape(whole.pool_shape)
 
         daemons: list[LocalDaemon] = []
         sending = [await rank_of("p", rank, senders) for rank in range(senders)]
         receiving = [await rank_of("d", rank, receivers) for rank in range(receivers)]
         for _, cache in sending:
             cache[:] = draw.random(cache.shape)
-        source = Source("engine", tuple(carrier.address for carrier, _ in sending), RequestId("name"))
-        for carrier, _ in sending:
-            carrier.begin(StepPlan((Prompt(R, source.name, (blocks,)),)))
-            carrier.end()
-        for carrier, _ in receiving:
-            carrier.load([Load(R, source, blocks[::-1], 0)])
+        source = Source("engine", tuple(agent.address for agent, _ in sending), RequestId("name"))
+        for agent, _ in sending:
+            agent.begin(StepPlan((Prompt(R, source.name, (blocks,)),)))
+            agent.end()
+        for agent, _ in receiving:
+            agent.load([Load(R, source, blocks[::-1], 0)])
 
         async def all_ended() -> bool:
-            for number, (carrier, _) in enumerate((*sending, *receiving)):
-                ended = carrier.take_ended([R] if number < senders else [])  # a receiving engine is not through with it
+            for number, (agent, _) in enumerate((*sending, *receiving)):
+                ended = agent.take_finished([R] if number < senders else [])  # a receiving engine is not through with it
                 over[number] |= ended.sent | ended.received
-                came[number] += ended.came
+                came[number] += ended.num_loaded
             return all(over)
 
         over: list[set[RequestId]] = [set() for _ in daemons]
@@ -198,16 +196,16 @@ async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: in
 async def test_heads_of_another_rank_are_not_taken_for_ours(tmp_path: Path) -> None:
     """Where a router has mixed up the ranks' addresses."""
     async with processes(tmp_path) as pair:
-        carriers = []
+        agents = []
         for rank, daemon in enumerate((pair.source, pair.target)):
             parts = assign_shards(rank, 2, 2)
             layout = parts.layout(replace(LAYOUT, heads=HEADS // 2, blocks=9, order=ORDER, tp_rank=rank, tp_size=2))
-            carriers.append(TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=layout), target=""), parts))
+            agents.append(TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=layout), target=""), parts))
         try:
-            for carrier in carriers:
-                await asyncio.to_thread(carrier.start)
-                carrier.tie.use(carrier.tie.daemon())
-            sending, receiving = carriers
+            for agent in agents:
+                await asyncio.to_thread(agent.start)
+                agent.connection.use(agent.connection.select_session())
+            sending, receiving = agents
             sending.begin(StepPlan((Prompt(R, RequestId("name"), ((BlockId(1),),)),)))
             sending.end()
             source = Source("engine", (sending.address,) * 2, RequestId("name"))  # the second rank's is the first one's
@@ -215,44 +213,42 @@ async def test_heads_of_another_rank_are_not_taken_for_ours(tmp_path: Path) -> N
             ended = []
 
             async def is_over() -> bool:
-                ended.append(receiving.take_ended([]))
+                ended.append(receiving.take_finished([]))
                 return bool(ended[-1].received)
 
             await eventually(is_over, "it has ended", 60)
             assert ended[-1].failed == {R}
         finally:
-            for carrier in carriers:
-                await asyncio.to_thread(carrier.close)
+            for agent in agents:
+                await asyncio.to_thread(agent.close)
 
 
 async def test_a_part_that_does_not_come_fails_the_prompt_and_frees_the_others(tmp_path: Path) -> None:
     """One rank of the other engine has nothing."""
     async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
-        carriers, daemons = [], []
+        agents, daemons = [], []
         for name, rank, ranks in (("p", 0, 2), ("q", 1, 2), ("d", 0, 1)):
             daemon = LocalDaemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
             await daemon.start()
             stack.push_async_callback(daemon.close)
             parts = assign_shards(rank, ranks, 2)
             whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
-            carrier = TransferAgent(
-                Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts
-            )
-            stack.push_async_callback(asyncio.to_thread, carrier.close)
-            await asyncio.to_thread(carrier.start)
-            carrier.tie.use(carrier.tie.daemon())
-            carriers.append(carrier)
+            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            stack.push_async_callback(asyncio.to_thread, agent.close)
+            await asyncio.to_thread(agent.start)
+            agent.connection.use(agent.connection.select_session())
+            agents.append(agent)
             daemons.append(daemon)
-        *sending, receiving = carriers
-        source = Source("engine", tuple(carrier.address for carrier in sending), RequestId("name"))
+        *sending, receiving = agents
+        source = Source("engine", tuple(agent.address for agent in sending), RequestId("name"))
         sending[0].begin(StepPlan((Prompt(R, source.name, ((BlockId(1),),)),)))
         receiving.load([Load(R, source, (BlockId(3),), 0)])
 
         async def failed() -> bool:
-            return receiving.take_ended([]).failed == {R}
+            return receiving.take_finished([]).failed == {R}
 
         async def given_back() -> bool:
-            return R in sending[0].take_ended([R]).sent
+            return R in sending[0].take_finished([R]).sent
 
         await eventually(failed, "computed there", 20)
         sending[0].end()

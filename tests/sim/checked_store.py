@@ -115,11 +115,11 @@ def _checked(name: str) -> Callable[..., Any]:
 
 def _checked_for_grant(name: str) -> Callable[..., Any]:
     def call(self: CheckedStore, grant: GrantId, epoch: Epoch, *arguments: Any) -> Any:
-        before = dict(self._open)
+        before = dict(self._ledger.unadopted)
         try:
             return getattr(Store, name)(self, grant, epoch, *arguments)
         finally:
-            if (grant, epoch) not in self.port.requests and self._open != before:
+            if (grant, epoch) not in self.port.requests and self._ledger.unadopted != before:
                 raise Violation(f"{name} of grant {grant}, epoch {epoch}, which was never given, changed another")
             self.check_invariants()
 

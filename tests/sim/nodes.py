@@ -192,11 +192,11 @@ class Host:
         pushes = OutgoingTransfers(address, self._clock)
         numbers = self._numbers = GrantNumbers(cast("Random", _Repeated(self._chance, self._numbers)))
 
-        def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
+        def new_generation(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
             ended: set[GrantId] = set()
 
             def told(grant: GrantId) -> None:
-                failure = store._failures.get(grant)
+                failure = store._ledger.failures.get(grant)
                 request = next((request for (number, _), request in port.requests.items() if number == grant), "nobody yet")
                 how = f"failed: {failure.reason.value}" if failure else "is complete"
                 self._control.log(f"blocks of {request} are free" if grant in ended else f"grant of {request} {how}")
@@ -215,7 +215,7 @@ class Host:
             return PoolGeneration(cast("Regions", port), store, engine, cast("Receiver", port))
 
         node = self.node = Node(
-            address, endpoint, place.layout.pool_bytes, pushes, new_life, lambda bells: self._listen(process, bells)
+            address, endpoint, place.layout.pool_bytes, pushes, new_generation, lambda bells: self._listen(process, bells)
         )
         node.control = f"{place.name}:control"
         directory = GrpcDirectory(DIRECTORY)

@@ -14,24 +14,23 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import Any
-
-import grpc.aio
+from typing import Any, TypeVar
 
 from kvferry import logs
 from kvferry.clock import SystemClock
-from kvferry.control import Empty, HandOver, PushOpen, Receive
+from kvferry.control import Empty, HandOver, OpenRank, PushOpen, Receive
 from kvferry.errors import KvferryError
+from kvferry.generation import WorkerLoad
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.priority import go_first
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.doorbell import Kind
 from kvferry.types import BlockId, OwnerId, RequestId, decode_owner, prefill_owner
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.vllm.connection import SidecarConnection
+from kvferry.workers.vllm.endpoint import ConnectorEndpoint
 from kvferry.workers.vllm.metadata import Load, StepPlan
 from kvferry.workers.vllm.outgoing import Outgoing, Ring
 from kvferry.workers.vllm.settings import Settings
@@ -43,6 +42,9 @@ __all__ = ["FinishedTransfers", "TransferAgent"]
 
 log = logging.getLogger(__name__)
 
+Q = TypeVar("Q")
+A = TypeVar("A")
+
 # The receiver enforces the deadline. The sender's call lasts longer, so its end proves that reading has stopped.
 _GRACE_SECONDS = 30.0
 _STOP_SECONDS = 2.0
@@ -53,8 +55,6 @@ _CONCURRENT_SECONDS = 300.0
 _IDLE_STEP_SECONDS = 0.005
 # Stall timeout of split prefill, which blocks the whole step. Large models on CPUs need about a second per layer.
 _LAYER_SECONDS = 10.0
-# Idle time after which a peer's channel is closed. It is longer than any call.
-_IDLE_SECONDS = 2 * _CONCURRENT_SECONDS
 
 
 @dataclass(slots=True)
@@ -63,14 +63,14 @@ class FinishedTransfers:
 
     Attributes:
         failed: The requests in ``received`` whose KV is incomplete.
-        came: Number of successful loads.
+        num_loaded: Number of successful loads.
         reports: One report per shard received.
     """
 
     sent: set[RequestId] = field(default_factory=set)
     received: set[RequestId] = field(default_factory=set)
     failed: set[RequestId] = field(default_factory=set)
-    came: int = 0
+    num_loaded: int = 0
     reports: list[HandoffReport] = field(default_factory=list)
 
 
@@ -79,33 +79,43 @@ class TransferAgent:
 
     Args:
         worker: The rank's description, with the layout of one head shard.
-        parts: The rank's head shards.
+        shards: The rank's head shards.
         groups: Number of layers in each KV cache group. By default, all layers form one group.
+        local_rank: The rank's index among those that share its sidecar.
+        wants_store: Whether to ask the sidecar for a store pool.
     """
 
     def __init__(
         self,
         settings: Settings,
         worker: WorkerInfo,
-        parts: HeadShards = HeadShards(),  # noqa: B008 (frozen)
+        shards: HeadShards = HeadShards(),  # noqa: B008 (frozen)
         groups: Sequence[int] = (),
+        *,
+        local_rank: int = 0,
+        wants_store: bool = False,
     ) -> None:
-        self.address = ""  # HOST:PORT, once it has started
-        self.beginning = IncomingPrefix()
+        handlers: list[tuple[rpc.Rpc[Any, Any], rpc.Handler]] = [
+            (api.HAND_OVER, self.hand_over),
+            (api.DECLINE, self.decline),
+            (api.AWAIT_PROMPT, self.await_prompt),
+        ]
+        rank = OpenRank("vllm", shards.rank, local_rank, shards.ranks, shards.own, wants_store)
+        self.endpoint = ConnectorEndpoint(settings, rank, [handlers, [(api.GET_LOAD, self._get_load)]])
+        self.num_requests = 0  # unfinished requests in the engine, updated with each step
+        self.prefix = IncomingPrefix()
         self._settings = settings
         self._worker = worker
-        self._shards = parts
+        self._shards = shards
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="kvferry", daemon=True)
-        self._server: grpc.aio.Server
         self._attaching: asyncio.Task[None] | None = None
         self._clock = SystemClock()
-        self._peers = Channels(self._clock, _IDLE_SECONDS)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._lock = threading.Lock()  # Guards the fields below and the doorbell.
         self._progress = threading.Condition(self._lock)  # signalled when a load or split query finishes
-        self.tie = SidecarConnection(self._loop, self._lock, self.beginning.give_up)
-        self._outgoing = Outgoing(groups or (worker.layout.layers,), worker.layout.block_tokens, parts.own)
+        self.connection = SidecarConnection(self._loop, self._lock, self.prefix.give_up)
+        self._outgoing = Outgoing(groups or (worker.layout.layers,), worker.layout.block_tokens, shards.own)
         self._querying: set[RequestId] = set()  # split queries in flight
         self._loading: set[RequestId] = set()
         self._aborted: set[RequestId] = set()  # loads whose request was aborted
@@ -119,6 +129,11 @@ class TransferAgent:
     def loop(self) -> asyncio.AbstractEventLoop:
         """The event loop, which runs until :meth:`close`."""
         return self._loop
+
+    @property
+    def address(self) -> str:
+        """The HOST:PORT at which decode instances request this rank's KV. Empty while its sidecar is unavailable."""
+        return self.endpoint.address if self.endpoint.is_direct or self._has_sidecar() else ""
 
     def start(self) -> None:
         """Start the thread and wait up to ``attach_seconds`` for the sidecar."""
@@ -142,22 +157,22 @@ class TransferAgent:
             for request in self._outgoing.requests:
                 self._drop(request)
         self._worker = replace(self._worker, fingerprint=fingerprint)
-        seconds = self._settings.attach_seconds if self.tie.attachment else 0
+        seconds = self._settings.attach_seconds if self.connection.attachment else 0
         asyncio.run_coroutine_threadsafe(self._attach(seconds), self._loop).result()
 
-    def begin(self, orders: StepPlan) -> None:
+    def begin(self, plan: StepPlan) -> None:
         """Offer the prompts that this step completes, and withdraw or decline those that are no longer needed."""
         with self._lock:
-            for prompt in orders.prompts:
+            for prompt in plan.prompts:
                 if self._outgoing.is_wanted(prompt.request):  # Preemption freed the blocks that a peer is reading.
                     self._spawn(self._abort(prompt.request, prefill_owner))
                 self._ended.sent.discard(prompt.request)
                 started = self._awaited.pop(prompt.name, None)
                 if started is not None:
                     self._loop.call_soon_threadsafe(started.set)
-            for request in (*self._outgoing.begin(orders.prompts), *orders.unwanted):
+            for request in (*self._outgoing.begin(plan.prompts), *plan.unwanted):
                 self._drop(request)
-        for source in orders.declined:
+        for source in plan.declined:
             for address in source.addresses[self._shards.rank :: self._shards.ranks]:  # The source may have more ranks.
                 self._spawn(self._decline(source.name, address))
 
@@ -167,12 +182,12 @@ class TransferAgent:
             self._loading.update(load.request for load in loads)
         for load in loads:
             if load.in_step:
-                self.beginning.begin(load)
+                self.prefix.begin(load)
             self._spawn(self._load(load))
-        if self.tie.is_lost:  # The load would wait for the next step to move the KV, while this step waits for the load.
-            self.beginning.give_up()
+        if self.connection.is_lost:  # The load would wait for the next step to move the KV, while this step waits for the load.
+            self.prefix.give_up()
 
-    def ask(self, prompts: Collection[SplitQuery]) -> None:
+    def query_split_points(self, prompts: Collection[SplitQuery]) -> None:
         """Query prefill instances for their split points. Only rank 0 sends the queries."""
         if self._shards.rank == 0:
             with self._lock:
@@ -180,26 +195,26 @@ class TransferAgent:
             for asked in prompts:
                 self._spawn(self._query_split_point(asked))
 
-    def take_told(self) -> dict[RequestId, int]:
+    def take_split_points(self) -> dict[RequestId, int]:
         """Return and clear the split points received, as the number of tokens that the prefill instance computes."""
         if not self._split_points:  # Avoid the lock in the common case.
             return {}
         with self._lock:
-            told, self._split_points = self._split_points, {}
-        return told
+            points, self._split_points = self._split_points, {}
+        return points
 
     def wait_for_layers(self, layers: float) -> None:
         """Block until ``layers`` layers of the split prefill's prefix have arrived, or its transfer has ended."""
-        while (late := self.beginning.wait(layers, _LAYER_SECONDS)) is not None:
-            told = logs.shown(request=late, seconds=_LAYER_SECONDS)
-            log.warning("split prefill timed out waiting for a layer; recomputing the prefix: %s", told)
+        while (late := self.prefix.wait(layers, _LAYER_SECONDS)) is not None:
+            fields = logs.shown(request=late, seconds=_LAYER_SECONDS)
+            log.warning("split prefill timed out waiting for a layer; recomputing the prefix: %s", fields)
             self._spawn(self._abort(late, decode_owner))
 
     def take_lost(self) -> tuple[BlockId, ...]:
         """Wait for the split prefill's transfer to end, and return the blocks that the step read but that are incomplete."""
-        if self.beginning:
+        if self.prefix:
             self.wait_for_layers(inf)
-        lost = self.beginning.take_lost()
+        lost = self.prefix.take_lost()
         return lost.blocks[lost.cached_tokens // self._worker.layout.block_tokens :] if lost else ()
 
     def layer_written(self, group: int = 0) -> None:
@@ -214,13 +229,13 @@ class TransferAgent:
         with self._lock:
             self._ring(self._outgoing.end())
 
-    def wait_for_prompts(self) -> None:
+    def wait_for_loads(self) -> None:
         """Wait briefly for a pending load or split query. Return immediately if there is none."""
         with self._progress:
             if (self._loading or self._querying) and not (self._ended.received or self._split_points):
                 self._progress.wait(_IDLE_STEP_SECONDS)
 
-    def take_ended(self, finished: Collection[str]) -> FinishedTransfers:
+    def take_finished(self, finished: Collection[str]) -> FinishedTransfers:
         """Return and clear the finished transfers. ``finished`` lists the requests that vLLM finished since the last call."""
         with self._lock:
             for request in map(RequestId, finished):
@@ -266,19 +281,23 @@ class TransferAgent:
         with self._lock:
             return self._outgoing.tokens(name)
 
+    async def _get_load(self, _: Empty, __: rpc.Call) -> WorkerLoad:
+        """Tell a draining sidecar how many requests are unfinished, and how many finished ones still offer their KV."""
+        with self._lock:
+            return WorkerLoad(self.num_requests, len(self._finished))
+
+    def _has_sidecar(self) -> bool:
+        return self.connection.attachment is not None and not self.connection.is_lost
+
+    async def _call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
+        return await self.endpoint.call(address, method, request, seconds, has_sidecar=self._has_sidecar())
+
     def _run(self) -> None:
         go_first()
         self._loop.run_forever()
 
     async def _start(self) -> None:
-        calls: list[tuple[rpc.Rpc[Any, Any], rpc.Handler]] = [
-            (api.HAND_OVER, self.hand_over),
-            (api.DECLINE, self.decline),
-            (api.AWAIT_PROMPT, self.await_prompt),
-        ]
-        self._server = await rpc.new_server([calls])
-        self.address = rpc.bind(self._server, self._settings.listen, "")
-        await self._server.start()
+        await self.endpoint.start()
         await self._attach(self._settings.attach_seconds)
 
     async def _attach(self, seconds: float) -> None:
@@ -288,10 +307,12 @@ class TransferAgent:
         if self._attaching is not None:
             self._attaching.cancel()
             await asyncio.wait([self._attaching])
-            await self.tie.detach()
-        self._attaching = asyncio.ensure_future(self.tie.keep(self._settings.socket_dir, self._worker))
+            await self.connection.detach()
+        self._attaching = asyncio.ensure_future(
+            self.connection.stay_attached(self._settings.socket_dir, self._worker, self.endpoint.open_pools)
+        )
         self._track(self._attaching)
-        attached = asyncio.ensure_future(self.tie.wait())
+        attached = asyncio.ensure_future(self.connection.wait())
         done, _ = await asyncio.wait((self._attaching, attached), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         attached.cancel()
         if not done:
@@ -302,14 +323,12 @@ class TransferAgent:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._peers.close()
-        if hasattr(self, "_server"):
-            await self._server.stop(0)
+        await self.endpoint.close()
 
     async def _abort(self, request: RequestId, side: Callable[[RequestId], OwnerId]) -> None:
         """Ask the sidecar to abort a request's hand-offs. If that fails, the tasks that await them clean up."""
         for name in self._shards.names(request):
-            await self.tie.release(side(name))
+            await self.connection.release(side(name))
 
     async def _wait_for_prefill(self, name: RequestId, seconds: float) -> None:
         """Wait until the last prefill step of a transfer has started, unless it was declined.
@@ -331,7 +350,7 @@ class TransferAgent:
 
     async def _send(self, wanted: HandOver, seconds: float) -> HandoffReport:
         with self._lock:  # Keeps the engine from switching to a session whose doorbell does not know this push.
-            attachment = self.tie.current()
+            attachment = self.connection.current()
             push, shard = attachment.new_push(), wanted.part - self._shards.first
             grant, size = wanted.ticket.grant, self._worker.layout.block_tokens
             num_cached = grant.cached_tokens // size
@@ -349,7 +368,7 @@ class TransferAgent:
         return report
 
     async def _end_failed(self, attachment: Attachment, owner: OwnerId, request: RequestId, shard: int) -> None:
-        await self.tie.untouched(attachment, owner)
+        await self.connection.await_quiescence(attachment, owner)
         self._sent(request, shard)
 
     def _sent(self, request: RequestId, shard: int) -> None:
@@ -359,39 +378,37 @@ class TransferAgent:
                 self._release(request)
 
     async def _load(self, load: Load) -> None:
-        parts = [asyncio.ensure_future(self._receive(load, shard)) for shard in range(self._shards.own)]
+        tasks = [asyncio.ensure_future(self._receive(load, shard)) for shard in range(self._shards.own)]
         try:
-            await asyncio.gather(*parts)
+            await asyncio.gather(*tasks)
             error: Exception | None = None
         except Exception as caught:  # The engine waits for a result, whatever the failure.
             error = caught
             sources = {address for address, _ in self._shards.sources(load.source.addresses)}
             for source in sources:
                 self._track(asyncio.ensure_future(self._decline(load.source.name, source)))
-            if not all(shard.done() for shard in parts):
+            if not all(task.done() for task in tasks):
                 await self._abort(load.request, decode_owner)
-                await asyncio.gather(*parts, return_exceptions=True)
+                await asyncio.gather(*tasks, return_exceptions=True)
             if load.request not in self._aborted:
-                told = logs.shown(request=load.request, source=", ".join(sorted(sources)), why=error)
-                log.warning("hand-off failed; recomputing the prompt: %s", told, exc_info=not isinstance(error, KvferryError))
+                fields = logs.shown(request=load.request, source=", ".join(sorted(sources)), why=error)
+                log.warning("hand-off failed; recomputing the prompt: %s", fields, exc_info=not isinstance(error, KvferryError))
         with self._lock:
             self._loading.discard(load.request)
             if error is None:
-                self._ended.came += 1
+                self._ended.num_loaded += 1
             if not load.in_step:
                 self._ended.received.add(load.request)
                 if error is not None and load.request not in self._aborted:
                     self._ended.failed.add(load.request)
             self._aborted.discard(load.request)
             self._progress.notify()
-        self.beginning.ended(load.request, failed=error is not None)
+        self.prefix.ended(load.request, failed=error is not None)
 
     async def _query_split_point(self, asked: SplitQuery) -> None:
         tokens, address = 0, asked.source.addresses[0]
         try:  # On failure the whole prompt is requested, and that hand-off reports the cause.
-            tokens = await rpc.call(
-                self._peers.to(address), api.AWAIT_PROMPT, asked.source.name, _CONCURRENT_SECONDS, f"engine at {address}"
-            )
+            tokens = await self._call(address, api.AWAIT_PROMPT, asked.source.name, _CONCURRENT_SECONDS)
         except KvferryError as error:
             log.debug("the prefill instance did not report its split point: %s", logs.shown(request=asked.request, why=error))
         finally:  # The request cannot be scheduled without a result.
@@ -406,7 +423,7 @@ class TransferAgent:
         seconds = _CONCURRENT_SECONDS if load.source.early else self._settings.load_seconds
         name = self._shards.names(load.request)[shard]
         wanted = Receive(name, tokens, self._shards.blocks(load.blocks, shard), load.cached_tokens, seconds)
-        attachment = self.tie.current()
+        attachment = self.connection.current()
         refusals: list[KvferryError] = []
         calls: list[asyncio.Task[None]] = []
         try:
@@ -415,11 +432,11 @@ class TransferAgent:
                     calls.append(asyncio.ensure_future(self._request_shard(load, shard, ticket, seconds, refusals)))
                     self._track(calls[-1])
                     if load.in_step:
-                        self._track(asyncio.ensure_future(self.beginning.follow(attachment, load.request, ticket.grant)))
+                        self._track(asyncio.ensure_future(self.prefix.follow(attachment, load.request, ticket.grant)))
         except Exception as error:
             for task in calls:
                 task.cancel()  # The prefill instance may still be waiting for the prompt.
-            await self.tie.untouched(attachment, decode_owner(name))
+            await self.connection.await_quiescence(attachment, decode_owner(name))
             if refusals and isinstance(error, KvferryError):
                 raise refusals[0] from None
             raise
@@ -428,26 +445,25 @@ class TransferAgent:
         """Request one shard from the prefill instance. On failure, append the error to ``refusals`` and revoke the grant."""
         address, theirs = self._shards.sources(load.source.addresses)[shard]
         wanted = HandOver(load.source.name, ticket, load.source.early, theirs, load.digest)
-        await self._peers.close_idle(())
         try:
-            report = await rpc.call(self._peers.to(address), api.HAND_OVER, wanted, seconds, f"engine at {address}")
+            report = await self._call(address, api.HAND_OVER, wanted, seconds)
         except KvferryError as error:
             refusals.append(error)
-            await self.tie.release(decode_owner(ticket.grant.request))
+            await self.connection.release(decode_owner(ticket.grant.request))
         else:
             with self._lock:
                 self._ended.reports.append(report)
 
     def _expire(self, request: RequestId) -> None:
         if request in self._outgoing and self._outgoing.close(request):
-            told = logs.shown(request=request, seconds=self._settings.keep_seconds)
-            log.warning("releasing KV that no decode instance requested in time: %s", told)
+            fields = logs.shown(request=request, seconds=self._settings.keep_seconds)
+            log.warning("releasing KV that no decode instance requested in time: %s", fields)
             self._release(request)
 
     async def _decline(self, name: RequestId, address: str) -> None:
         """Tell a prefill instance to release a prompt's KV. If the call fails, it does so after ``keep_seconds``."""
         with suppress(KvferryError):
-            await rpc.call(self._peers.to(address), api.DECLINE, name, self._settings.load_seconds, f"engine at {address}")
+            await self._call(address, api.DECLINE, name, self._settings.load_seconds)
 
     def _withdraw(self, name: RequestId) -> None:
         """Withdraw a transfer, whether or not its prefill has started."""
@@ -471,9 +487,9 @@ class TransferAgent:
 
     def _ring(self, rings: Iterable[Ring]) -> None:
         """Write doorbell records. If the ring is full they are lost, and the hand-off fails at its deadline."""
-        if self.tie.attachment is None:
+        if self.connection.attachment is None:
             return
-        ring = self.tie.attachment.doorbell.ring
+        ring = self.connection.attachment.doorbell.ring
         for push, pages in rings:
             if pages is None:
                 ring(push, 0, 0, 0, 0, Kind.LAST)

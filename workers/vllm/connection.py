@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,7 +45,7 @@ class SidecarConnection:
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
 
-    def daemon(self) -> Attachment | None:
+    def select_session(self) -> Attachment | None:
         """Return the session whose arena the next step should use, or None for private memory."""
         with self._lock:
             self._offered = self._live
@@ -68,15 +68,15 @@ class SidecarConnection:
 
     # --- the event loop -----------------------------------------------------------------------------------------------
 
-    async def keep(self, socket_dir: Path, worker: WorkerInfo) -> None:
+    async def stay_attached(self, socket_dir: Path, worker: WorkerInfo, locate: Callable[[Path], Awaitable[Path]]) -> None:
         """Stay attached to the sidecar until cancelled or rejected."""
         try:
-            await keep_attached(socket_dir, worker, self._on_attached, self._on_lost)
+            await keep_attached(socket_dir, worker, self._on_attached, self._on_lost, locate)
         except KvferryError as error:
             log.error("hand-offs are disabled because the daemon refused this engine: %s", error)
 
     async def detach(self) -> None:
-        """Forget the current attachment after :meth:`keep` was cancelled; :meth:`wait` then waits for the next one."""
+        """Forget the current attachment after :meth:`stay_attached` was cancelled; :meth:`wait` then waits for the next one."""
         self._is_attached.clear()
         await self._on_lost(None)
 
@@ -95,7 +95,7 @@ class SidecarConnection:
         with suppress(KvferryError):
             await self.current().release(owner)
 
-    async def untouched(self, attachment: Attachment, owner: OwnerId) -> None:
+    async def await_quiescence(self, attachment: Attachment, owner: OwnerId) -> None:
         """Wait until the sidecar can no longer access the blocks of a failed hand-off.
 
         An unresponsive sidecar may resume later, so in that case this waits until the KV cache has left its arena.

@@ -36,7 +36,7 @@ from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
-from kvferry.workers.vllm.metadata import EMPTY_PLAN, StepPlan
+from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.shards import assign_shards
@@ -107,26 +107,27 @@ class StepMetadata(KVConnectorMetadata):
     """Sent from the scheduler to each rank with every step.
 
     Attributes:
-        orders: The step's transfers, or None in the common case that it has none.
+        plan: The step's transfers, or None in the common case that it has none.
         is_idle: Whether the step computes no tokens.
         num_requests: Number of unfinished requests in the engine.
     """
 
-    orders: StepPlan | None
+    plan: StepPlan | None
     is_idle: bool
     weights: WeightView = field(default_factory=WeightView)
+    num_requests: int = 0
 
 
 @dataclass
-class Endpoint(KVConnectorHandshakeMetadata):
-    """Sent from each rank to the scheduler at start-up. ``address`` is where decode instances request the rank's KV."""
+class RankHandshake(KVConnectorHandshakeMetadata):
+    """Sent from each rank to the scheduler at start-up."""
 
-    address: str
+    sidecars: dict[int, SidecarStatus]
     weights: tuple[WeightReport, ...] = ()
 
 
 @dataclass
-class Found(KVConnectorWorkerMetadata):
+class RankReport(KVConnectorWorkerMetadata):
     """Sent from the ranks to the scheduler after a step.
 
     Attributes:
@@ -140,14 +141,21 @@ class Found(KVConnectorWorkerMetadata):
     tokens: dict[RequestId, int]
     changes: tuple[Change, ...]
     weights: tuple[WeightReport, ...] = ()
+    sidecars: dict[int, SidecarStatus] = field(default_factory=dict)
 
-    def aggregate(self, other: KVConnectorWorkerMetadata) -> Found:
+    def aggregate(self, other: KVConnectorWorkerMetadata) -> RankReport:
         """Merge in the report of other ranks."""
-        if not isinstance(other, Found):
+        if not isinstance(other, RankReport):
             raise TypeError(f"cannot aggregate worker metadata of type {type(other).__name__}")
         requests = {*self.blocks, *other.blocks}
         blocks = {request: self.blocks.get(request, ()) + other.blocks.get(request, ()) for request in requests}
-        return Found(blocks, {**self.tokens, **other.tokens}, self.changes + other.changes, self.weights + other.weights)
+        return RankReport(
+            blocks,
+            self.tokens | other.tokens,
+            self.changes + other.changes,
+            self.weights + other.weights,
+            self.sidecars | other.sidecars,
+        )
 
 
 class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
@@ -175,8 +183,10 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         windows = tuple(_get_window(group.kv_cache_spec) for group in groups)
         self._layers = [group.layer_names for group in groups]
         self._settings = settings_of(transfer.kv_connector_extra_config, ranks)
-        if self._settings.store_dir is not None and windows != (None,):
-            log.warning("the KV store is disabled because this model has sliding-window layers")
+        self._supports_store = windows == (None,)
+        if not self._supports_store:
+            level = logging.WARNING if self._settings.store_dir else logging.INFO
+            log.log(level, "the KV store is disabled because this model has sliding-window layers")
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
         self._worker: WorkerSide
@@ -199,7 +209,11 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             )
             if self._on_gpu:
                 log.warning("the connector is untested on GPUs; compare its output with that of a single vLLM")
-            if transfer.kv_load_failure_policy != "recompute":
+            if transfer.kv_connector_module_path is None:
+                # vLLM's default, "fail", looks the same as an explicit choice. The scheduler reads the policy after this call.
+                transfer.kv_load_failure_policy = "recompute"
+                log.info("prompts whose hand-off fails will be recomputed")
+            elif transfer.kv_load_failure_policy != "recompute":
                 log.warning('a failed or refused hand-off will fail its request; set "kv_load_failure_policy": "recompute"')
 
     @staticmethod
@@ -214,47 +228,51 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     # --- the scheduler side -------------------------------------------------------------------------------------------
 
-    def set_xfer_handshake_metadata(self, metadata: dict[int, Endpoint]) -> None:
-        self._scheduler.addresses = tuple(metadata[rank].address for rank in sorted(metadata))
+    def set_xfer_handshake_metadata(self, metadata: dict[int, RankHandshake]) -> None:
+        self._scheduler.update_sidecars({rank: status for each in metadata.values() for rank, status in each.sidecars.items()})
         self._scheduler.update_weights(report for endpoint in metadata.values() for report in endpoint.weights)
 
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
-        self._scheduler.use(gpu_block_pool)
+        self._scheduler.bind_pool(gpu_block_pool)
 
     def on_new_request(self, request: Request) -> None:
-        self._scheduler.is_new(request)
+        self._scheduler.add_request(request)
 
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
-        return self._scheduler.tokens_elsewhere(request, num_computed_tokens)
+        return self._scheduler.count_external_tokens(request, num_computed_tokens)
 
     def update_state_after_alloc(self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int) -> None:
-        self._scheduler.placed(request, blocks, num_external_tokens)
+        self._scheduler.plan_load(request, blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
-        orders = self._scheduler.orders(scheduler_output)
+        plan = self._scheduler.build_plan(scheduler_output)
         is_idle = not scheduler_output.total_num_scheduled_tokens
-        return StepMetadata(None if orders == EMPTY_PLAN else orders, is_idle, self._scheduler.weights.view)
+        return StepMetadata(
+            None if plan == EMPTY_PLAN else plan, is_idle, self._scheduler.weights.view, self._scheduler.num_requests
+        )
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         failed = connector_output.failed_recving or ()
-        self._scheduler.late(failed)
+        self._scheduler.defer_failed_loads(failed)
         num_failed = len(failed) + bool(connector_output.invalid_block_ids)
         if num_failed:
             self._stats = lost(num_failed)
         if connector_output.invalid_block_ids:
-            self._scheduler.forget_end()
-        self._scheduler.sent(connector_output.finished_sending or ())
-        if isinstance(connector_output.kv_connector_worker_meta, Found):
-            self._scheduler.prefixes.found(connector_output.kv_connector_worker_meta.blocks)
-            self._scheduler.shares.told(connector_output.kv_connector_worker_meta.tokens)
-            self._scheduler.told.follow(connector_output.kv_connector_worker_meta.changes)
+            self._scheduler.evict_failed_split()
+        self._scheduler.release_sent(connector_output.finished_sending or ())
+        if isinstance(connector_output.kv_connector_worker_meta, RankReport):
+            self._scheduler.store.found(connector_output.kv_connector_worker_meta.blocks)
+            self._scheduler.splits.told(connector_output.kv_connector_worker_meta.tokens)
+            self._scheduler.events.follow(connector_output.kv_connector_worker_meta.changes)
+            if sidecars := connector_output.kv_connector_worker_meta.sidecars:
+                self._scheduler.update_sidecars(sidecars)
             if reports := connector_output.kv_connector_worker_meta.weights:
                 self._scheduler.update_weights(reports)
 
     def take_events(self) -> Iterable[KVCacheEvent]:
         """Return the store's KV events, which vLLM publishes with its own."""
-        return [_to_kv_event(change, self._block_tokens, self._kind) for change in self._scheduler.told.take()]
+        return [_to_kv_event(change, self._block_tokens, self._kind) for change in self._scheduler.events.take()]
 
     def reset_cache(self) -> bool:
         """Have the weights checked again. Stored blocks stay: their keys name the weights that computed them."""
@@ -264,20 +282,22 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def request_finished_all_groups(
         self, request: Request, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        return self._scheduler.finished(request, block_ids)
+        return self._scheduler.finish_request(request, block_ids)
 
     # --- the worker side ----------------------------------------------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        rank, traits = get_tensor_model_parallel_rank(), {"on_gpu": self._on_gpu, "has_events": self._has_events}
+        rank = get_tensor_model_parallel_rank()
+        traits = {"supports_store": self._supports_store, "on_gpu": self._on_gpu, "has_events": self._has_events}
         self._worker = WorkerSide(self._settings, self._vllm_config, rank, kv_caches, self._layers, **traits)
 
-    def get_handshake_metadata(self) -> Endpoint:
-        return Endpoint(self._worker.carrier.address, (self._worker.weights.start(),))
+    def get_handshake_metadata(self) -> RankHandshake:
+        return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
-        self._plan = self._worker.prepare(connector_metadata.orders or EMPTY_PLAN, connector_metadata.weights)
+        self._plan = self._worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
+        self._worker.agent.num_requests = connector_metadata.num_requests
         self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
 
     def start_load_kv(self, forward_context: object, **_: object) -> None:
@@ -293,13 +313,13 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.end(self._plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
-        ended, fetched = self._worker.take_ended(finished_req_ids)
-        self._stats = stats_of(ended.came, ended.reports, fetched, self._worker.rank)
+        ended, fetched = self._worker.take_finished(finished_req_ids)
+        self._stats = stats_of(ended.num_loaded, ended.reports, fetched, self._worker.rank)
         return KVConnectorTransferResults(set(ended.sent), set(ended.received), set(ended.failed))
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         """Return the incomplete blocks of a split prefill. Other load failures are reported per request."""
-        return set(self._worker.carrier.take_lost())
+        return set(self._worker.agent.take_lost())
 
     def get_kv_connector_stats(self) -> Stats | None:
         """Return and clear this process's counters. vLLM sums those of the scheduler and all ranks."""
@@ -308,12 +328,16 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             stats = unidentified(count).aggregate(stats or Stats({}))
         return None if stats is None or stats.is_empty() else stats
 
-    def build_connector_worker_meta(self) -> Found | None:
-        found, split_points, changes = self._worker.take_found(), self._worker.carrier.take_told(), self._worker.take_changes()
-        weights = self._worker.weights.take_reports()
-        if not (found or split_points or changes or weights):
+    def build_connector_worker_meta(self) -> RankReport | None:
+        found, split_points, changes = (
+            self._worker.take_found(),
+            self._worker.agent.take_split_points(),
+            self._worker.take_changes(),
+        )
+        weights, sidecars = self._worker.weights.take_reports(), self._worker.take_status()
+        if not (found or split_points or changes or weights or sidecars):
             return None
-        return Found({request: (blocks,) for request, blocks in found.items()}, split_points, changes, weights)
+        return RankReport({request: (blocks,) for request, blocks in found.items()}, split_points, changes, weights, sidecars)
 
     # --- vLLM's log and metrics ---------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.split_scheduler import SplitQuery
 from kvferry.workers.vllm.store_planner import EMPTY_STORE_PLAN, StorePlan
 
-__all__ = ["EMPTY_PLAN", "Adapter", "Load", "Prompt", "StepPlan", "digest_of"]
+__all__ = ["EMPTY_PLAN", "Adapter", "Load", "Prompt", "SidecarStatus", "StepPlan", "digest_of"]
 
 _DIGEST_BYTES = 16
 
@@ -23,6 +23,14 @@ def digest_of(tokens: Sequence[int] | None) -> bytes:
     Two engines can tokenize one request differently, for example if the chat template includes the date.
     """
     return blake2b(array("I", tokens or ()).tobytes(), digest_size=_DIGEST_BYTES).digest()
+
+
+@dataclass(frozen=True, slots=True)
+class SidecarStatus:
+    """What a rank reports about its sidecar. ``address`` is where peers request its KV, and is empty while they cannot."""
+
+    address: str
+    has_store: bool
 
 
 @dataclass(frozen=True, slots=True)

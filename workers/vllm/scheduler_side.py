@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,7 +21,7 @@ from kvferry.workers.vllm.identity.hooks import intercept
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import EngineWeights, WeightReport
 from kvferry.workers.vllm.identity.weights import WeightIdentity
-from kvferry.workers.vllm.metadata import Adapter, Load, Prompt, StepPlan, digest_of
+from kvferry.workers.vllm.metadata import Adapter, Load, Prompt, SidecarStatus, StepPlan, digest_of
 from kvferry.workers.vllm.params import Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.split_scheduler import SplitPoints, choose_split_point
@@ -45,6 +46,14 @@ class _PlannedLoad(NamedTuple):
 
     tokens: int
     in_step: bool
+
+
+class _Response(NamedTuple):
+    """The ``kv_transfer_params`` of a prefill response that vLLM has not sent yet, and what they are built from."""
+
+    params: dict[str, Any]
+    source: Source
+    blocks: list[int]
 
 
 class SchedulerSide:
@@ -76,11 +85,12 @@ class SchedulerSide:
         self._stale: set[RequestId] = set()  # requests that hold KV from before a weight update
         self._deferred: dict[RequestId, Request] = {}  # new requests that wait for a check of the weights
         self._num_unidentified = 0
-        self.addresses: tuple[str, ...] = ()
-        self.prefixes = StorePlanner(groups.block_tokens, parts.ranks)
-        self.told = EventAggregator(parts.ranks)
+        self._sidecars: dict[int, SidecarStatus] = {}  # by rank
+        self._responses: dict[RequestId, _Response] = {}  # of the prefills that the last step finished
+        self.store = StorePlanner(groups.block_tokens, parts.ranks)
+        self.events = EventAggregator(parts.ranks)
         self._has_events = has_events
-        self.shares = SplitPoints()
+        self.splits = SplitPoints()
         self._step_tokens = step_tokens
         self._may_share = can_wait and not has_store and parts.ranks == parts.own == 1 and groups.windows == (None,)
         self._cut: set[RequestId] = set()  # requests whose suffix the decode instance computes
@@ -101,23 +111,28 @@ class SchedulerSide:
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
 
-    def use(self, pool: BlockPool) -> None:
+    @property
+    def num_requests(self) -> int:
+        """The number of unfinished requests in the engine."""
+        return len(self._present)
+
+    def bind_pool(self, pool: BlockPool) -> None:
         """Bind vLLM's block pool."""
         self._pool = pool
         intercept(pool, "reset_prefix_cache", self._reset_prefix_cache)
 
-    def is_new(self, request: Request) -> None:
+    def add_request(self, request: Request) -> None:
         """Register a new request."""
-        own = RequestId(request.request_id)
-        self._present[own] = request
-        name = get_transfer_id(request.kv_transfer_params, own)
+        req_id = RequestId(request.request_id)
+        self._present[req_id] = request
+        name = get_transfer_id(request.kv_transfer_params, req_id)
         # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
         if name is not None and request.max_tokens == 1:
-            self._names[own] = name, request
+            self._names[req_id] = name, request
         if self.weights.is_checking:
-            self._deferred[own] = request
+            self._deferred[req_id] = request
         else:
-            self._admit(own, request)
+            self._admit(req_id, request)
 
     def update_weights(self, reports: Iterable[WeightReport]) -> None:
         """Take in what ranks report of their weights, at start or after a step."""
@@ -126,151 +141,168 @@ class SchedulerSide:
             self._isolate_stale_kv()
         if not self.weights.is_checking:
             deferred, self._deferred = self._deferred, {}
-            for own, request in deferred.items():
-                self._admit(own, request)
+            for req_id, request in deferred.items():
+                self._admit(req_id, request)
+
+    def update_sidecars(self, statuses: Mapping[int, SidecarStatus]) -> None:
+        """Apply the ranks' reports after their sidecars appeared, disappeared or changed address."""
+        self._sidecars.update(statuses)
+        if all(status.has_store for status in self._sidecars.values()):
+            self._has_store, self._may_share = True, False  # A split prefill's suffix would be missing from the store.
+        # vLLM finishes a step's requests before it delivers that step's reports, but sends the responses afterwards.
+        for response in self._responses.values():
+            self._fill_params(response)
 
     def take_num_unidentified(self) -> int:
         """Return how many requests since the last call could not share KV because the weights are unknown."""
         count, self._num_unidentified = self._num_unidentified, 0
         return count
 
-    def tokens_elsewhere(self, request: Request, computed: int) -> tuple[int | None, bool]:
+    def count_external_tokens(self, request: Request, computed: int) -> tuple[int | None, bool]:
         """Return the number of external tokens after ``computed`` (None if pending), and whether they load asynchronously."""
-        own, source = RequestId(request.request_id), self._source(request)
+        req_id, source = RequestId(request.request_id), self._source(request)
         if self.weights.is_checking:
             return None, False
-        if own in self._failed_loads:
-            self._failed_loads.remove(own)
+        if req_id in self._failed_loads:
+            self._failed_loads.remove(req_id)
             return None, False
         if source is None:
-            self._split_prompt(own, request, computed)
-            stored = self.prefixes.stored_beyond(own, computed)
+            self._split_prompt(req_id, request, computed)
+            stored = self.store.stored_beyond(req_id, computed)
             return stored, bool(stored)
-        if self._weight_salt(own) is None:
+        if self._weight_salt(req_id) is None:
             return 0, False
-        split_point = self.shares.tokens(own, source)
+        split_point = self.splits.tokens(req_id, source)
         if split_point is None:
             return None, False
         whole = self._groups.tokens(request.num_prompt_tokens)
         end = min(split_point or whole, whole)
         tokens = max(0, end - computed)
         # Waiting inside a step blocks all other requests, and could deadlock two engines that prefill for each other.
-        is_alone = self._present.keys() == {own} and self._may_share
+        is_alone = self._present.keys() == {req_id} and self._may_share
         # Transfers write whole blocks, so an unaligned prefix would overwrite the step's output.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
-        self._planned[own] = _PlannedLoad(end, in_step)
+        self._planned[req_id] = _PlannedLoad(end, in_step)
         return tokens, bool(tokens) and not in_step
 
-    def placed(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
+    def plan_load(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
         """Plan the load of ``tokens`` external tokens into the request's newly allocated ``blocks``."""
         source = self._source(request)
         if source is None:
             if tokens:
                 [held] = self._prompt_blocks(request, blocks.get_block_ids())
-                self.prefixes.fetch(RequestId(request.request_id), tokens, held)
+                self.store.fetch(RequestId(request.request_id), tokens, held)
             return
-        own = RequestId(request.request_id)
+        req_id = RequestId(request.request_id)
         request.kv_transfer_params["do_remote_prefill"] = False  # After a preemption the prompt is recomputed locally.
-        self.shares.ended(own)
+        self.splits.ended(req_id)
         if not tokens:
             self._declined.append(source)
             return
-        end, in_step = self._planned.pop(own)
+        end, in_step = self._planned.pop(req_id)
         size = self._groups.block_tokens
         last = -(-tokens // size)  # The cached prefix is block-aligned.
         is_whole = end == self._groups.tokens(request.num_prompt_tokens)
-        crossing = request.num_prompt_tokens if is_whole else end
-        load = order_blocks(self._groups.blocks(blocks.get_block_ids(), crossing), last)
-        digest = self._digest(request, crossing)
-        self._loads.append(Load(own, source, load.blocks, load.there * size, digest, in_step, _adapter(request)))
+        transferred = request.num_prompt_tokens if is_whole else end
+        load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), last)
+        digest = self._digest(request, transferred)
+        self._loads.append(Load(req_id, source, load.blocks, load.there * size, digest, in_step, _adapter(request)))
         if in_step:
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
 
-    def late(self, requests: Iterable[str]) -> None:
+    def defer_failed_loads(self, requests: Iterable[str]) -> None:
         """Make requests whose loads failed yield their place in the queue once.
 
         vLLM schedules them first. With sliding windows, recomputing can need more blocks than receiving, so they could deadlock
         with waiting requests that hold the rest.
         """
-        self._failed_loads.update(own for own in map(RequestId, requests) if own in self._present)  # Some may have been aborted.
+        self._failed_loads.update(
+            req_id for req_id in map(RequestId, requests) if req_id in self._present
+        )  # Some may have been aborted.
 
-    def forget_end(self) -> None:
+    def evict_failed_split(self) -> None:
         """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache."""
         self._pool.evict_blocks(set(self._unverified))
 
-    def forget_store(self) -> None:
-        """Stop using the store for the rest of this engine's life."""
-        self._has_store = False
-        self.told.end()
-        self._release_store()
-
-    def orders(self, step: SchedulerOutput) -> StepPlan:
+    def build_plan(self, step: SchedulerOutput) -> StepPlan:
         """Return the ranks' work for this step."""
+        self._unwanted += [req_id for req_id, response in self._responses.items() if not response.params["do_remote_prefill"]]
+        self._responses.clear()
         prompts = []
-        for own, (name, request) in self._names.items():
+        for req_id, (name, request) in self._names.items():
             first, prompt = request.num_computed_tokens, request.num_prompt_tokens
             # After a preemption this offers the prompt again, with its new blocks.
-            if first < prompt <= first + step.num_scheduled_tokens.get(own, 0):
-                blocks = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(own))
-                shared = prompt if own in self._cut else 0
-                prompts.append(Prompt(own, name, blocks, self._digest(request, prompt), shared, _adapter(request)))
-                self._offered[own] = blocks
-        for own, request in self._requests.items():
-            if own in step.num_scheduled_tokens and self.prefixes.lacks(own):
-                [held] = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(own))
-                self.prefixes.computes(own, request.num_computed_tokens + step.num_scheduled_tokens[own], held)
-        stored = self.prefixes.orders()
-        asked = self.shares.take_asked()
-        orders = StepPlan(tuple(prompts), tuple(self._loads), tuple(self._unwanted), tuple(self._declined), stored, asked)
+            if first < prompt <= first + step.num_scheduled_tokens.get(req_id, 0):
+                blocks = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(req_id))
+                shared = prompt if req_id in self._cut else 0
+                prompts.append(Prompt(req_id, name, blocks, self._digest(request, prompt), shared, _adapter(request)))
+                self._offered[req_id] = blocks
+        for req_id, request in self._requests.items():
+            if req_id in step.num_scheduled_tokens and self.store.lacks(req_id):
+                [held] = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(req_id))
+                self.store.computes(req_id, request.num_computed_tokens + step.num_scheduled_tokens[req_id], held)
+        stored = self.store.orders()
+        asked = self.splits.take_asked()
+        plan = StepPlan(tuple(prompts), tuple(self._loads), tuple(self._unwanted), tuple(self._declined), stored, asked)
         self._loads, self._unwanted, self._declined = [], [], []
-        return orders
+        return plan
 
-    def finished(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
+    def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
         source = self._source(request)
         if source is not None:  # The request was aborted before allocation.
             self._declined.append(source)
-        own = RequestId(request.request_id)
-        self._present.pop(own, None)
-        self._deferred.pop(own, None)
-        self._stale.discard(own)
-        self.shares.ended(own)
-        self._planned.pop(own, None)
-        self._failed_loads.discard(own)
-        is_cut = own in self._cut
-        self._cut.discard(own)
-        if self._requests.pop(own, None) is not None:
-            self.prefixes.ended(own)
-        name, _ = self._names.pop(own, (own, None))
-        if own not in self._offered:
+        req_id = RequestId(request.request_id)
+        self._present.pop(req_id, None)
+        self._deferred.pop(req_id, None)
+        self._stale.discard(req_id)
+        self.splits.ended(req_id)
+        self._planned.pop(req_id, None)
+        self._failed_loads.discard(req_id)
+        is_cut = req_id in self._cut
+        self._cut.discard(req_id)
+        if self._requests.pop(req_id, None) is not None:
+            self.store.ended(req_id)
+        name, _ = self._names.pop(req_id, (req_id, None))
+        if req_id not in self._offered:
             return False, None
-        self._hold(own, self._offered.pop(own), blocks)
+        self._hold(req_id, self._offered.pop(req_id), blocks)
         if request.status not in _SUCCESS_STATUSES:
-            self._unwanted.append(own)
+            self._unwanted.append(req_id)
             return True, None
         tokens = request.num_prompt_tokens if is_cut else 0
-        return True, build_response_params(
-            Source(self._engine, self.addresses, name, tokens=tokens, may_share=self._may_share), blocks[0]
-        )
+        source = Source(self._engine, (), name, tokens=tokens, may_share=self._may_share)
+        response = self._responses[req_id] = _Response({}, source, blocks[0])
+        self._fill_params(response)
+        return True, response.params
 
-    def sent(self, requests: Iterable[str]) -> None:
+    def release_sent(self, requests: Iterable[str]) -> None:
         """Drop the extra block references of requests whose hand-offs have ended."""
-        for own in map(RequestId, requests):
-            if own in self._held:
-                self._pool.free_blocks(self._held.pop(own))
+        for req_id in map(RequestId, requests):
+            if req_id in self._held:
+                self._pool.free_blocks(self._held.pop(req_id))
 
-    def _admit(self, own: RequestId, request: Request) -> None:
+    def _fill_params(self, response: _Response) -> None:
+        """Write the ranks' current addresses into a response. If one has none, tell the decode instance to recompute."""
+        addresses = tuple(self._sidecars[rank].address for rank in sorted(self._sidecars))
+        if all(addresses):
+            response.params.update(build_response_params(replace(response.source, addresses=addresses), response.blocks))
+        else:
+            response.params.clear()
+            response.params.update(do_remote_prefill=False, do_remote_decode=False)
+
+    def _admit(self, req_id: RequestId, request: Request) -> None:
         """Start the store lookup for a new request, under the weights that will compute it."""
-        weights = self._weight_salt(own)
+        weights = self._weight_salt(req_id)
         if weights is None:
             self._num_unidentified += 1
         elif self._has_store and _has_plain_prompt(request) and self._source(request) is None:
-            self._requests[own] = request
+            self._requests[req_id] = request
             names = request.block_hashes if self._has_events else ()
-            self.prefixes.is_new(own, Namespace(request.cache_salt or ""), request.prompt_token_ids, names, weights)
+            self.store.is_new(req_id, Namespace(request.cache_salt or ""), request.prompt_token_ids, names, weights)
 
-    def _weight_salt(self, own: RequestId) -> str | None:
-        return None if own in self._stale else self.weights.identity.salt
+    def _weight_salt(self, req_id: RequestId) -> str | None:
+        return None if req_id in self._stale else self.weights.identity.salt
 
     def _digest(self, request: Request, num_tokens: int) -> bytes:
         """Return the hand-off digest for the first ``num_tokens`` of the prompt. The worker adds the adapter."""
@@ -287,28 +319,28 @@ class SchedulerSide:
         """Keep KV of the previous weights from being handed off or stored under the new identity, through vLLM's prefix cache."""
         self._release_store()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
-        for own, request in self._present.items():
+        for req_id, request in self._present.items():
             if request.num_computed_tokens or request.status == RequestStatus.WAITING_FOR_REMOTE_KVS:
-                self._stale.add(own)
+                self._stale.add(req_id)
                 # Its later blocks build on stale ones. A salt of its own hides them from all other requests.
                 request.cache_salt = uuid.uuid4().hex
                 request.block_hashes.clear()
                 request.update_block_hashes()
 
     def _release_store(self) -> None:
-        for own in self._requests:
-            self.prefixes.ended(own)
+        for req_id in self._requests:
+            self.store.ended(req_id)
         self._requests.clear()
 
-    def _hold(self, own: RequestId, crossing: tuple[tuple[BlockId, ...], ...], blocks: tuple[list[int], ...]) -> None:
+    def _hold(self, req_id: RequestId, transferred: tuple[tuple[BlockId, ...], ...], blocks: tuple[list[int], ...]) -> None:
         """Take references on offered blocks that vLLM has just freed because they left the sliding window."""
         if not any(self._groups.windows):
             return
         left = set(chain.from_iterable(blocks))
-        freed = [self._pool.blocks[block] for block in chain.from_iterable(crossing) if block not in left]
+        freed = [self._pool.blocks[block] for block in chain.from_iterable(transferred) if block not in left]
         if freed:
             self._pool.touch(freed)
-            self._held[own] = freed
+            self._held[req_id] = freed
 
     def _source(self, request: Request) -> Source | None:
         """Return the source of a request's KV, or None if it has none or the source is unusable."""
@@ -327,15 +359,20 @@ class SchedulerSide:
         self._declined.append(source)
         return None
 
-    def _split_prompt(self, own: RequestId, request: Request, computed: int) -> None:
+    def _split_prompt(self, req_id: RequestId, request: Request, computed: int) -> None:
         """Truncate a prefill request at its split point, if split prefill applies."""
         params = request.kv_transfer_params
-        if own not in self._names or not params.pop("may_share", False) or not self._may_share or not _has_plain_prompt(request):
+        if (
+            req_id not in self._names
+            or not params.pop("may_share", False)
+            or not self._may_share
+            or not _has_plain_prompt(request)
+        ):
             return
         tokens = choose_split_point(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
         if tokens < request.num_prompt_tokens:
             _cut(request, tokens)
-            self._cut.add(own)
+            self._cut.add(req_id)
 
     def _prompt_blocks(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[tuple[BlockId, ...], ...]:
         return self._groups.blocks(blocks, request.num_prompt_tokens)

@@ -7,12 +7,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.errors import ConfigError
 from kvferry.values import file_path, parse_address, parse_count, parse_duration, parse_name
 
 __all__ = ["Settings", "parse_weight_version", "settings_of"]
 
 _RANK = "{rank}"
+_DEFAULT_LISTEN = "127.0.0.1:0"
 _ALIASES = {"max_tp_size": "most_ranks"}
 _PARSERS: dict[str, Callable[[str], object]] = {
     "socket_dir": file_path,
@@ -32,23 +34,31 @@ class Settings:
 
     Attributes:
         socket_dir: The socket directory of the sidecar for hand-offs; None disables them.
-        listen: The HOST:PORT at which decode instances request KV. Port 0 takes a free port.
+        listen: If set, the HOST:PORT at which the engine itself, instead of its sidecar, serves hand-off requests.
         attach_seconds: How long the engine waits for its sidecar before it starts without one.
         load_seconds: How long a decode instance waits for KV before it recomputes the prompt.
         keep_seconds: How long a prefill instance holds KV that has not been requested.
-        store_dir: The socket directory of the sidecar that holds the KV store; None disables the store.
+        store_dir: The socket directory of a separate store daemon. With None, the sidecar's store is used if it has one.
         most_ranks: The largest tensor-parallel size among engines that exchange KV; 0 if all are equal.
         weight_version: The operator's name for the weights loaded at start; empty to identify them by their files.
     """
 
     socket_dir: Path | None
-    listen: str = "127.0.0.1:0"
+    listen: str = _DEFAULT_LISTEN
     attach_seconds: float = 30.0
     load_seconds: float = 30.0
     keep_seconds: float = 60.0
     store_dir: Path | None = None
     most_ranks: int = 0
     weight_version: str = ""
+
+    @property
+    def has_listener(self) -> bool:
+        return self.listen != _DEFAULT_LISTEN
+
+    @property
+    def has_daemon_per_rank(self) -> bool:
+        return _RANK in str(self.socket_dir)
 
     def of_rank(self, rank: int) -> Settings:
         """Return one rank's settings: ``{rank}`` in directories is replaced, and a fixed port is offset by the rank."""
@@ -62,7 +72,7 @@ def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
     """Parse ``kv_connector_extra_config`` for an engine with ``ranks`` ranks.
 
     Raises:
-        ConfigError: A setting is unknown or invalid, no sidecar is named, or several ranks would share one.
+        ConfigError: A setting is unknown or invalid, or several ranks would share a separate store daemon.
     """
     parsed: dict[str, Any] = {}
     for name, value in extra.items():
@@ -74,16 +84,15 @@ def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
         setting = _parse(name, value, _PARSERS[field])
         if parsed.setdefault(field, setting) != setting:
             raise _invalid(f"{field} and its alias have different values")
-    settings = Settings(**{"socket_dir": None, **parsed})
-    if settings.socket_dir is None and settings.store_dir is None:
-        raise _invalid("it has no socket_dir", "Set socket_dir to the --socket-dir of the `kvferry daemon` next to this engine.")
-    for name in ("socket_dir", "store_dir"):
-        if ranks > 1 and name in parsed and _RANK not in str(parsed[name]):
-            raise ConfigError(
-                f"kv_connector_extra_config names one {name} for {ranks} ranks",
-                why="each rank keeps its shard of the KV cache in its own daemon",
-                hint=f"Start one daemon per rank and put {_RANK} in the path, as in /run/kvferry/prefill-{_RANK}.",
-            )
+    settings = Settings(**{"socket_dir": None if "store_dir" in parsed else DEFAULT_SOCKET_DIR, **parsed})
+    if settings.store_dir == settings.socket_dir:
+        return replace(settings, store_dir=None)
+    if ranks > 1 and settings.store_dir is not None and _RANK not in str(settings.store_dir):
+        raise ConfigError(
+            f"kv_connector_extra_config names one store_dir for {ranks} ranks",
+            why="a separate store daemon serves one rank",
+            hint=f"Remove store_dir and start the sidecar with --store-bytes, or put {_RANK} in the path.",
+        )
     return settings
 
 

@@ -83,7 +83,6 @@ class StoreClient:
         loop: The event loop for RPCs.
         copying: Held during each block copy. Hold it to move the KV cache.
         follows: Whether to track the store's contents for KV events.
-        locate: Finds the store pool in a sidecar with several pools; see ``keep_attached``.
     """
 
     def __init__(
@@ -120,6 +119,11 @@ class StoreClient:
     def is_there(self) -> bool:
         """Whether the store is attached."""
         return self._session is not None
+
+    def wait_until_attached(self, seconds: float) -> None:
+        """Block for up to ``seconds`` until the store is attached."""
+        with suppress(TimeoutError):
+            asyncio.run_coroutine_threadsafe(asyncio.wait_for(self._attached.wait(), seconds), self._loop).result()
 
     def close(self) -> None:
         """Detach from the store, which releases this engine's holds."""

@@ -28,7 +28,7 @@ from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
 from kvferry.workers.vllm.identity.hooks import find_caller
 from kvferry.workers.vllm.identity.ranks import WeightView
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
-from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
+from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.shards import assign_shards
 from kvferry.workers.vllm.staging import HostStaging
@@ -43,6 +43,7 @@ __all__ = ["WorkerSide"]
 
 log = logging.getLogger(__name__)
 
+_STORE_ATTACH_SECONDS = 5.0
 _ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE, "kv_both": Role.BOTH}
 
 
@@ -53,6 +54,7 @@ class WorkerSide:
         groups: The layer names of each KV cache group.
         on_gpu: Keep the cache on the device, and place a host staging buffer in the arena.
         has_events: Whether KV events are enabled.
+        supports_store: Whether the model's blocks can be stored.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
@@ -69,6 +71,7 @@ class WorkerSide:
         *,
         on_gpu: bool,
         has_events: bool,
+        supports_store: bool = True,
     ) -> None:
         layers = engine.compilation_config.static_forward_context
         self._staging = HostStaging(kv_caches, groups, engine.cache_config.block_size) if on_gpu else None
@@ -82,6 +85,8 @@ class WorkerSide:
         self.rank = rank
         views = [[kv_caches[name] for name in kv_caches if name in group] for group in groups]
         self._layout = _layout(views, engine, rank)
+        ranks_per_host = max(1, self._layout.tp_size // engine.parallel_config.nnodes)
+        local_rank = 0 if settings.has_daemon_per_rank else rank % ranks_per_host
         settings = settings.of_rank(rank)
         parts = assign_shards(rank, self._layout.tp_size, settings.most_ranks)
         self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version)
@@ -91,17 +96,16 @@ class WorkerSide:
         self._fingerprint = build_fingerprint(base, engine, self._layout, attention, parts, groups)
         self._store_fingerprint = build_fingerprint(base, engine, self._layout, attention)
         info = _describe(engine, checkpoints.directory, parts.layout(self._layout), self._fingerprint)
-        self.carrier = TransferAgent(settings, info, parts, [*map(len, views)])
-        self.carrier.start()
+        wants_store = supports_store and settings.store_dir is None
+        self.agent = TransferAgent(settings, info, parts, [*map(len, views)], local_rank=local_rank, wants_store=wants_store)
+        self.agent.start()
         self._copying = threading.Lock()  # Held while the cache moves or a store block is copied.
         self._store: StoreClient | None = None
+        self._store_info = replace(info, role=Role.STORE, layout=self._layout)
+        self._has_events = has_events
+        self._reported: SidecarStatus | None = None
         if settings.store_dir is not None:
-            of_store = replace(
-                info, role=Role.STORE, target=self.carrier.address, layout=self._layout, fingerprint=self._store_fingerprint
-            )
-            self._store = StoreClient(settings.store_dir, of_store, self.carrier.loop, self._copying, follows=has_events)
-            with self._copying:
-                self._store.use(_memory(self._views[0]))
+            self._open_store(settings.store_dir)
         self._attachment: Attachment | None = None  # the session whose arena holds the cache
         self._is_idle = False  # whether the current step computes nothing
         self._cores = IdleAffinity()
@@ -111,9 +115,9 @@ class WorkerSide:
         """Detach from the sidecar, which aborts this rank's transfers."""
         if self._store is not None:
             self._store.close()
-        self.carrier.close()
+        self.agent.close()
 
-    def prepare(self, orders: StepPlan, view: WeightView) -> StepPlan:
+    def prepare(self, plan: StepPlan, view: WeightView) -> StepPlan:
         """Check a step's plan against the weights that will compute it, and return the plan to execute.
 
         If the scheduler planned the step before it knew of a weight update, its hand-offs and store accesses fail.
@@ -122,60 +126,60 @@ class WorkerSide:
         if not is_current:
             self._follow_weights()
             if self._store is not None:
-                self._store.refuse(orders.stored)
-                orders = replace(orders, stored=StorePlan(over=orders.stored.over))
-        if not (orders.prompts or orders.loads):
-            return orders
-        prompts = tuple(replace(prompt, digest=self._complete_digest(prompt, is_current)) for prompt in orders.prompts)
-        loads = tuple(replace(load, digest=self._complete_digest(load, is_current)) for load in orders.loads)
-        return replace(orders, prompts=prompts, loads=loads)
+                self._store.refuse(plan.stored)
+                plan = replace(plan, stored=StorePlan(over=plan.stored.over))
+        if not (plan.prompts or plan.loads):
+            return plan
+        prompts = tuple(replace(prompt, digest=self._complete_digest(prompt, is_current)) for prompt in plan.prompts)
+        loads = tuple(replace(load, digest=self._complete_digest(load, is_current)) for load in plan.loads)
+        return replace(plan, prompts=prompts, loads=loads)
 
-    def begin(self, orders: StepPlan, *, is_idle: bool) -> None:
+    def begin(self, plan: StepPlan, *, is_idle: bool) -> None:
         """Start a step's loads and store operations. ``is_idle`` means that the step computes no tokens."""
         self._is_idle = is_idle
         if not is_idle:
             self._cores.work()
         self._relocate_cache()
         if self._staging is not None:
-            self._staging.begin(orders)
-        self.carrier.begin(orders)
-        if orders.asked:
-            self.carrier.ask(orders.asked)
-        if orders.loads:
-            self.carrier.load(orders.loads)
+            self._staging.begin(plan)
+        self.agent.begin(plan)
+        if plan.asked:
+            self.agent.query_split_points(plan.asked)
+        if plan.loads:
+            self.agent.load(plan.loads)
         if self._store is not None:
-            self._store.let_go(orders.stored.over)
-            self._store.find(orders.stored.finds)
-            self._store.fetch(orders.stored.fetches)
+            self._store.let_go(plan.stored.over)
+            self._store.find(plan.stored.finds)
+            self._store.fetch(plan.stored.fetches)
 
     def wait_for_layer(self, name: str) -> None:
         """Under split prefill, block until this layer of the prefix has arrived."""
-        if self.carrier.beginning and name in self._layers:
-            self.carrier.wait_for_layers(self._layers[name] + 1)
+        if self.agent.prefix and name in self._layers:
+            self.agent.wait_for_layers(self._layers[name] + 1)
 
     def layer_written(self, name: str) -> None:
         """Report a computed layer. Layers without their own KV are ignored."""
         group = self._groups.get(name)
         if group is not None and self._staging is None:  # Staged blocks reach the host only at the end of the step.
-            self.carrier.layer_written(group)
+            self.agent.layer_written(group)
 
-    def end(self, orders: StepPlan) -> None:
+    def end(self, plan: StepPlan) -> None:
         """Finish a step: report its remaining pages and write its full blocks to the store."""
         if self._staging is not None:
-            self._staging.end(orders)
-        self.carrier.end()
+            self._staging.end(plan)
+        self.agent.end()
         if self._store is not None:
-            self._store.keep(orders.stored.keeps)
+            self._store.keep(plan.stored.keeps)
 
-    def take_ended(self, finished: Collection[str]) -> tuple[FinishedTransfers, int]:
+    def take_finished(self, finished: Collection[str]) -> tuple[FinishedTransfers, int]:
         """Return the finished hand-offs and store reads, and the number of successful reads. An idle step waits briefly."""
         if self._is_idle:
             if self._staging is None:
                 self._cores.rest()
-            self.carrier.wait_for_prompts()
+            self.agent.wait_for_loads()
             if self._store is not None and self._staging is None:  # On GPUs this would delay responses.
                 self._store.settle()
-        ended = self.carrier.take_ended(finished)
+        ended = self.agent.take_finished(finished)
         fetched = self._store.take_fetched() if self._store is not None else NOTHING_FETCHED
         ended = replace(ended, received=ended.received | fetched.requests, failed=ended.failed | fetched.lost)
         if self._staging is not None:
@@ -189,6 +193,20 @@ class WorkerSide:
     def take_changes(self) -> tuple[Change, ...]:
         """Return and clear the store's changes for KV events."""
         return self._store.take_changes() if self._store is not None else ()
+
+    def take_status(self) -> dict[int, SidecarStatus]:
+        """Return this rank's sidecar status if it has changed since the last call."""
+        previous, self._reported = self._reported, SidecarStatus(self.agent.address, self._store is not None)
+        return {} if self._reported == previous else {self.rank: self._reported}
+
+    def _open_store(self, directory: Path) -> StoreClient:
+        fingerprint = replace(self._store_fingerprint, revision=self._fingerprint.revision)
+        # A non-empty target makes the daemon allocate the pool's blocks.
+        info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}", fingerprint=fingerprint)
+        self._store = StoreClient(directory, info, self.agent.loop, self._copying, follows=self._has_events)
+        with self._copying:
+            self._store.use(_memory(self._views[0]))
+        return self._store
 
     def _complete_digest(self, order: Prompt | Load, is_current: bool) -> bytes:
         if not is_current:
@@ -206,13 +224,13 @@ class WorkerSide:
         self._identity = identity
         if revision != self._fingerprint.revision:
             self._fingerprint = replace(self._fingerprint, revision=revision)
-            self.carrier.change_fingerprint(self._fingerprint)
+            self.agent.change_fingerprint(self._fingerprint)
         if self._store is not None:
             self._store.change_weights(replace(self._store_fingerprint, revision=revision))
 
     def _relocate_cache(self) -> None:
         """Move the cache to the live sidecar's arena, or to private memory, because a lost sidecar may still write to its own."""
-        attachment, size = self.carrier.tie.daemon(), self._layout.pool_bytes
+        attachment, size = self.agent.connection.select_session(), self._layout.pool_bytes
         if attachment is self._attachment:
             return
         memory = torch.from_numpy(attachment.arena.array[:size]) if attachment else torch.empty(size, dtype=torch.uint8)
@@ -221,7 +239,9 @@ class WorkerSide:
             if self._store is not None:
                 self._store.use(memory.numpy())
         self._attachment = attachment
-        self.carrier.tie.use(attachment)
+        self.agent.connection.use(attachment)
+        if self._store is None and (directory := self.agent.endpoint.store_dir) is not None:
+            self._open_store(directory).wait_until_attached(_STORE_ATTACH_SECONDS)
         where = "the daemon's arena" if attachment else "the engine's private memory"
         what = "KV cache" if self._staging is None else "host staging buffer"
         log.info("moved the %s to %s: %s", what, where, logs.shown(blocks=self._layout.blocks, bytes=size))

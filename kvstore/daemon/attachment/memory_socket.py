@@ -29,7 +29,7 @@ class MemorySocket:
     """The listening socket. Connections queue from construction on, and :meth:`run` serves them."""
 
     def __init__(self, path: Path, arena: Arena) -> None:
-        self._arena = arena
+        self.arena = arena
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._listener.bind(str(path))
         self._listener.listen()
@@ -62,6 +62,6 @@ class MemorySocket:
             return
         client.settimeout(_SEND_SECONDS)
         try:
-            send_arena(client, self._arena, *attached)  # 24 bytes never block on a new socket.
+            send_arena(client, self.arena, *attached)  # 24 bytes never block on a new socket.
         except OSError as error:
             log.info("process %d disconnected before receiving the arena: %s", pid, error)

@@ -22,6 +22,7 @@ class SocketDir:
         control: The gRPC socket for the worker.
         memory: The socket that passes the arena to the worker.
         data: The data-plane socket for peers on this host.
+        engine: The socket on which an engine rank serves hand-off requests. The engine creates and removes it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -30,6 +31,7 @@ class SocketDir:
         self.control = self.path / "control.sock"
         self.memory = self.path / "memory.sock"
         self.data = self.path / "data.sock"
+        self.engine = self.path / "engine.sock"
         self._require_short_names()
         try:
             self.path.mkdir(mode=_PRIVATE, parents=True, exist_ok=True)

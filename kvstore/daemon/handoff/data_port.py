@@ -1,34 +1,43 @@
-"""The TCP port for peers' pages: known, and ours, from the start, although the receiver comes with the first worker."""
+"""The sidecar's TCP data port, which passes each connection to the pool that its handshake names."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import logging
 import socket
+from collections.abc import Callable, Sequence
 
-from kvferry.errors import ConfigError
-from kvferry.transfer.sockets import parse_host_port
+from kvferry.errors import ConfigError, KvferryError, Reason
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.node import Port, Refusal
+from kvferry.transfer.sockets import FRAME_SECONDS, parse_host_port
+from kvferry.transfer.wire import HEAD_BYTES, Hello, decode, decode_head
 
 __all__ = ["DataPort"]
 
+log = logging.getLogger(__name__)
+
+_MAX_PENDING = 1024
+_RETRY_SECONDS = 0.05
 _HINT = "Choose another --data-listen; port 0 takes a free one."
 
 
 class DataPort:
-    """``listen``: HOST:PORT for the receiver, its port never 0; ``advertised``: HOST:PORT for peers.
-
-    The port is bound but not listened on. Linux lets the receiver bind it too, because both allow reuse and one listens.
-    """
+    """A bound TCP socket. ``listen`` is its actual HOST:PORT, and ``advertised`` is the address for peers."""
 
     def __init__(self, listen: str, advertise: str) -> None:
-        """Raises ConfigError where the address is none or is in use."""
+        """Start listening. Raises ConfigError if the address is invalid or in use."""
         try:
             host, port = parse_host_port(listen)
             family, kind, protocol, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
         except (OSError, ValueError) as error:
             raise ConfigError(f"cannot listen on {listen}", why=str(error), hint=_HINT) from error
-        self._socket = socket.socket(family, kind, protocol)
+        self._socket = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
         try:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self._socket.bind(place)
+            self._socket.listen(_MAX_PENDING)
         except OSError as error:
             self._socket.close()
             raise ConfigError(f"cannot listen on {listen}", why=error.strerror or str(error), hint=_HINT) from error
@@ -37,5 +46,78 @@ class DataPort:
         name, _, wanted = (advertise or listen).rpartition(":")
         self.advertised = f"{name}:{port if wanted == '0' else wanted}"
 
+    async def run(self, list_nodes: Callable[[], Sequence[Node]]) -> None:
+        """Accept connections until cancelled. ``list_nodes`` returns the nodes of all pools, the primary first."""
+        pending: set[asyncio.Task[None]] = set()
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await _wait_readable(self._socket)
+                try:
+                    sock, _ = self._socket.accept()
+                except OSError as error:  # an aborted connection, or no free descriptor
+                    log.warning("could not accept connection: %s", error)
+                    await asyncio.sleep(_RETRY_SECONDS)
+                    continue
+                nodes = list_nodes()
+                if len(nodes) == 1:
+                    _deliver(sock, nodes[0])
+                elif len(pending) >= _MAX_PENDING:
+                    nodes[0].refusals.add(Port.DATA, Reason.OVERLOADED)
+                    sock.close()
+                else:
+                    pending.add(task := group.create_task(_route(sock, nodes)))
+                    task.add_done_callback(pending.discard)
+
     def close(self) -> None:
         self._socket.close()
+
+
+async def _route(sock: socket.socket, nodes: Sequence[Node]) -> None:
+    """Deliver a connection with its HELLO still unread. Anything else goes to the primary pool, which rejects and counts it."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(sock)
+        try:
+            async with asyncio.timeout(FRAME_SECONDS):
+                kind, length = decode_head(await _peek(sock, HEAD_BYTES))
+                frame = decode(kind, (await _peek(sock, HEAD_BYTES + length))[HEAD_BYTES:])
+        except KvferryError:
+            frame = None
+        except OSError:
+            nodes[0].refusals.add(Port.DATA, Refusal.INCOMPLETE)
+            return
+        stack.pop_all()
+    _deliver(sock, next((node for node in nodes if isinstance(frame, Hello) and _is_target(node, frame)), nodes[0]))
+
+
+def _is_target(node: Node, hello: Hello) -> bool:
+    if hello.target:
+        return hello.target == node.address.node
+    # Version 0.1 names no target. Between equal tensor-parallel sizes, a hand-off goes to the sender's own rank.
+    store = node.store_or_none
+    return store is not None and store.layout.tp_rank == hello.identity.layout.tp_rank
+
+
+def _deliver(sock: socket.socket, node: Node) -> None:
+    if (generation := node.generation_or_none) is None:
+        sock.close()
+    else:
+        generation.receiver.serve(sock)
+
+
+async def _peek(sock: socket.socket, nbytes: int) -> bytes:
+    """Return the first ``nbytes`` of the stream without consuming them."""
+    await _wait_readable(sock)
+    while len(data := sock.recv(nbytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)) < nbytes:
+        if not data:
+            raise ConnectionResetError
+        await asyncio.sleep(_RETRY_SECONDS)  # Peeked bytes keep the socket readable, so poll for the rest.
+    return data
+
+
+async def _wait_readable(sock: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(sock)

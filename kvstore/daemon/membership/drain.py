@@ -1,11 +1,11 @@
-"""Taking a daemon out of service: it finishes what runs, hands over what it has stored, and ends."""
+"""Takes a sidecar out of service: waits for requests in flight and migrates cached blocks."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from kvferry import logs
 from kvferry.clock import Clock
@@ -18,52 +18,71 @@ __all__ = ["Drain"]
 
 log = logging.getLogger(__name__)
 
-_LOOK_SECONDS = 0.25
+_POLL_SECONDS = 0.25
 
 
 class Drain:
-    """Used in the event loop only. Sets the node's ``drained`` at the end."""
+    """Drains all pools together, and then sets ``drained`` on the primary ``node``. Event loop only.
 
-    def __init__(self, node: Node, migration: Migration, clock: Clock) -> None:
+    ``count_requests`` returns the number of requests in an engine that allocates its own blocks, which no pool can see.
+    """
+
+    def __init__(
+        self, node: Node, migration: Migration, clock: Clock, count_requests: Callable[[], Awaitable[int]] | None = None
+    ) -> None:
         self._node = node
-        self._migration = migration
+        self._pools = [(node, migration)]
         self._clock = clock
-        self._asked = asyncio.Event()
+        self._count_requests = count_requests
+        self._num_requests = 0
+        self._requested = asyncio.Event()
+
+    def add(self, node: Node, migration: Migration) -> None:
+        """Include another pool. One that opens during a drain is empty, and only has to reject work."""
+        if self._requested.is_set():
+            node.lifecycle.drain(self._clock.now())
+        else:
+            self._pools.append((node, migration))
 
     async def ask(self, seconds: float, by: str) -> AsyncIterator[DrainProgress]:
-        """Leave within ``seconds``; how far that is, until it is done. It goes on without a listener."""
+        """Start a drain of at most ``seconds`` and yield its progress. It continues if the caller ``by`` disconnects."""
         log.info("draining: %s", logs.shown(seconds=seconds, asked_by=by))
-        self._node.lifecycle.drain(self._clock.now() + seconds)
-        self._node.changed()
-        self._asked.set()
+        for node, _ in self._pools:
+            node.lifecycle.drain(self._clock.now() + seconds)
+            node.changed()
+        self._requested.set()
         while not self._node.drained.is_set():
-            yield self._progress()
+            yield self._report_progress()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_SECONDS):
+                async with asyncio.timeout(_POLL_SECONDS):
                     await self._node.drained.wait()
-        yield self._progress()
+        yield self._report_progress()
 
     async def run(self) -> None:
-        """Wait to be asked, and see it through."""
-        await self._asked.wait()
-        moving = asyncio.create_task(self._migration.run())
-        try:
-            while self._look() is not NodeState.STOPPED:  # noqa: ASYNC110 - that time passes with nothing to do is an event too
-                await asyncio.sleep(_LOOK_SECONDS)
-        finally:
-            moving.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await moving
-        log.info("drained: %s", logs.shown(holders=self._holders()))
+        """Wait for a drain request and carry it out."""
+        await self._requested.wait()
+        async with asyncio.TaskGroup() as group:
+            migrations = [group.create_task(migration.run()) for _, migration in self._pools]
+            while await self._poll() is not NodeState.STOPPED:  # noqa: ASYNC110 - the state machine measures idle time
+                await asyncio.sleep(_POLL_SECONDS)
+            for task in migrations:
+                task.cancel()
+        log.info("drained: %s", logs.shown(holders=self._count_holders()))
         self._node.drained.set()
 
-    def _look(self) -> NodeState:
-        busy = self._migration.moving or self._holders() > 0
+    async def _poll(self) -> NodeState:
+        if self._count_requests is not None:
+            self._num_requests = await self._count_requests()
+        busy = any(migration.moving for _, migration in self._pools) or self._count_holders() > 0
         return self._node.lifecycle.look(busy=busy, now=self._clock.now())
 
-    def _holders(self) -> int:
-        return sum(holding.owner != self._migration.lease for holding in self._node.status().holdings)
+    def _count_holders(self) -> int:
+        """Return the largest count of any pool or the engine, because one request appears in several of them."""
+        counts = (sum(each.owner != migration.lease for each in node.status().holdings) for node, migration in self._pools)
+        return max(self._num_requests, *counts)
 
-    def _progress(self) -> DrainProgress:
-        moved = self._migration
-        return DrainProgress(self._holders(), moved.blocks, moved.successor, moved.why, self._node.drained.is_set())
+    def _report_progress(self) -> DrainProgress:
+        caches = [migration for node, migration in self._pools if node.describe().worker] or [self._pools[0][1]]
+        num_blocks = sum(migration.blocks for _, migration in self._pools)
+        why = next((migration.why for migration in caches if migration.why), "")
+        return DrainProgress(self._count_holders(), num_blocks, caches[0].successor, why, self._node.drained.is_set())

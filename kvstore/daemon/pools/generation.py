@@ -34,4 +34,3 @@ class PoolGeneration:
         """Fail all hand-offs, close all links and join their threads. The generation does not access the arena afterwards."""
         self.engine.close()
         self.receiver.close()
-        self.regions.close()

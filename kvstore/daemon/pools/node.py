@@ -5,27 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from kvferry import logs
 from kvferry.control import Attached, OpenGrant, Receive
 from kvferry.errors import (
     KvferryError,
-    MemoryUnavailableError,
     OverloadedError,
     PeerUnavailableError,
     ProtocolError,
     Stage,
-    StaleGrantError,
     Where,
 )
 from kvferry.handoff import DataEndpoint, Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
 from kvferry.kvstore import idle
 from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
+from kvferry.kvstore.daemon.attachment.session import WorkerSession, fit_layout, open_session
+from kvferry.kvstore.daemon.handoff.incoming import IncomingTransfers
 from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
 from kvferry.kvstore.daemon.membership.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.generation import PoolGeneration
@@ -38,9 +36,9 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import Layout
 from kvferry.node import DiskUse, NodeInfo, NodeStatus, TierUse, WorkerInfo
 from kvferry.refusals import Refusals
-from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, OwnerId, PoolCounts, decode_owner
+from kvferry.types import BlockId, GrantId, NodeAddress, OwnerId, PoolCounts
 
-__all__ = ["GenerationFactory", "Node", "WorkerSession"]
+__all__ = ["GenerationFactory", "Node"]
 
 log = logging.getLogger(__name__)
 
@@ -49,19 +47,7 @@ _JOIN_SECONDS = 1.0
 # Maximum sweep interval. Releasing blocks can start a TTL without waking the sweeper.
 _SWEEP_SECONDS = 5.0
 
-T = TypeVar("T")
-
 GenerationFactory = Callable[[Layout, Fingerprint, Callable[[GrantId], None]], PoolGeneration]
-
-
-@dataclass(slots=True, eq=False)
-class WorkerSession:
-    """One attachment of a worker. ``number`` counts attachments, and ``over`` fails when the daemon ends the session."""
-
-    number: int
-    worker: WorkerInfo
-    bells: DoorbellReader
-    over: asyncio.Future[None]
 
 
 @dataclass(slots=True)
@@ -69,8 +55,8 @@ class Node:
     """The state of one pool. Event loop only; other threads use the generation's store.
 
     Attributes:
-        new_life: Creates a pool generation over the arena.
-        run_bells: Starts a new doorbell reader.
+        new_generation: Creates a pool generation over the arena.
+        start_reader: Starts a new doorbell reader.
         control: The gRPC target of this pool.
         changed: Called when :meth:`describe` would return something new.
         disk: Returns the disk tier's usage.
@@ -85,11 +71,11 @@ class Node:
     endpoint: DataEndpoint
     arena_bytes: int
     pushes: OutgoingTransfers
-    new_life: GenerationFactory
-    run_bells: Callable[[DoorbellReader], None] = DoorbellReader.start
+    new_generation: GenerationFactory
+    start_reader: Callable[[DoorbellReader], None] = DoorbellReader.start
     refusals: Refusals = field(default_factory=Refusals)
     reads: ReadCounters = field(default_factory=ReadCounters)
-    pace: CostModel = field(default_factory=CostModel)
+    costs: CostModel = field(default_factory=CostModel)
     control: str = ""
     changed: Callable[[], None] = lambda: None
     disk: Callable[[], DiskUse | None] = lambda: None
@@ -97,32 +83,45 @@ class Node:
     lifecycle: Lifecycle = field(default_factory=Lifecycle)
     drained: asyncio.Event = field(default_factory=asyncio.Event)
     replicas: int = 0
+    grow: Callable[[int], int] | None = None
+    annotate: Callable[[NodeInfo], NodeInfo] = lambda info: info
+    incoming: IncomingTransfers = field(init=False)
     lookups: Lookups = field(init=False)
-    _life: PoolGeneration | None = None
+    _generation: PoolGeneration | None = None
     _is_engine_managed: bool = False  # whether the engine allocates the current generation's blocks
-    _closing: asyncio.Future[None] | None = None
+    _pending: asyncio.Future[None] | None = None  # a thread that is closing a generation or growing the arena
     _session: WorkerSession | None = None
     _num_sessions: int = 0
     _closed_readers: list[DoorbellReader] = field(default_factory=list)  # their threads may still be exiting
     _new_deadline: asyncio.Event = field(default_factory=asyncio.Event)  # wakes the sweeper
-    _waiters: dict[GrantId, set[asyncio.Event]] = field(default_factory=lambda: defaultdict(set))
 
     def __post_init__(self) -> None:
+        self.incoming = IncomingTransfers(lambda: self.generation.store)
         self.lookups = Lookups(self.pushes.clock)
         self.pushes.sent = self.lookups.sent
 
     def describe(self) -> NodeInfo:
         """Return the node's directory entry."""
-        session = self._session
+        attached = self.worker_or_none
         # Routers treat ``worker`` as a gRPC worker, so engines with their own API are announced in ``engine`` instead.
-        worker = session.worker if session and self._life and not session.worker.gives_blocks else None
-        return NodeInfo(self.address, self.control, self.endpoint, worker, draining=not self.lifecycle.takes_work)
+        worker = attached if attached and not attached.gives_blocks else None
+        return self.annotate(NodeInfo(self.address, self.control, self.endpoint, worker, draining=not self.lifecycle.takes_work))
+
+    @property
+    def worker_or_none(self) -> WorkerInfo | None:
+        """The attached worker, once its generation is ready."""
+        return self._session.worker if self._session and self._generation else None
+
+    @property
+    def generation_or_none(self) -> PoolGeneration | None:
+        """The latest generation, or None before the first worker and between generations."""
+        return self._generation
 
     def status(self) -> NodeStatus:
         """Return the response to GetStatus. The pool is empty until the first worker attaches."""
         store = self.store_or_none
-        if self._life is not None:
-            self._life.receiver.count_refused()
+        if self._generation is not None:
+            self._generation.receiver.count_refused()
         return NodeStatus(
             info=self.describe(),
             pool=store.ask(_count_blocks) if store else PoolCounts(0, 0, 0, 0),
@@ -134,27 +133,27 @@ class Node:
             reads=self.reads.counts(),
             replicas=self.replicas,
             objects=self.objects(),
-            rails=self._life.regions.rails() if self._life is not None else (),
+            rails=self._generation.regions.rails() if self._generation is not None else (),
         )
 
     @property
-    def life(self) -> PoolGeneration:
+    def generation(self) -> PoolGeneration:
         """The attached worker's generation. Raises PeerUnavailableError if no worker is attached."""
-        if self._life is None or self._session is None:
+        if self._generation is None or self._session is None:
             raise self._no_worker_error()
-        return self._life
+        return self._generation
 
     @property
-    def last_life(self) -> PoolGeneration:
+    def last_generation(self) -> PoolGeneration:
         """The latest generation, for reading cached blocks even without a worker. Raises PeerUnavailableError if none exists."""
-        if self._life is None:
+        if self._generation is None:
             raise self._no_worker_error()
-        return self._life
+        return self._generation
 
     @property
     def store_or_none(self) -> Store | None:
         """The latest generation's store, or None before the first worker and between generations."""
-        return self._life.store if self._life is not None else None
+        return self._generation.store if self._generation is not None else None
 
     def serves(self, store: Store) -> bool:
         """Return whether the daemon may allocate in ``store``: it is current, and its worker leaves allocation to the daemon."""
@@ -169,7 +168,7 @@ class Node:
         return self._session.worker
 
     @property
-    def bells(self) -> DoorbellReader:
+    def doorbell_reader(self) -> DoorbellReader:
         """The reader of the worker's doorbell. Raises PeerUnavailableError if no worker is attached."""
         if self._session is None:
             raise self._no_worker_error()
@@ -182,6 +181,18 @@ class Node:
             return None
         return session.number, session.bells.descriptors
 
+    def require_vacant(self) -> None:
+        """Raise OverloadedError if a worker is attached, or PeerUnavailableError if the node is draining."""
+        self._require_not_draining(Stage.ATTACH)
+        if self._session is not None:
+            other = self._session.worker
+            raise OverloadedError(
+                f"{self.address} already has a worker",
+                where=Where(stage=Stage.ATTACH, peer=str(self.address)),
+                why=f"a {other.role.value} worker at {other.target}" if other.target else f"an engine that serves {other.model}",
+                hint="Run one daemon per engine, each with its own --socket-dir.",
+            )
+
     async def attach(self, worker: WorkerInfo) -> tuple[WorkerSession, Attached]:
         """Attach a worker, reusing the current generation if its layout and fingerprint match.
 
@@ -193,17 +204,12 @@ class Node:
             MemoryUnavailableError: The arena is too small.
             PeerUnavailableError: The node is draining, or the doorbell cannot be created.
         """
-        self._require_not_draining(Stage.ATTACH)
-        if self._session is not None:
-            other = self._session.worker
-            raise OverloadedError(
-                f"{self.address} already has a worker",
-                where=Where(stage=Stage.ATTACH, peer=str(self.address)),
-                why=f"a {other.role.value} worker at {other.target}",
-                hint="Run one daemon per engine, each with its own --socket-dir.",
-            )
-        layout = self._sized(worker)
-        session = self._session = self._attended(replace(worker, layout=layout))
+        self.require_vacant()
+        needed = worker.layout.pool_bytes if self.grow and worker.gives_blocks else 0
+        layout = fit_layout(worker, max(self.arena_bytes, needed), self.address)
+        self._num_sessions += 1
+        sized = replace(worker, layout=layout)
+        session = self._session = open_session(self._num_sessions, sized, self.pushes.clock, self.start_reader)
         try:
             await self._prepare_generation(layout, worker)
             self._require_not_draining(Stage.ATTACH)  # A drain may have started in the meantime.
@@ -221,64 +227,38 @@ class Node:
         if self._session is not session:
             return
         self._session = None
-        self.pace.worker_left()
+        self.costs.worker_left()
         self.lifecycle.worker_left()
         self._close_reader(session)
         log.info("worker detached: %s", logs.shown(role=session.worker.role.value, target=session.worker.target))
         where = Where(stage=Stage.ATTACH, peer=str(self.address))
         gone = PeerUnavailableError("the worker detached", where=where, why="its attachment to the daemon ended", hint="Retry.")
         self.pushes.worker_left(gone)
-        if self._life is not None:
-            self._life.store.worker_left(gone)
+        if self._generation is not None:
+            self._generation.store.worker_left(gone)
         self.changed()
 
     def end(self, error: KvferryError) -> None:
         """End the worker's Attach stream with ``error``."""
         if self._session is not None:
-            _end(self._session.over, error)
-
-    async def await_grant(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...]:
-        """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails. Safe to cancel."""
-        store = self.life.store
-        return await self._until(grant, lambda: store.adopt(grant, epoch))
+            self._session.end(error)
 
     def open_grant(self, request: OpenGrant, *, counts: bool = True) -> Grant:
         """Allocate blocks and open a grant on them. Raises PeerUnavailableError while the node is draining."""
         self._require_not_draining(Stage.GRANT)
-        self.require_giver(engine=False)
-        grant = self.life.store.open_grant(request, prefills_here=self.worker.role.prefills, counts=counts)
+        self.require_allocator(engine=False)
+        grant = self.generation.store.open_grant(request, prefills_here=self.worker.role.prefills, counts=counts)
         self._new_deadline.set()
         return grant
 
     def receive(self, request: Receive) -> Grant:
         """Open a grant on engine-allocated blocks."""
-        self.require_giver(engine=True)
-        grant = self.life.store.receive(request)
+        self.require_allocator(engine=True)
+        grant = self.generation.store.receive(request)
         self._new_deadline.set()
         return grant
 
-    async def received(self, grant: Grant) -> None:
-        """Wait for a grant to complete. If it fails, raise its error only after no write can reach its blocks."""
-        try:
-            await self.await_grant(grant.grant, grant.epoch)
-        except KvferryError:
-            store, owner = self.life.store, decode_owner(grant.request)
-            await self._until(grant.grant, lambda: None if store.is_quarantined(owner) else True)
-            raise
-
-    async def layers(self, grant: GrantId, epoch: Epoch) -> AsyncIterator[int]:
-        """Yield the number of complete leading layers as it grows. Ends when all are complete or the grant has ended."""
-        store, known = self.life.store, 0
-
-        def more() -> int | None:
-            layers = store.layers_in(grant, epoch)
-            return layers if layers > known else None
-
-        with store.counting(grant), contextlib.suppress(StaleGrantError):
-            while (known := await self._until(grant, more)) < store.layout.layers:
-                yield known
-
-    def require_giver(self, *, engine: bool) -> None:
+    def require_allocator(self, *, engine: bool) -> None:
         """Raise ProtocolError unless blocks are allocated by the engine (``engine=True``) or by the daemon (False)."""
         if self._session is not None and self._session.worker.gives_blocks is not engine:
             other = "the daemon" if engine else "the engine"
@@ -294,7 +274,7 @@ class Node:
         counts: bool = True,
     ) -> tuple[BlockId, ...]:
         """Lease the cached prefix of ``keys`` for ``seconds``."""
-        blocks = self.last_life.store.lease(owner, keys, seconds, namespace, counts=counts)
+        blocks = self.last_generation.store.lease(owner, keys, seconds, namespace, counts=counts)
         self._new_deadline.set()
         return blocks
 
@@ -302,30 +282,30 @@ class Node:
         """Reclaim grants and leases as they expire, until cancelled."""
         while True:
             self._new_deadline.clear()
-            seconds = self._life.store.expire(self.pushes.owners()) if self._life is not None else None
+            seconds = self._generation.store.expire(self.pushes.owners()) if self._generation is not None else None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)):
                     await self._new_deadline.wait()
 
     async def close(self) -> None:
         """Close the current generation and join the doorbell threads."""
-        if self._life is not None:
-            await asyncio.to_thread(self._life.close)
+        if self._generation is not None:
+            await asyncio.to_thread(self._generation.close)
         with contextlib.suppress(TimeoutError):  # A transfer that is still connecting no longer reads the arena.
             async with asyncio.timeout(_JOIN_SECONDS):
                 await self.pushes.quiet()
         self.pushes.close()
         if self._session is not None:
             self._close_reader(self._session)
-        for bells in self._closed_readers:
-            await asyncio.to_thread(bells.join, _JOIN_SECONDS)
-        self._life = None
+        for reader in self._closed_readers:
+            await asyncio.to_thread(reader.join, _JOIN_SECONDS)
+        self._generation = None
 
     def _no_worker_error(self) -> PeerUnavailableError:
         return PeerUnavailableError(
             "no worker is attached",
             where=Where(peer=str(self.address)),
-            why="the worker has detached" if self._life is not None else "none has attached yet",
+            why="the worker has detached" if self._generation is not None else "none has attached yet",
             hint="Retry elsewhere.",
         )
 
@@ -338,94 +318,40 @@ class Node:
                 hint="Retry elsewhere.",
             )
 
-    def _attended(self, worker: WorkerInfo) -> WorkerSession:
-        """Create a session with its own doorbell. A doorbell failure ends the session."""
-        loop = asyncio.get_running_loop()
-        over: asyncio.Future[None] = loop.create_future()
-
-        def broken(error: KvferryError) -> None:
-            loop.call_soon_threadsafe(_end, over, error)
-
-        self._num_sessions += 1
-        bells = DoorbellReader(worker.layout.layers, self.pushes.clock, broken)
-        try:
-            self.run_bells(bells)
-        except RuntimeError as error:
-            bells.close()
-            what, where = "cannot start the doorbell thread", Where(stage=Stage.ATTACH, peer=str(self.address))
-            raise PeerUnavailableError(what, where=where, why=str(error), hint="Raise the process limit.") from error
-        return WorkerSession(self._num_sessions, worker, bells, over)
-
     def _close_reader(self, session: WorkerSession) -> None:
         session.bells.close()
-        self._closed_readers = [bells for bells in (*self._closed_readers, session.bells) if not bells.join(0.0)]
-
-    def _sized(self, worker: WorkerInfo) -> Layout:
-        fits = worker.layout.sized(self.arena_bytes)
-        layout = worker.layout if worker.gives_blocks else fits
-        if layout.blocks > fits.blocks:
-            raise MemoryUnavailableError(
-                "the pool cannot hold the engine's blocks",
-                where=Where(stage=Stage.ATTACH, peer=str(self.address)),
-                why=f"it has {self.arena_bytes} bytes, and {layout.blocks} blocks need {layout.pool_bytes}",
-                hint="Give the daemon a larger --pool-bytes, or the engine a smaller KV cache.",
-            )
-        if layout.blocks == 0:
-            raise MemoryUnavailableError(
-                "the pool cannot hold a single block",
-                where=Where(stage=Stage.ATTACH, peer=str(self.address)),
-                why=f"it has {self.arena_bytes} bytes, a block of {layout.block_tokens} tokens needs {layout.block_bytes}",
-                hint="Give the daemon a larger --pool-bytes.",
-            )
-        needed = layout.blocks_for(worker.context)
-        if needed > layout.blocks:
-            log.warning(
-                "the pool cannot hold one sequence of the maximum context length: %s. Increase --pool-bytes.",
-                logs.shown(context=worker.context, needs_bytes=needed * layout.block_bytes, pool_bytes=self.arena_bytes),
-            )
-        return layout
+        self._closed_readers = [reader for reader in (*self._closed_readers, session.bells) if not reader.join(0.0)]
 
     async def _prepare_generation(self, layout: Layout, worker: WorkerInfo) -> None:
         is_reusable = not self._is_engine_managed and not worker.gives_blocks
-        if self._life is not None and is_reusable and self._life.serves(layout, worker.fingerprint):
+        if self._generation is not None and is_reusable and self._generation.serves(layout, worker.fingerprint):
             return
-        if self._life is not None:
-            self._closing = in_own_thread(self._life.close)
-            self._life = None
-        if self._closing is not None:  # If this call is cancelled, the next attachment waits instead.
-            await asyncio.shield(self._closing)
-            self._closing = None
+        if self._generation is not None:
+            self._pending = in_own_thread(self._generation.close)
+            self._generation = None
+        await self._finish_pending()
+        if (grow := self.grow) and layout.pool_bytes > self.arena_bytes:
+
+            def grow_arena() -> None:
+                self.arena_bytes = grow(layout.pool_bytes)
+
+            self._pending = in_own_thread(grow_arena)
+            await self._finish_pending()
         loop = asyncio.get_running_loop()
 
         def settled(grant: GrantId) -> None:
-            loop.call_soon_threadsafe(self._wake, grant)
+            loop.call_soon_threadsafe(self.incoming.wake, grant)
 
-        self._life, self._is_engine_managed = self.new_life(layout, worker.fingerprint, settled), worker.gives_blocks
-        self.lookups.serve(self._life.store)
+        self._generation, self._is_engine_managed = self.new_generation(layout, worker.fingerprint, settled), worker.gives_blocks
+        self.lookups.serve(self._generation.store)
 
-    async def _until(self, grant: GrantId, poll: Callable[[], T | None]) -> T:
-        """Call ``poll`` after each change of the grant until it returns a value."""
-        event = asyncio.Event()
-        self._waiters[grant].add(event)
-        try:
-            while (found := poll()) is None:
-                event.clear()
-                await event.wait()
-            return found
-        finally:
-            self._waiters[grant].discard(event)
-            if not self._waiters[grant]:
-                del self._waiters[grant]
-
-    def _wake(self, grant: GrantId) -> None:
-        for event in self._waiters.get(grant, ()):
-            event.set()
+    async def _finish_pending(self) -> None:
+        """Wait for the background thread, if any. If this call is cancelled, the next attachment waits instead."""
+        if (pending := self._pending) is not None:
+            await asyncio.wait([pending])
+            self._pending = None
+            pending.result()
 
 
 def _count_blocks(pool: BlockPool, now: float) -> PoolCounts:
     return replace(pool.counts(), idle=idle.about(pool, now))
-
-
-def _end(over: asyncio.Future[None], error: KvferryError) -> None:
-    if not over.done():
-        over.set_exception(error)

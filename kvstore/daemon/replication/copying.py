@@ -35,7 +35,7 @@ def lease_prefix(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace
 
     If ``keys`` is a suffix, its ancestors are leased too and released last, so that they are not evicted before it.
     """
-    ancestors = node.last_life.store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
+    ancestors = node.last_generation.store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
     with contextlib.ExitStack() as held:
         if ancestors:
             held.enter_context(_leased(node, OwnerId(f"{owner}-before"), ancestors, namespace))
@@ -44,7 +44,7 @@ def lease_prefix(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace
 
 @contextlib.contextmanager
 def _leased(node: Node, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namespace) -> Iterator[int]:
-    pool = node.last_life
+    pool = node.last_generation
     blocks = node.lease(owner, keys, _LEASE_SECONDS, namespace)
     renewal = asyncio.create_task(_renew_lease(pool.store, owner))
     try:
@@ -59,7 +59,7 @@ def receiving(
     node: Node, request: RequestId, keys: Sequence[BlockKey], seconds: float, namespace: Namespace = NO_NAMESPACE
 ) -> Iterator[Ticket]:
     """Yield a ticket for the blocks of ``keys`` that this node lacks. Raises the errors of :meth:`Node.open_grant`."""
-    store, tokens = node.life.store, len(keys) * node.life.store.layout.block_tokens
+    store, tokens = node.generation.store, len(keys) * node.generation.store.layout.block_tokens
     grant = node.open_grant(OpenGrant(request, tokens, tuple(keys), seconds, namespace), counts=False)
     try:
         yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
@@ -69,13 +69,13 @@ def receiving(
 
 async def store_received(node: Node, grant: Grant, keys: Sequence[BlockKey]) -> None:
     """Wait for the grant to complete and cache its blocks under ``keys``. Raises the grant's error if it fails."""
-    blocks = await node.await_grant(grant.grant, grant.epoch)
-    node.life.store.seal(decode_owner(grant.request), blocks, keys)
+    blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
+    node.generation.store.seal(decode_owner(grant.request), blocks, keys)
 
 
 def count_missing(node: Node, ticket: Ticket) -> int:
     """Return the number of blocks that the ticket's holder must write."""
-    return (ticket.grant.tokens - ticket.grant.cached_tokens) // node.life.store.layout.block_tokens
+    return (ticket.grant.tokens - ticket.grant.cached_tokens) // node.generation.store.layout.block_tokens
 
 
 async def read(node: Node, channel: grpc.aio.Channel, lender: NodeAddress, wanted: ReadBlocks, seconds: float) -> BlocksRead:

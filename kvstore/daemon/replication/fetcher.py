@@ -70,7 +70,7 @@ class Fetcher:
 
     def _make_room(self, request: FetchBlocks) -> None:
         """Evict idle blocks until the request fits. Do not await between this and opening the grant."""
-        store = self._node.life.store
+        store = self._node.generation.store
         found = store.find(request.keys)
         num_missing = len(found) - next((place for place, block in enumerate(found) if block is None), len(found))
         counts = store.counts()

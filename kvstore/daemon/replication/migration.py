@@ -69,7 +69,7 @@ class Migration:
     async def run(self) -> None:
         """Migrate cached prefixes, including new ones, until cancelled or no successor accepts more."""
         try:
-            _ = self._node.life  # Raises if no worker is attached.
+            _ = self._node.generation  # Raises if no worker is attached.
             for tries_left in reversed(range(_TRIES)):
                 if await self._try_successors():
                     return
@@ -116,7 +116,7 @@ class Migration:
         taken, max_refused = 0, len(refused) + _MAX_REFUSED
         try:
             while taken < room:
-                prompts = self._node.life.store.stored_prompts(self._moved | refused.keys())
+                prompts = self._node.generation.store.stored_prompts(self._moved | refused.keys())
                 self.moving = bool(prompts or refused)
                 for prompt in prompts:
                     if taken >= room:
@@ -146,7 +146,7 @@ class Migration:
         """Migrate one prefix and return the number of blocks transferred."""
         self._prompts += 1
         request = RequestId(f"migration-{self._node.address.incarnation}-{self._prompts}")
-        owner, life = OwnerId(f"{request}/source"), self._node.life
+        owner, life = OwnerId(f"{request}/source"), self._node.generation
         self.lease, missing = owner, 0
         with lease_prefix(self._node, owner, keys) as stored:
             if not stored:

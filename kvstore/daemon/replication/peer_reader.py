@@ -72,8 +72,8 @@ class PeerReader:
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Read the blocks after ``keys[:stored]`` from the fastest peers, and return the new length of the cached prefix."""
-        node, store = self._node, self._node.life.store
-        if (len(keys) - stored) * node.pace.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
+        node, store = self._node, self._node.generation.store
+        if (len(keys) - stored) * node.costs.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
             return stored
         reading = StripedRead(store, keys, stored, self._clock.now() + _MAX_SECONDS, namespace)
         offers = await self._find_offers(keys, stored)
@@ -88,7 +88,7 @@ class PeerReader:
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Read as much of blocks [first, end) as is faster than recomputing."""
-        pace, is_large = self._node.pace, end - first > reading.store.layout.blocks // 2  # too large for several grants
+        pace, is_large = self._node.costs, end - first > reading.store.layout.blocks // 2  # too large for several grants
         there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
         offers = [replace(one, blocks=min(one.blocks, end)) for one in there]
         chosen = plan_stripes(offers, first, pace.computing(), 1 if is_large else _MAX_PEERS)
@@ -112,7 +112,7 @@ class PeerReader:
             return
         except KvferryError as error:
             if isinstance(error, DeadlineExceededError):
-                self._node.pace.read(peer, stripe.end - stripe.first, self._clock.now() - started)
+                self._node.costs.read(peer, stripe.end - stripe.first, self._clock.now() - started)
             self._start_cooldown(peer, error)
             why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
             num_cached, detail = stripe.first, f"{peer}: {error.what}"
@@ -135,16 +135,16 @@ class PeerReader:
             if num_missing:  # A concurrent request may have fetched them.
                 peer = stripe.peer
                 # Only the first stripe may come from disk, because a restore needs the preceding blocks.
-                saved = 0.0 if first else node.pace.saved(peer.address)
+                saved = 0.0 if first else node.costs.saved(peer.address)
                 wanted = ReadBlocks(ticket, tuple(keys), saved_seconds=saved, namespace=reading.namespace)
                 channel = self._channels.to(peer.control)
                 response = await rpc.call(channel, api.READ_BLOCKS, wanted, seconds, str(peer.address))
                 report = response.report
                 if report is None:
                     return max(0, min(response.stored, len(keys) - 1) - there)
-            blocks = await node.await_grant(grant.grant, grant.epoch)
+            blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
             if report is not None:
-                node.pace.read(stripe.peer.address, num_missing, self._clock.now() - started)
+                node.costs.read(stripe.peer.address, num_missing, self._clock.now() - started)
                 node.reads.complete(report.path, num_missing)
             reading.take(first, there, decode_owner(request), blocks, held.pop_all())
             return len(keys) - there
@@ -167,7 +167,7 @@ class PeerReader:
             return []
         known = {address: info for address, info in self._listing.items() if address not in self._cooldowns}
         self._random.shuffle(replicas)  # Spread the load over equivalent peers.
-        ours, pace = self._node.describe(), self._node.pace
+        ours, pace = self._node.describe(), self._node.costs
         return [
             Offer(info, blocks, pace.reading(info.address), near=info.endpoint.host == ours.endpoint.host)
             for info, blocks in rank_sources(ours, replicas, known)[:_MAX_PEERS]

@@ -68,7 +68,7 @@ class ReadServer:
             OverloadedError: Too many reads are in flight.
             KvferryError: The transfer failed.
         """
-        pool, where = self._node.last_life, Where(stage=Stage.PREFILL, peer=str(self._node.address))
+        pool, where = self._node.last_generation, Where(stage=Stage.PREFILL, peer=str(self._node.address))
         if not same_blocks(request.ticket.layout, pool.store.layout):
             raise LayoutMismatchError("cannot serve the read", where=where, why="this node caches a different shard of the model")
         if self._num_in_flight >= _MAX_READS:

@@ -74,7 +74,7 @@ class Replicator:
             InvalidRequestError: The prefix or the node is unknown.
             KvferryError: The node is incompatible, or the transfer failed.
         """
-        store, here = self._node.last_life.store, self._node.address.node
+        store, here = self._node.last_generation.store, self._node.address.node
         keys = store.ask(lambda pool, _: prompts.keys_of(pool, wanted.key))
         if not keys:
             raise InvalidRequestError(f"{here} has no cached prefix {wanted.key!r}", field="key")
@@ -91,7 +91,7 @@ class Replicator:
                 yield progress
 
     async def _replicate(self, hot: HotPrefix) -> None:
-        store = self._node.last_life.store
+        store = self._node.last_generation.store
         # Include the ancestors, because readers may have requested only a suffix.
         keys = store.ask(lambda pool, _: prompts.keys_up_to(pool, hot.keys[-1]))
         if not keys:
@@ -110,7 +110,7 @@ class Replicator:
         log.info("replicated a hot prefix: %s", shown)
 
     async def _copy(self, info: NodeInfo, keys: Sequence[BlockKey], *, spare_only: bool) -> AsyncGenerator[CopyProgress, None]:
-        step, copied = max(1, _STEP_BYTES // self._node.last_life.store.layout.block_bytes), 0
+        step, copied = max(1, _STEP_BYTES // self._node.last_generation.store.layout.block_bytes), 0
         channel = rpc.connect(info.control)
         try:
             for end in (*range(step, len(keys), step), len(keys)):

@@ -44,7 +44,7 @@ class BlocksService:
         return self._node.lookups.of(request)
 
     async def find_blocks(self, wanted: FindBlocks, _: rpc.Call) -> int:
-        ages = self._node.last_life.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
+        ages = self._node.last_generation.store.ask(lambda pool, now: prompts.ages(pool, wanted.keys, now))
         disk = self._index() if wanted.disk and not wanted.min_age_seconds else None
         for index, (key, age) in enumerate(zip(wanted.keys, ages, strict=True)):
             if age < wanted.min_age_seconds if age is not None else disk is None or key not in disk:
@@ -52,7 +52,7 @@ class BlocksService:
         return len(ages)
 
     async def list_prompts(self, wanted: ListPrompts, _: rpc.Call) -> StoredPrompts:
-        limit, store = min(wanted.most, _MAX_PROMPTS), self._node.last_life.store
+        limit, store = min(wanted.most, _MAX_PROMPTS), self._node.last_generation.store
         disk = self._index() if wanted.disk else None
         if disk is None:
             return store.ask(lambda pool, now: prompts.list_prompts(pool.stored(), wanted.key, limit, now))
@@ -61,13 +61,13 @@ class BlocksService:
         return await asyncio.to_thread(prompts.list_prompts, {**disk.records(), **memory}, wanted.key, limit, now)
 
     async def pin_prompt(self, wanted: PinPrompt, call: rpc.Call) -> int:
-        blocks = self._node.last_life.store.ask(lambda pool, _: prompts.pin_prompt(pool, wanted.key, wanted.pin))
+        blocks = self._node.last_generation.store.ask(lambda pool, _: prompts.pin_prompt(pool, wanted.key, wanted.pin))
         did = f"pin-{wanted.pin.value}" if wanted.pin else "unpin"
         audit.info("%s", logs.shown(did=did, key=wanted.key, blocks=blocks, by=call.peer))
         return blocks
 
     async def evict_prompt(self, key: str, call: rpc.Call) -> int:
-        store = self._node.last_life.store
+        store = self._node.last_generation.store
         blocks = await self._disk.evict(key) if self._disk else store.ask(lambda pool, _: prompts.evict_prompt(pool, key))
         audit.info("%s", logs.shown(did="evict", key=key, blocks=blocks, by=call.peer))
         return blocks

@@ -58,7 +58,7 @@ class RouterService:
 
     async def open_grant(self, request: OpenGrant, _: rpc.Call) -> Ticket:
         node = self._node
-        worker, store = node.worker, node.life.store
+        worker, store = node.worker, node.generation.store
         where = Where(stage=Stage.GRANT, peer=str(node.address))
         if not worker.role.decodes:
             raise WrongRoleError(
@@ -80,7 +80,7 @@ class RouterService:
 
     async def revoke_grant(self, request: RevokeGrant, _: rpc.Call) -> Empty:
         why = CancelledByCallerError("the router revoked the grant", where=Where(stage=Stage.GRANT), why=request.why)
-        if not self._node.life.store.revoke(request.grant, request.epoch, why):
+        if not self._node.generation.store.revoke(request.grant, request.epoch, why):
             self._node.refusals.add(
                 Port.CONTROL, Reason.STALE_GRANT
             )  # Counted, but the call succeeds: the grant is gone either way.
@@ -164,49 +164,49 @@ class AttachmentService:
             self._node.detach(session)
 
     async def acquire(self, request: Acquire, _: rpc.Call) -> Acquired:
-        self._node.require_giver(engine=False)  # A worker may still call after another has replaced it.
+        self._node.require_allocator(engine=False)  # A worker may still call after another has replaced it.
         acquired = await self._restoring.acquire(request)
-        self._node.pace.begin(request.owner, self._node.pushes.clock.now())
+        self._node.costs.begin(request.owner, self._node.pushes.clock.now())
         self._node.lookups.answered(request.owner, request.namespace, request.keys)
         return acquired
 
     async def extend(self, request: Extend, _: rpc.Call) -> tuple[BlockId, ...]:
-        return self._node.life.store.extend(request.owner, request.blocks)
+        return self._node.generation.store.extend(request.owner, request.blocks)
 
     async def seal(self, request: Seal, _: rpc.Call) -> Empty:
         if any(len(key) != KEY_BYTES for key in request.keys):  # One bad key would make the directory reject the inventory.
             why = f"every block key must have {KEY_BYTES} bytes"
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
-        self._node.life.store.seal(request.owner, request.blocks, request.keys)
-        self._node.pace.computed(request.owner, len(request.blocks), self._node.pushes.clock.now())
+        self._node.generation.store.seal(request.owner, request.blocks, request.keys)
+        self._node.costs.computed(request.owner, len(request.blocks), self._node.pushes.clock.now())
         return Empty()
 
     async def release(self, owner: OwnerId, _: rpc.Call) -> Empty:
         self._restoring.give_up(owner)
-        self._node.pace.forget(owner)
-        self._node.pushes.release(owner, self._node.life)
+        self._node.costs.forget(owner)
+        self._node.pushes.release(owner, self._node.generation)
         return Empty()
 
     async def await_grant(self, request: AwaitGrant, _: rpc.Call) -> tuple[BlockId, ...]:
-        return await self._node.await_grant(request.grant, request.epoch)
+        return await self._node.incoming.await_grant(request.grant, request.epoch)
 
     def await_layers(self, request: AwaitGrant, _: rpc.Call) -> AsyncIterator[int]:
-        return self._node.layers(request.grant, request.epoch)
+        return self._node.incoming.follow_layers(request.grant, request.epoch)
 
     async def push(self, opening: PushOpen, call: rpc.Call) -> HandoffReport:
         node = self._node
-        node.require_giver(engine=bool(opening.blocks))
-        return await node.pushes.carry(node.life, node.bells, opening, _get_timeout(call))
+        node.require_allocator(engine=bool(opening.blocks))
+        return await node.pushes.carry(node.generation, node.doorbell_reader, opening, _get_timeout(call))
 
     async def receive(self, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
         """Yield a ticket for engine-allocated blocks. The stream ends when they are complete or can no longer be written."""
         node = self._node
         grant = node.receive(request)
         try:
-            yield Ticket(grant, node.address, node.endpoint, node.life.store.layout, node.life.store.fingerprint)
-            await node.received(grant)
+            yield Ticket(grant, node.address, node.endpoint, node.generation.store.layout, node.generation.store.fingerprint)
+            await node.incoming.await_quiescence(grant)
         finally:
-            node.life.store.release(decode_owner(request.request))
+            node.generation.store.release(decode_owner(request.request))
 
     def await_evictions(self, _: Empty, __: rpc.Call) -> AsyncIterator[tuple[BlockKey, ...]]:
         return self._evictions.follow()

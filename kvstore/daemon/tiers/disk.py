@@ -101,7 +101,7 @@ class DiskTier:
             PeerUnavailableError: The disk stalled or failed.
         """
         if self._is_disabled or self._is_stalled:
-            num_evicted = self._node.last_life.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
+            num_evicted = self._node.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
             if self._is_stalled:
                 raise self._eviction_error("the disk is not responding")
             return num_evicted
@@ -113,7 +113,7 @@ class DiskTier:
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
         self._numbers += 1
-        store, owner = self._node.life.store, OwnerId(f"disk-{self._numbers}/restoring")
+        store, owner = self._node.generation.store, OwnerId(f"disk-{self._numbers}/restoring")
         try:
             return await self.bring_for(owner, keys, stored, ignore_progress, namespace)
         finally:

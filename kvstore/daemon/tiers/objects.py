@@ -86,7 +86,7 @@ class ObjectTier:
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
         keys = keys[: len(keys) // RUN_BLOCKS * RUN_BLOCKS]
-        computing = self._node.pace.computing()
+        computing = self._node.costs.computing()
         if not self._cost.pays(computing):
             return stored
         break_even = max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))

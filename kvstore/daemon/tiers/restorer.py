@@ -54,7 +54,7 @@ class Restorer:
         Raises:
             CancelledByCallerError: The owner was released or the worker detached in the meantime.
         """
-        store, owner = self._node.life.store, request.owner
+        store, owner = self._node.generation.store, request.owner
         if not self._sources or not request.keys or owner in self._leases or len(self._leases) >= _MAX_AT_ONCE:
             return store.acquire(owner, request.keys, request.blocks, request.namespace)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
@@ -110,10 +110,10 @@ class Restorer:
 
         The lease does not count as a cache hit. The request's own acquisition does.
         """
-        self._node.life.store.release(lease, wanted=True)
+        self._node.generation.store.release(lease, wanted=True)
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False))
 
     def _has_room(self, request: Acquire, stored: int) -> bool:
         """Return whether blocks are missing and the pool has room for the whole request."""
         missing = request.blocks - stored
-        return stored < len(request.keys) and missing <= self._node.life.store.available
+        return stored < len(request.keys) and missing <= self._node.generation.store.available

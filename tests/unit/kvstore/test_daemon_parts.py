@@ -219,9 +219,9 @@ async def test_a_worker_tries_again_where_there_is_no_doorbell_now(lacking: str,
     node = Node(
         NODE.address, NODE.endpoint, 1 << 20, OutgoingTransfers(NODE.address, ManualClock()), cast("Any", None), lambda _: None
     )
-    node.run_bells = started
+    node.start_reader = started
     with pytest.raises(PeerUnavailableError, match=r"Too many open files|can't start new thread"):
-        node._attended(WORKER)
+        await node.attach(WORKER)
     for descriptor in made:
         with pytest.raises(OSError, match="Bad file descriptor"):
             os.fstat(descriptor)
@@ -276,14 +276,14 @@ def test_what_cannot_be_a_socket_directory(tmp_path: Path) -> None:
         SocketDir(shared / "memory.sock")
 
 
-def test_a_data_port_is_ours_from_the_start_and_the_receiver_s_later() -> None:
+def test_data_port_is_exclusive_and_advertises_its_bound_port() -> None:
     port = DataPort("127.0.0.1:0", "")
     number = int(port.listen.rpartition(":")[2])
     assert port.advertised == port.listen == f"127.0.0.1:{number}"
     with socket.socket() as stranger, pytest.raises(OSError, match="in use"):
         stranger.bind(("127.0.0.1", number))
-    with socket.create_server(("127.0.0.1", number)):
-        pass
+    with pytest.raises(ConfigError, match="in use"):
+        DataPort(port.listen, "")
     port.close()
     for listen, advertise, start in (
         ("127.0.0.1:0", "example:0", "example:"),

@@ -17,9 +17,10 @@ from kvferry.clock import ManualClock
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint, Namespace
+from kvferry.kvstore.daemon.attachment.session import WorkerSession
 from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
 from kvferry.kvstore.daemon.pools.generation import PoolGeneration
-from kvferry.kvstore.daemon.pools.node import Node, WorkerSession
+from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
 from kvferry.kvstore.daemon.tiers import disk as disk_tier
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
@@ -86,7 +87,7 @@ class World:
 
     @property
     def store(self) -> Store:
-        return self.node.life.store
+        return self.node.generation.store
 
     def content(self, blocks: Sequence[BlockId]) -> bytes:
         pool = self.arena.reshape(LAYOUT.layers, LAYOUT.tensors, BLOCKS, LAYOUT.page_bytes)
@@ -113,13 +114,18 @@ class World:
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     clock = ManualClock(100.0)
 
-    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
+    def new_generation(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
         store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, settled, quotas={READER: 3})
         return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     node = Node(
-        address, DataEndpoint("h", "/d", "t:1"), LAYOUT.pool_bytes, OutgoingTransfers(address, clock), new_life, lambda _: None
+        address,
+        DataEndpoint("h", "/d", "t:1"),
+        LAYOUT.pool_bytes,
+        OutgoingTransfers(address, clock),
+        new_generation,
+        lambda _: None,
     )
     attendance, _ = await node.attach(WORKER)
     arena = np.zeros(LAYOUT.pool_bytes, np.uint8)

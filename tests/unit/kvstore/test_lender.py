@@ -81,7 +81,7 @@ class Halting(Disk):
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
     ) -> int:
-        store, half = self.node.life.store, self.blocks // 2
+        store, half = self.node.generation.store, self.blocks // 2
         blocks = store.acquire(owner, keys, len(keys)).blocks
         came(len(blocks), 0)
         store.seal(owner, blocks[:half], keys[:half])
@@ -100,7 +100,7 @@ def engine(node: Node, monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
     monkeypatch.setattr(lender_module, "_MAX_READ_SECONDS", 120.0)
     sending = FakeEngine()
     sending.handoff.room.set()
-    node._life = replace(node.last_life, engine=cast("Engine", sending))
+    node._generation = replace(node.last_generation, engine=cast("Engine", sending))
     return sending
 
 
@@ -128,7 +128,7 @@ async def test_hand_offs_go_before_what_a_neighbour_reads_and_that_before_copies
 ) -> None:
     """Though a request waits for the read: it could compute the blocks, and who decodes cannot."""
     for background, traffic in ((False, TrafficClass.STORE), (True, TrafficClass.BACKGROUND)):
-        node.life.store.ask(lambda pool, _: pool.evict(KEYS))
+        node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
         halting = Halting(node, 4)
         halting.open.set()
         if where == "memory":
@@ -145,7 +145,7 @@ async def test_what_was_sent_of_a_damaged_prompt_does_not_count(node: Node, engi
     halting.open.set()
     assert await lend == BlocksRead(2, None)
     assert engine.handoff.aborted_with is not None
-    assert node.life.store.counts().quarantined == 4
+    assert node.generation.store.counts().quarantined == 4
     engine.handoff.fall_quiet()
     await node.pushes.quiet()
     assert all_free(node)
@@ -172,13 +172,13 @@ async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
         assert [type(each) for each in await asyncio.gather(lend, return_exceptions=True)] == [answer]
     engine.handoff.fall_quiet()
     await node.pushes.quiet()
-    node.last_life.store.check_invariants()
-    assert node.last_life.store.counts().free == BLOCKS
+    node.last_generation.store.check_invariants()
+    assert node.last_generation.store.counts().free == BLOCKS
 
 
 async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: Node, engine: FakeEngine) -> None:
     """As where another neighbour sends that: without it the end could not be found."""
-    store, owner = node.life.store, OwnerId("writer")
+    store, owner = node.generation.store, OwnerId("writer")
     for keys in (KEYS[:4], KEYS[4:6]):
         store.seal(owner, store.acquire(owner, (), len(keys)).blocks, keys)
         store.release(owner)
@@ -203,7 +203,7 @@ async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: N
         await sent(engine, *announced)
     async with asyncio.timeout(30):
         assert await lender.lend(wanted(1, first=4), 5.0) == BlocksRead(0, None)
-    assert node.life.store.counts().free == BLOCKS // 2
+    assert node.generation.store.counts().free == BLOCKS // 2
     engine.handoff.result.set_result(REPORT)
     assert await asyncio.gather(*stalled) == [BlocksRead(2, REPORT)] * 2
     assert await lender.lend(wanted(1, first=4), 5.0) == BlocksRead(1, REPORT), "they have given their blocks back"
@@ -211,7 +211,7 @@ async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: N
 
 
 async def test_half_of_what_is_free_is_left_to_the_node_s_own_requests(node: Node) -> None:
-    store = node.life.store
+    store = node.generation.store
     store.acquire(OwnerId("own"), (), 2)
     assert await lending(node, disk(node, BLOCKS)).lend(wanted(BLOCKS), 5.0) == BlocksRead(3, None)
     store.release(OwnerId("own"))
@@ -224,7 +224,7 @@ async def test_a_disk_that_is_slower_than_computing_is_left_alone_for_a_while(no
     lender = lending(node, slow)
 
     async def lend(saved_seconds: float | None) -> int:
-        node.life.store.ask(lambda pool, _: pool.evict(KEYS))
+        node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
         return (await lender.lend(wanted(4, saved_seconds), 5.0)).stored
 
     assert await lend(0.01) == 2, "nobody knows yet"

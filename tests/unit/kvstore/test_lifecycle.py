@@ -88,14 +88,16 @@ async def test_a_worker_is_refused_that_was_still_being_attached_when_the_node_l
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.FLOAT32, block_tokens=1)
     ending = threading.Event()
 
-    def new_life(layout: Layout, fingerprint: Fingerprint, settled: object) -> PoolGeneration:
+    def new_generation(layout: Layout, fingerprint: Fingerprint, settled: object) -> PoolGeneration:
         """One that takes its time to end."""
         parts: Any = SimpleNamespace(worker_left=lambda error: None, close=ending.wait, fingerprint=fingerprint, layout=layout)
         return PoolGeneration(parts, parts, parts, parts)
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     clock = ManualClock()
-    node = Node(address, DataEndpoint("h", "/d", "t:1"), 1 << 10, OutgoingTransfers(address, clock), new_life, lambda bells: None)
+    node = Node(
+        address, DataEndpoint("h", "/d", "t:1"), 1 << 10, OutgoingTransfers(address, clock), new_generation, lambda bells: None
+    )
     workers = [
         WorkerInfo(Role.DECODE, "t", "m", "/m", 8, layout, Fingerprint("model", revision, "float32")) for revision in ("1", "2")
     ]

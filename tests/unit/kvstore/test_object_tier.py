@@ -49,13 +49,13 @@ class World:
     def __init__(self, url: str) -> None:
         clock = self.clock = ManualClock(100.0)
 
-        def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
+        def new_generation(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
             store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, settled)
             return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
         address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
         endpoint = DataEndpoint("h", "/d", "t:1")
-        self.node = Node(address, endpoint, LAYOUT.pool_bytes, OutgoingTransfers(address, clock), new_life, lambda _: None)
+        self.node = Node(address, endpoint, LAYOUT.pool_bytes, OutgoingTransfers(address, clock), new_generation, lambda _: None)
         self.arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
         self.tier = ObjectTier(self.node, self.arena, Bucket(url, clock), clock)
 
@@ -65,7 +65,7 @@ class World:
 
     @property
     def store(self) -> Store:
-        return self.node.life.store
+        return self.node.generation.store
 
     def content(self, blocks: Sequence[BlockId]) -> bytes:
         pool = self.arena.reshape(LAYOUT.layers, LAYOUT.tensors, BLOCKS, LAYOUT.page_bytes)
@@ -227,8 +227,8 @@ async def test_what_another_model_left_in_the_arena_is_not_copied_as_ours(
 async def test_what_is_faster_computed_is_not_asked_for(tmp_path: Path, kept: bytes) -> None:
     async with world(f"file://{tmp_path}") as other:
         for _ in range(30):
-            other.node.pace.begin(W, 0.0)
-            other.node.pace.computed(W, 1000, 1.0)
+            other.node.costs.begin(W, 0.0)
+            other.node.costs.computed(W, 1000, 1.0)
         assert await other.tier.bring(KEYS, 0) == 0
 
 

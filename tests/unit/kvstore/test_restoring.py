@@ -41,13 +41,13 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)
     clock = ManualClock(100.0)
 
-    def new_life(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
+    def new_generation(layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]) -> PoolGeneration:
         store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, cast("Windows", None), 0, settled)
         return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     endpoint = DataEndpoint("h", "/d", "t:1")
-    made = Node(address, endpoint, BLOCKS * LAYOUT.block_bytes, OutgoingTransfers(address, clock), new_life, lambda _: None)
+    made = Node(address, endpoint, BLOCKS * LAYOUT.block_bytes, OutgoingTransfers(address, clock), new_generation, lambda _: None)
     attendance, _ = await made.attach(WORKER)
     yield made
     attendance.bells.close()
@@ -71,7 +71,7 @@ class Shelf:
         has = min(self.blocks, len(keys))
         if has <= stored:
             return stored
-        store, owner = self.node.life.store, OwnerId(f"shelf-{len(self.asked)}")
+        store, owner = self.node.generation.store, OwnerId(f"shelf-{len(self.asked)}")
         store.seal(owner, store.acquire(owner, keys[:has], has).blocks, keys[:has])
         store.release(owner)
         return has
@@ -89,8 +89,8 @@ def request(owner: str = "r/prefill", keys: Sequence[BlockKey] = KEYS[:4], block
 
 
 def all_free(node: Node) -> bool:
-    node.life.store.check_invariants()
-    return node.life.store.counts().free == BLOCKS
+    node.generation.store.check_invariants()
+    return node.generation.store.counts().free == BLOCKS
 
 
 async def test_each_source_continues_what_those_before_it_brought(node: Node) -> None:
@@ -98,14 +98,14 @@ async def test_each_source_continues_what_those_before_it_brought(node: Node) ->
     got = await Restorer(node, [disk, neighbours, never]).acquire(request())
     assert (len(got.blocks), got.cached_blocks) == (5, 4)
     assert (disk.asked, neighbours.asked, never.asked) == ([(4, 0)], [(4, 2)], [])
-    assert [holding.owner for holding in node.life.store.holdings()] == ["r/prefill"], "the lease is over"
-    node.life.store.release(OwnerId("r/prefill"))
+    assert [holding.owner for holding in node.generation.store.holdings()] == ["r/prefill"], "the lease is over"
+    node.generation.store.release(OwnerId("r/prefill"))
     assert all_free(node)
 
 
 async def test_what_is_brought_stays_until_the_worker_has_it(node: Node) -> None:
     """Others want all blocks while a second source is still at work."""
-    store, slow = node.life.store, shelf(node, 0, is_open=False)
+    store, slow = node.generation.store, shelf(node, 0, is_open=False)
     asking = asyncio.create_task(Restorer(node, [shelf(node, 2), slow]).acquire(request(keys=KEYS[:3], blocks=3)))
     await slow.reached.wait()
     store.acquire(OwnerId("greedy"), (), 6)
@@ -151,13 +151,13 @@ async def test_a_source_that_takes_too_long_costs_its_time_and_no_more(node: Nod
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 0.01)
     got = await Restorer(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
     assert got.cached_blocks == 1
-    node.life.store.release(OwnerId("r/prefill"))
+    node.generation.store.release(OwnerId("r/prefill"))
     assert all_free(node)
 
 
 async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: Node) -> None:
     source = shelf(node, 4)
-    node.life.store.acquire(OwnerId("other"), (), 4)
+    node.generation.store.acquire(OwnerId("other"), (), 4)
     with pytest.raises(OutOfBlocksError):
         await Restorer(node, [source]).acquire(request())
     assert source.asked == []

@@ -1,0 +1,193 @@
+"""Applies the grant state machine's commands to the block pool and the write windows."""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Protocol
+
+from kvferry import logs
+from kvferry.clock import Clock
+from kvferry.errors import (
+    ChecksumMismatchError,
+    KvferryError,
+    OutOfBlocksError,
+    Stage,
+    StaleGrantError,
+    Where,
+)
+from kvferry.handoff import Grant
+from kvferry.kvstore.daemon.pools.deadlocks import DeadlockDetector
+from kvferry.kvstore.daemon.pools.quarantines import Quarantines
+from kvferry.kvstore.pool import BlockPool
+from kvferry.layout import Layout
+from kvferry.transfer.checksummer import Checks
+from kvferry.transfer.grants import (
+    CheckPages,
+    CloseWindow,
+    Command,
+    Completed,
+    Failed,
+    FreeBlocks,
+    GrantTable,
+    OpenWindow,
+    writable,
+)
+from kvferry.transfer.plan import Offsets
+from kvferry.types import (
+    BlockId,
+    Epoch,
+    GrantId,
+    OwnerId,
+    RequestId,
+    decode_owner,
+    request_of,
+)
+
+__all__ = ["GrantLedger", "GrantNumbers", "Windows"]
+
+log = logging.getLogger(__name__)
+
+# Number of failed grants whose errors are kept for callers that await them late.
+_MAX_FAILURES = 1024
+
+
+class GrantNumbers:
+    """Generates grant IDs and epochs. The random start makes collisions with an earlier incarnation unlikely."""
+
+    def __init__(self, random: Random) -> None:
+        self._grant = random.getrandbits(63)
+        self._epoch = random.getrandbits(31)
+
+    def next(self) -> tuple[GrantId, Epoch]:
+        self._grant += 1
+        self._epoch = (self._epoch + 1) % (1 << 32)
+        return GrantId(self._grant), Epoch(self._epoch)
+
+
+class Windows(Protocol):
+    """The native endpoint's write windows. Neither method may block."""
+
+    def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
+        """Allow writes tagged with ``window`` and ``epoch`` to the given extents of ``region``."""
+
+    def close_window(self, window: int) -> bool:
+        """Reject new writes and return whether none is in flight. If one is, ``Store.quiet`` is called when it ends."""
+
+
+@dataclass(slots=True)
+class GrantLedger:
+    """Keeps grants, their blocks and their windows consistent. Use it under the store's lock.
+
+    Attributes:
+        on_checked: Called on another thread with the checksums of a grant's received pages.
+        unadopted: Grants whose blocks the worker has not taken over yet, by owner.
+        failures: The errors of recently failed grants.
+    """
+
+    layout: Layout
+    pool: BlockPool
+    grants: GrantTable
+    numbers: GrantNumbers
+    clock: Clock
+    windows: Windows
+    region: int
+    checks: Checks | None
+    on_checked: Callable[[Grant, Sequence[int]], None]
+    unadopted: dict[OwnerId, Grant] = field(default_factory=dict)
+    failures: OrderedDict[GrantId, KvferryError] = field(default_factory=OrderedDict)
+    quarantines: Quarantines = field(default_factory=Quarantines)
+    deadlocks: DeadlockDetector = field(default_factory=DeadlockDetector)
+
+    def create(
+        self, request: RequestId, blocks: tuple[BlockId, ...], tokens: int, cached_tokens: int, deadline: float, every: int
+    ) -> tuple[Grant, list[GrantId]]:
+        """Open a grant on blocks that the request already holds. Also return the grants to notify."""
+        number, epoch = self.numbers.next()
+        grant = Grant(number, epoch, request, blocks, tokens, cached_tokens, every)
+        owner = decode_owner(request)
+        commands = self.grants.open(grant, owner, deadline)
+        self.unadopted[owner] = grant
+        return grant, self.apply(commands)
+
+    def enter_quarantine(self, owner: OwnerId, why: KvferryError, grant: GrantId | None = None) -> None:
+        self.pool.quarantine(owner)
+        self.quarantines.enter(owner, len(self.pool.blocks_of(owner)), why, self.clock.now(), grant)
+
+    def leave_quarantine(self, owner: OwnerId) -> None:
+        self.pool.release_quarantine(owner)
+        self.quarantines.leave(owner, self.clock.now())
+
+    def apply(self, commands: Iterable[Command]) -> list[GrantId]:
+        """Execute the grant table's commands, and return the grants to notify after the lock is released."""
+        changed = self._execute(commands)
+        self.quarantines.tell()
+        return changed
+
+    def _execute(self, commands: Iterable[Command]) -> list[GrantId]:
+        """Execute commands. A failed grant's blocks stay in quarantine until no write can reach them."""
+        changed = []
+        for command in commands:
+            match command:
+                case OpenWindow(grant):
+                    owed = writable(self.layout, grant)
+                    self.windows.open_window(grant.grant, grant.epoch, self.region, owed.offsets, owed.lengths)
+                case CloseWindow(grant):
+                    if self.windows.close_window(grant.grant):
+                        changed += self._execute(self.grants.quiet(grant.grant, grant.epoch))
+                case CheckPages(grant):
+                    assert self.checks is not None  # noqa: S101 - otherwise no grant requests checksums
+                    self.checks.start(grant.blocks, self.layout, grant, partial(self.on_checked, grant))
+                case Completed(grant):
+                    changed.append(grant.grant)
+                case Failed(grant, reason):
+                    owner = decode_owner(grant.request)
+                    error = reason.after(self.clock.now() - self.pool.held_since(owner))
+                    del self.unadopted[owner]
+                    self._remember(grant.grant, error)
+                    self.enter_quarantine(owner, error, grant.grant)
+                    changed.append(grant.grant)
+                    level = logging.WARNING if isinstance(error, ChecksumMismatchError) else logging.INFO
+                    log.log(level, "grant failed: %s", logs.shown(request=grant.request, grant=grant.grant, error=error))
+                case FreeBlocks(owner):
+                    changed += filter(None, [self.quarantines.grant_of(owner)])
+                    self.leave_quarantine(owner)
+        return changed
+
+    def require_room_to_prefill(self, owner: OwnerId, blocks: int) -> None:
+        """Limit open grants to half of the pool. Two pools full of grants would block each other's prefills."""
+        waiting = sum(len(grant.blocks) for grant in self.unadopted.values())
+        limit = self.layout.blocks // 2
+        if waiting and waiting + blocks > limit:
+            raise OutOfBlocksError(
+                f"{owner} needs {blocks} blocks",
+                why=f"open grants hold {waiting} blocks, and a node that also runs prefill allows {limit}",
+                hint="Retry when other requests have ended.",
+            )
+
+    def break_deadlock(self, owner: OwnerId, blocks: int, now: float) -> list[GrantId]:
+        """Record a failed allocation, and revoke a grant if it appears deadlocked. Return the grants to notify."""
+        waiting = [grant for grant in self.unadopted.values() if self.grants.is_untouched(grant.grant, grant.epoch)]
+        victim = self.deadlocks.refused(owner, blocks, waiting, self.pool.usable, now)
+        if victim is None:
+            return []
+        error = OutOfBlocksError(
+            f"grant {victim.grant} was preempted",
+            where=Where(stage=Stage.GRANT),
+            why=f"it had received no data, and {request_of(owner)} is waiting for its blocks",
+            hint="Retry when other requests have ended.",
+        )
+        return self.apply(self.grants.revoke(victim.grant, victim.epoch, error))
+
+    def _remember(self, grant: GrantId, error: KvferryError) -> None:
+        self.failures[grant] = error
+        while len(self.failures) > _MAX_FAILURES:
+            self.failures.popitem(last=False)
+
+    def require_adopted(self, owner: OwnerId) -> None:
+        if owner in self.unadopted:
+            raise StaleGrantError(f"{owner} cannot use its blocks yet", why="its grant has not been awaited")

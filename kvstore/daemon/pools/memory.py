@@ -1,0 +1,108 @@
+"""A pool's arena, registered with the transports once and shared by all its generations."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import mmap
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from random import SystemRandom
+
+from kvferry.clock import SystemClock
+from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.errors import KvferryError
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.arena import Arena, create_arena
+from kvferry.kvstore.daemon.pools.generation import PoolGeneration
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
+from kvferry.kvstore.eviction import policy_of
+from kvferry.layout import Layout
+from kvferry.transfer.checksummer import Checksummer
+from kvferry.transfer.engine import Engine
+from kvferry.transfer.paths import transports
+from kvferry.transfer.receiver import Receiver
+from kvferry.transfer.regions import Regions
+from kvferry.transfer.transports.tcp import TcpOptions
+from kvferry.transfer.verbs.adapters import allowed_ports
+from kvferry.transfer.verbs.device import Port as RdmaPort
+from kvferry.transfer.wire import Identity
+from kvferry.types import GrantId
+
+__all__ = ["PoolMemory"]
+
+log = logging.getLogger(__name__)
+
+_REGION = 0  # The arena is the only region.
+
+
+class PoolMemory:
+    """Owns one arena. Construction and :meth:`grow` zero and pin all of it, so call them off the event loop."""
+
+    def __init__(self, config: DaemonConfig, nbytes: int) -> None:
+        self._config = config
+        self._numbers = GrantNumbers(SystemRandom())
+        self.arena, self._regions = self._allocate(nbytes)
+
+    def grow(self, nbytes: int) -> int:
+        """Replace the arena with an empty one of at least ``nbytes``, and return its size. No generation may be open."""
+        larger = self._allocate(nbytes)
+        self.close()
+        self.arena, self._regions = larger
+        return self.arena.size
+
+    def open_generation(
+        self, node: Node, layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]
+    ) -> PoolGeneration:
+        """Create an empty store for ``node`` in the arena, with its sender and receiver."""
+        config, regions, address, clock = self._config, self._regions, node.address, SystemClock()
+        checks = Checksummer(layout, regions, _REGION)
+        policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
+        quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}
+        store = Store(
+            layout, fingerprint, self._numbers, clock, regions.endpoint, _REGION, settled, config.verify, checks, policy, quotas
+        )
+        sources = tuple(source.strip() for source in config.data_from.split(",") if source.strip())
+        paths = transports(Identity(address, layout, fingerprint), regions, clock, TcpOptions(config.streams, sources))
+        weights = {each.namespace: each.weight for each in config.bandwidth}
+        engine = Engine(
+            address, layout, paths, config.path, node.endpoint.host, clock, SystemRandom(), checks=checks, weights=weights
+        )
+        with contextlib.ExitStack() as stack:
+            stack.callback(engine.close)
+            unix = Path(node.endpoint.unix)
+            receiver = Receiver(address, fingerprint, layout, regions, store, unix, None, node.refusals, config.verify)
+            stack.pop_all()
+        return PoolGeneration(regions, store, engine, receiver)
+
+    def close(self) -> None:
+        self._regions.close()
+        self.arena.close()
+
+    def _allocate(self, nbytes: int) -> tuple[Arena, Regions]:
+        with contextlib.ExitStack() as stack:
+            arena = stack.enter_context(contextlib.closing(create_arena(nbytes, self._config.arena_dir)))
+            regions = _register_with_fallback(self._config.path, arena)
+            stack.pop_all()
+        return arena, regions
+
+
+def _register_with_fallback(policy: PathPolicy, arena: Arena) -> Regions:
+    """Register the arena with every usable RDMA port. Without one, use the policy's other paths or raise KvferryError."""
+    ports = allowed_ports(policy, arena.array[: mmap.PAGESIZE])
+    if ports:
+        try:
+            return _register(ports, arena)
+        except KvferryError as error:
+            log.warning("cannot register the arena with all RDMA ports: %s", error)
+        ports = allowed_ports(policy, arena.array)  # The locked-memory limit may be enough for some of them.
+    return _register(ports, arena)
+
+
+def _register(ports: Sequence[RdmaPort], arena: Arena) -> Regions:
+    with contextlib.ExitStack() as stack:
+        regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
+        regions.register(arena.array, arena.fd, readable=False)  # All transfers are writes.
+        stack.pop_all()
+    return regions

@@ -1,0 +1,194 @@
+"""The sidecar: one identity, control address, data address and drain for all pools of an engine on this host.
+
+The primary pool exists from the start. It has the sidecar's node name and socket directory, and serves the reference worker or
+an engine's first local rank. OpenRank adds the transfer pools ``rankN`` and the store pools ``storeN``. Such a pool is announced
+as the node ``NODE.POOL`` with the control target ``HOST:PORT#POOL``, and has its sockets in the subdirectory ``POOL``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import mmap
+import secrets
+from collections.abc import AsyncIterator, Coroutine
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from kvferry import logs
+from kvferry.clock import SystemClock
+from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
+from kvferry.control import OpenRank, RankPools
+from kvferry.errors import PeerUnavailableError, Stage, Where
+from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
+from kvferry.kvstore.daemon.handoff.data_port import DataPort
+from kvferry.kvstore.daemon.membership.directory_client import open_directory
+from kvferry.kvstore.daemon.membership.drain import Drain
+from kvferry.kvstore.daemon.pool import Handlers, Pool, SharedResources
+from kvferry.kvstore.daemon.pools.memory import PoolMemory
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.rpc.connector import ConnectorService
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.directory import Directory, EmbeddedDirectory
+from kvferry.node import EngineInfo, NodeInfo, Port
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.types import Incarnation
+
+__all__ = ["Sidecar"]
+
+log = logging.getLogger(__name__)
+
+_PRIMARY = ""
+_STOP_SECONDS = 0.5
+# Idle time after which a channel to a peer is closed. It is longer than any call.
+_IDLE_SECONDS = 600.0
+_DEFAULT_ENGINE_PORT = "8000"
+
+
+class Sidecar:
+    """Serves inside :meth:`running`. Closing ``stack`` afterwards releases all resources. Event loop only."""
+
+    def __init__(self, config: DaemonConfig, stack: contextlib.AsyncExitStack) -> None:
+        self._config = config
+        self._stack = stack
+        self._pools: dict[str, Pool] = {}
+        self._handlers: dict[str, dict[str, rpc.Handler]] = {}  # DaemonService, by pool and method
+        self._servers = contextlib.AsyncExitStack()
+        self._group = asyncio.TaskGroup()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._opening = asyncio.Lock()
+        self._first_rank: OpenRank | None = None
+        self._data_port = stack.enter_context(contextlib.closing(DataPort(config.data_listen, config.data_advertise)))
+        directory: Directory = EmbeddedDirectory(SystemClock())
+        if config.directory:
+            directory = remote = open_directory(config.directory)
+            stack.push_async_callback(remote.close)
+        channels = Channels(SystemClock(), _IDLE_SECONDS)
+        stack.push_async_callback(channels.close)
+        self._shared = SharedResources(Incarnation(secrets.token_hex(8)), self._data_port.advertised, directory, channels)
+        self._connector = ConnectorService(channels)
+        stack.push_async_callback(self._connector.close)
+        self._drain: Drain
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[Node]:
+        """Open the primary pool and the listeners, and yield that pool's node. A failing background task ends the sidecar."""
+        config = self._config
+        primary = await self._create_pool(_PRIMARY, _without_tiers(config) if config.store_bytes else config)
+        node = primary.node
+        node.annotate = self._add_engine
+        self._drain = Drain(node, primary.migration, SystemClock(), self._connector.count_requests)
+        async with self._servers:
+            routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(_PRIMARY, primary)]
+            server = await rpc.new_server([routed, self._connector.inbound_handlers()], node.refusals.at(Port.CONTROL))
+            node.control = rpc.bind(server, config.listen, config.advertise)
+            await server.start()
+            self._servers.push_async_callback(server.stop, _STOP_SECONDS)
+            fields = logs.shown(address=node.address, control=node.control, data=node.endpoint.tcp, unix=primary.sockets.path)
+            log.info("%s", fields)
+            async with self._group:
+                self._spawn(primary.run())
+                self._spawn(self._drain.run())
+                self._spawn(self._data_port.run(lambda: [pool.node for pool in self._pools.values()]))
+                yield node
+                for task in self._tasks:
+                    task.cancel()
+                self._tasks.clear()
+            await asyncio.gather(*(pool.leave() for pool in self._pools.values()))
+
+    async def _open_rank(self, request: OpenRank, _: rpc.Call) -> RankPools:
+        """Serve OpenRank. Pools are created on first use and kept, so a restarted engine finds its store."""
+        config, primary = self._config, self._pools[_PRIMARY].node
+        transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
+        store = f"store{request.local_rank}" if config.store_bytes and request.wants_store else ""
+        if not self._tasks or not primary.lifecycle.takes_work:
+            raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
+        async with self._opening:
+            nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes  # Attach grows the former.
+            pool = await self._ensure_pool(transfer, replace(_without_tiers(config), pool_bytes=nbytes))
+            pool.node.require_vacant()
+            if store:
+                disk_dir = config.disk_dir and _choose_disk_dir(config.disk_dir, request)
+                await self._ensure_pool(store, replace(config, pool_bytes=config.store_bytes, disk_dir=disk_dir))
+        if transfer == _PRIMARY:
+            self._first_rank = request
+            if not config.store_bytes and (config.disk_dir or config.object_url):
+                log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
+        await self._connector.register(request, pool.node, pool.sockets.engine)
+        return RankPools(transfer, store, "" if primary.control.startswith("unix:") else primary.control)
+
+    async def _ensure_pool(self, name: str, config: DaemonConfig) -> Pool:
+        if name not in self._pools:
+            pool = await self._create_pool(name, replace(config, node=f"{config.node}.{name}"))
+            pool.node.control = rpc.with_route(self._pools[_PRIMARY].node.control, name)
+            pool.node.annotate = lambda info: replace(info, sidecar=config.node)
+            self._spawn(pool.run())
+            self._drain.add(pool.node, pool.migration)
+            await asyncio.shield(self._serve_pool(name, pool))
+        return self._pools[name]
+
+    async def _create_pool(self, name: str, config: DaemonConfig) -> Pool:
+        async with contextlib.AsyncExitStack() as stack:
+            sockets = stack.enter_context(contextlib.closing(SocketDir(config.socket_dir / name)))
+            allocation = in_own_thread(lambda: PoolMemory(config, config.pool_bytes))
+            try:
+                memory = stack.enter_context(contextlib.closing(await asyncio.shield(allocation)))
+            except asyncio.CancelledError:
+                allocation.add_done_callback(_close_unused)
+                raise
+            pool = self._pools[name] = Pool(config, self._shared, sockets, memory, stack)
+            if self._config.pool_bytes == DEFAULT_POOL_BYTES:
+                pool.allow_growth()
+            self._stack.push_async_exit(stack.pop_all())
+        return pool
+
+    async def _serve_pool(self, name: str, pool: Pool) -> Handlers:
+        """Serve a pool's Unix socket, make its DaemonService routable, and return that service's handlers."""
+        handlers = pool.build_daemon_handlers(self._drain)
+        self._handlers[name] = {method.method: handler for method, handler in handlers}
+        attachment = [*pool.build_attachment_handlers(), (api.OPEN_RANK, self._open_rank)]
+        server = await rpc.new_server([attachment, self._connector.outbound_handlers()])
+        rpc.bind(server, f"unix:{pool.sockets.control}")
+        await server.start()
+        self._servers.push_async_callback(server.stop, _STOP_SECONDS)
+        return handlers
+
+    def _dispatch(self, method: str, request: object, call: rpc.Call) -> object:
+        """Pass a DaemonService call to the pool that its route names."""
+        if (handlers := self._handlers.get(call.route)) is None:
+            raise PeerUnavailableError(f"{self._config.node} has no pool {call.route!r}", why="its rank has not attached")
+        return handlers[method](request, call)
+
+    def _add_engine(self, info: NodeInfo) -> NodeInfo:
+        """Announce the engine if its rank 0 is attached here and the operator gave its role or URL."""
+        config, rank, worker = self._config, self._first_rank, self._pools[_PRIMARY].node.worker_or_none
+        if not (rank and rank.rank == 0 and worker and worker.gives_blocks and (config.role or config.engine_url)):
+            return info
+        url = config.engine_url or _DEFAULT_ENGINE_PORT
+        if url.isdecimal():
+            address = info.endpoint.tcp if info.control.startswith("unix:") else info.control
+            url = f"http://{address.rpartition(':')[0]}:{url}"
+        return replace(info, engine=EngineInfo(rank.kind, url, rank.tp_size, replace(worker, role=config.role or worker.role)))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(self._group.create_task(work))
+
+
+def _close_unused(allocation: asyncio.Future[PoolMemory]) -> None:
+    if allocation.exception() is None:
+        allocation.result().close()
+
+
+def _without_tiers(config: DaemonConfig) -> DaemonConfig:
+    return replace(config, disk_dir=None, object_url="", quota=())
+
+
+def _choose_disk_dir(base: Path, rank: OpenRank) -> Path:
+    """Return a rank's disk directory: ``base`` with ``{rank}`` replaced, or else a subdirectory for all but the first rank."""
+    if "{rank}" in str(base):
+        return Path(str(base).replace("{rank}", str(rank.rank)))
+    return base / f"rank{rank.local_rank}" if rank.local_rank else base

@@ -1,0 +1,113 @@
+"""Carries one rank's ConnectorService calls, normally through its sidecar.
+
+The rank listens on TCP and calls peers itself only if ``listen`` is set or its sidecar cannot relay, as in version 0.1.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import grpc.aio
+
+from kvferry.clock import SystemClock
+from kvferry.config import DEFAULT_SOCKET_DIR
+from kvferry.control import OpenRank, RankPools
+from kvferry.errors import ConfigError, PeerUnavailableError, ProtocolError
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.workers.vllm.settings import Settings
+
+__all__ = ["ConnectorEndpoint"]
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+
+# The sidecar zeroes and pins the pools of one rank after another.
+_OPEN_SECONDS = 1800.0
+# Idle time after which a peer's channel is closed. It is longer than any call.
+_IDLE_SECONDS = 600.0
+
+
+class ConnectorEndpoint:
+    """Serves ``services`` and calls peers. Run its coroutines on the transfer agent's event loop.
+
+    Attributes:
+        address: The HOST:PORT at which peers reach this rank. Empty until it is known.
+        is_direct: Whether that is the rank's own listener.
+        store_dir: The socket directory of the rank's store pool, if its sidecar has one.
+    """
+
+    def __init__(
+        self, settings: Settings, rank: OpenRank, services: Sequence[Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]]
+    ) -> None:
+        self.address = ""
+        self.is_direct = False
+        self.store_dir: Path | None = None
+        self._settings = settings
+        self._rank = rank
+        self._services = services
+        self._servers: dict[str, grpc.aio.Server] = {}
+        self._peers = Channels(SystemClock(), _IDLE_SECONDS)
+        self._sidecar = f"unix:{settings.socket_dir}/control.sock"
+
+    async def start(self) -> None:
+        """Open the TCP listener if the settings need one. Raises ConfigError if its address is unavailable."""
+        if self._settings.socket_dir is None or self._settings.has_listener:
+            await self._listen_directly()
+
+    async def open_pools(self, socket_dir: Path) -> Path:
+        """Register this rank with the sidecar, and return the socket directory of its transfer pool."""
+        if socket_dir == DEFAULT_SOCKET_DIR:
+            _require_own(socket_dir)
+        try:
+            async with rpc.connect(self._sidecar) as channel:
+                pools = await rpc.call(channel, api.OPEN_RANK, self._rank, _OPEN_SECONDS, f"daemon at {socket_dir}")
+        except ProtocolError as error:
+            if self._rank.local_rank:
+                hint = "Upgrade it, or run one daemon per rank and put {rank} in socket_dir."
+                raise ConfigError(f"the daemon at {socket_dir} serves only one rank", why=error.why, hint=hint) from error
+            pools = RankPools("", "", "")
+        else:
+            await self._listen(f"unix:{socket_dir / pools.transfer / 'engine.sock'}")
+        self.store_dir = socket_dir / pools.store if pools.store else None
+        if not self.is_direct:
+            self.address = pools.connector
+            if not pools.connector:
+                await self._listen_directly()
+        return socket_dir / pools.transfer
+
+    async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float, *, has_sidecar: bool) -> A:
+        """Call a prefill instance. Without a sidecar the call is direct, so that the peer can still be told to release its KV."""
+        await self._peers.close_idle(())
+        target = rpc.with_route(self._sidecar, address) if has_sidecar and not self.is_direct else address
+        return await rpc.call(self._peers.to(target), method, request, seconds, f"engine at {address}")
+
+    async def close(self) -> None:
+        await self._peers.close()
+        for server in self._servers.values():
+            await server.stop(0)
+
+    async def _listen_directly(self) -> None:
+        self.address, self.is_direct = await self._listen(self._settings.listen), True
+
+    async def _listen(self, address: str) -> str:
+        """Serve on ``address``, replacing an earlier server whose socket may have been deleted. Return the bound target."""
+        if (previous := self._servers.pop(address, None)) is not None:
+            await previous.stop(0)
+        server = self._servers[address] = await rpc.new_server(self._services)
+        target = rpc.bind(server, address)
+        await server.start()
+        return target
+
+
+def _require_own(directory: Path) -> None:
+    """Reject a directory under /tmp that another user created. That user's daemon would see the whole KV cache."""
+    try:
+        owner = directory.lstat().st_uid
+    except OSError as error:
+        raise PeerUnavailableError(f"cannot use {directory}", why=str(error)) from error
+    if owner != os.getuid():
+        raise ConfigError(f"{directory} belongs to user {owner}", hint="Set socket_dir, and the daemon's --socket-dir.")
