@@ -13,7 +13,7 @@ from kvferry.errors import InternalError
 from kvferry.handoff import HandoffRecord, HandoffReport
 from kvferry.launch.cluster import ProcessSpec, free_port
 from kvferry.launch.http import get
-from kvferry.launch.vllm_cluster import HOST, directory_router, vllm_processes, vllm_server
+from kvferry.launch.vllm_cluster import HOST, vllm_processes, vllm_server
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId
 
@@ -34,8 +34,7 @@ class VllmDemo:
     def processes(self, config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
         """Return the cluster's processes and the single vLLM, which has no connector."""
         baseline = vllm_server(config, "single-vllm", model_dir, self._baseline_port, None)
-        directory = directory_router(config, free_port(config.host, 0), run_dir)
-        specs = [directory, *vllm_processes(config, run_dir, model_dir, port), baseline]
+        specs = [*vllm_processes(config, run_dir, model_dir, port), baseline]
         num_threads = max(1, len(os.sched_getaffinity(0)) // (config.prefill + config.decode))
         return [_start_quickly(spec, num_threads) if spec.module == baseline.module else spec for spec in specs]
 

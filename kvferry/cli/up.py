@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping
-from functools import partial
 
 from rich.console import Console
 
 from kvferry.config import Engine, UpCommandConfig
 from kvferry.errors import ConfigError
-from kvferry.launch.cluster import free_port, processes
-from kvferry.launch.runner import RunningCluster, format_url, with_cluster
-from kvferry.launch.vllm_cluster import Stores, vllm_processes
+from kvferry.launch.cluster import processes
+from kvferry.launch.runner import RunningCluster, with_cluster
+from kvferry.launch.vllm_cluster import vllm_processes
 
 __all__ = ["run"]
 
@@ -24,27 +22,23 @@ def run(config: UpCommandConfig) -> int:
     is_vllm = config.engine is Engine.VLLM
     if config.store_bytes and not is_vllm:
         raise ConfigError("--store-bytes requires --engine vllm", hint="The reference engine caches prefixes in --pool-bytes.")
-    stores = Stores(config.store_bytes, free_port(config.host, 0)) if config.store_bytes else None
 
     async def until_interrupted(running: RunningCluster) -> int:
-        state = {"cluster state": f"{running.url}/{'ready' if is_vllm else 'admin'}"}
-        if stores is not None:
-            state["KV store"] = f"{format_url(config.host, stores.port)}/admin"
-        _print_banner(console, running, state)
+        _print_banner(console, running)
         await asyncio.Event().wait()
         return 0
 
-    build_specs = partial(vllm_processes, stores=stores) if is_vllm else processes
+    build_specs = vllm_processes if is_vllm else processes
     return with_cluster(config, console, until_interrupted, build_specs, interrupted=0)
 
 
-def _print_banner(console: Console, running: RunningCluster, state: Mapping[str, str]) -> None:
-    """Print the API URL, the status pages in ``state`` (label to URL) and a sample request."""
+def _print_banner(console: Console, running: RunningCluster) -> None:
+    """Print the API URL, the status page and a sample request."""
     question = [{"role": "user", "content": "What is a KV cache?"}]
     body = json.dumps({"model": running.model, "messages": question, "max_tokens": 60, "temperature": 0})
     lines = [
         f"OpenAI base URL  {running.url}/v1",
-        *(f"{what:17}{url}" for what, url in state.items()),
+        f"cluster state    {running.url}/admin",
         "",
         f"curl {running.url}/v1/chat/completions -H 'content-type: application/json' -d '{body}'",
         "",

@@ -30,6 +30,7 @@ __all__ = [
     "ROUTER_STOP_SECONDS",
     "Cluster",
     "ProcessSpec",
+    "configure_daemon",
     "daemon_of",
     "directory_of",
     "free_port",
@@ -92,6 +93,11 @@ def directory_of(run_dir: Path) -> str:
 
 def daemon_of(config: UpConfig, node: str, role: Role, run_dir: Path) -> ProcessSpec:
     """Return the daemon process for one instance."""
+    return ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(configure_daemon(config, node, role, run_dir))))
+
+
+def configure_daemon(config: UpConfig, node: str, role: Role, run_dir: Path) -> DaemonConfig:
+    """Return the configuration of one instance's daemon."""
     daemon = DaemonConfig(
         node=node,
         socket_dir=run_dir / node,
@@ -109,7 +115,7 @@ def daemon_of(config: UpConfig, node: str, role: Role, run_dir: Path) -> Process
         daemon = replace(daemon, object_url=config.object_url)
         if config.disk_dir:
             daemon = replace(daemon, disk_dir=config.disk_dir / node, disk_bytes=config.disk_bytes, disk_write=config.disk_write)
-    return ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(daemon)))
+    return daemon
 
 
 def _worker_of(config: UpConfig, node: str, role: Role, block_tokens: int, run_dir: Path, model_dir: Path) -> ProcessSpec:

@@ -92,7 +92,7 @@ async def _supervise(
 
     async def serve() -> int:
         with console.status("starting the processes") as status:
-            model = await until_ready(url, status.update)
+            model = await until_ready(url, status.update, sum(spec.name.endswith("-daemon") for spec in specs))
         return await use(RunningCluster(url, model, model_dir, directory_of(run_dir), cluster))
 
     await cluster.start()
@@ -147,11 +147,11 @@ def _silence(console: Console) -> None:
     console.quiet = True
 
 
-async def until_ready(url: str, show: Callable[[str], None]) -> str:
-    """Wait until the router reports every prefill/decode pair as ready, and return the served model name."""
+async def until_ready(url: str, show: Callable[[str], None], num_instances: int = 0) -> str:
+    """Wait until the router has at least ``num_instances`` instances and all are ready, and return the model name."""
     while True:
         status, body = await asyncio.to_thread(get, f"{url}/ready")
-        if status == 200 and _all_healthy(json.loads(body)):
+        if status == 200 and _all_healthy(ready := json.loads(body)) and len(ready.get("instances", ())) >= num_instances:
             _, models = await asyncio.to_thread(get, f"{url}/v1/models")
             return str(json.loads(models)["data"][0]["id"])
         loading = f"loading the model and testing KV transfer between each pair{_format_probe_error(body)}"

@@ -3,63 +3,58 @@
 from __future__ import annotations
 
 import json
+import math
 import os
+import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from kvferry.config import RouterConfig, UpConfig
+from kvferry.config import RouterConfig, UpCommandConfig, UpConfig
 from kvferry.errors import ConfigError
-from kvferry.launch.cluster import ROUTER_STOP_SECONDS, ProcessSpec, daemon_of, directory_of, free_port
+from kvferry.launch.cluster import ROUTER_STOP_SECONDS, ProcessSpec, configure_daemon, directory_of, free_port
 from kvferry.options import to_arguments
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 
-__all__ = ["HOST", "Stores", "directory_router", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
+__all__ = ["HOST", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
 
 HOST = "127.0.0.1"
 
 
-@dataclass(frozen=True, slots=True)
-class Stores:
-    """The size of each KV store in bytes, and the HTTP port of the router that hosts their directory."""
-
-    nbytes: int
-    port: int
-
-
-def vllm_processes(
-    config: UpConfig, run_dir: Path, model_dir: Path, port: int, stores: Stores | None = None
-) -> list[ProcessSpec]:
-    """Return a router, and a sidecar and vLLM for each instance. With ``stores``, each prefill instance also gets a KV store.
+def vllm_processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
+    """Return one router, and a sidecar and vLLM for each instance. The instances join by announcement.
 
     Raises:
         ConfigError: vLLM is not installed, or a store option is set without a store.
     """
     require_vllm("--engine vllm")
-    of_stores = {"--disk-dir": config.disk_dir, "--object-url": config.object_url, "--quota": config.quota}
-    if stores is None and any(of_stores.values()):
+    options = config if isinstance(config, UpCommandConfig) else UpCommandConfig()
+    store_options = {"--disk-dir": config.disk_dir, "--object-url": config.object_url, "--quota": config.quota}
+    if not options.store_bytes and any(store_options.values()):
         raise ConfigError(
-            f"--engine vllm cannot use {', '.join(flag for flag, value in of_stores.items() if value)}",
+            f"--engine vllm cannot use {', '.join(flag for flag, value in store_options.items() if value)}",
             why="these options configure the KV store, which is disabled",
             hint="Enable it with `kvferry up --store-bytes SIZE`.",
         )
-    ports = {role: [free_port(HOST, 0) for _ in range(count)] for role, count in _num_instances(config)}
-    specs = [router_over(config, port, ports[Role.PREFILL], ports[Role.DECODE])]
-    if stores is not None:
-        specs.append(directory_router(config, stores.port, run_dir))
-    handing_over = replace(config, disk_dir=None, object_url="", quota=())
-    for role, of_role in ports.items():
-        for number, own in enumerate(of_role):
-            node, extra = f"{role.value}-{number}", {}
-            specs.append(daemon_of(handing_over, node, role, run_dir))
-            if stores is not None and role.prefills:
-                store = f"store-{number}"
-                specs.append(daemon_of(replace(config, pool_bytes=stores.nbytes), store, role, run_dir))
-                extra = {"store_dir": str(run_dir / store)}
-            connector = _connector(socket_dir=str(run_dir / node), **extra)
-            specs.append(vllm_server(config, f"{node}-vllm", model_dir, own, connector))
+    sizes = {Role.PREFILL: options.prefill_tp_size, Role.DECODE: options.decode_tp_size}
+    sharding = {"max_tp_size": math.lcm(*sizes.values())} if len(set(sizes.values())) > 1 else {}
+    specs = [router_over(config, port, (), (), directory_of(run_dir))]
+    for role, count in _num_instances(config):
+        for number in range(count):
+            node, engine_port = f"{role.value}-{number}", free_port(HOST, 0)
+            sidecar = replace(configure_daemon(config, node, role, run_dir), role=role, engine_url=f"http://{HOST}:{engine_port}")
+            if role.prefills:
+                disk_dir = config.disk_dir and config.disk_dir / f"store-{number}"
+                sidecar = replace(sidecar, store_bytes=options.store_bytes, disk_dir=disk_dir)
+            else:
+                sidecar = replace(sidecar, quota=())
+            connector = _connector(socket_dir=str(sidecar.socket_dir), **sharding)
+            server = vllm_server(config, f"{node}-vllm", model_dir, engine_port, connector)
+            parallel = [f"--tensor-parallel-size={sizes[role]}"] if sizes[role] > 1 else []
+            specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(sidecar))))
+            specs.append(replace(server, arguments=(*server.arguments, *parallel, *shlex.split(options.vllm_args))))
     return specs
 
 
@@ -69,32 +64,22 @@ def require_vllm(who: str) -> None:
         raise ConfigError(f"{who} needs vLLM", hint="Install kvferry into vLLM's environment: see docs/vllm.md.")
 
 
-def router_over(config: UpConfig, port: int, prefill: Sequence[int], decode: Sequence[int]) -> ProcessSpec:
-    """Return a router on ``port`` in front of the vLLM instances on the ``prefill`` and ``decode`` ports."""
+def router_over(config: UpConfig, port: int, prefill: Sequence[int], decode: Sequence[int], directory: str = "") -> ProcessSpec:
+    """Return a router on ``port`` for the vLLMs on the given ports, and for those that announce themselves at ``directory``."""
     router = RouterConfig(
         host=config.host,
         port=port,
         prefill=_urls(prefill),
         decode=_urls(decode),
         request_timeout=config.request_timeout,
+        placement=config.placement,
         stop_seconds=ROUTER_STOP_SECONDS,
         log_level=config.log_level,
         die_with_parent=True,
     )
+    if directory:
+        router = replace(router, directory_listen=directory)
     return ProcessSpec("router", ("router", *to_arguments(router)))
-
-
-def directory_router(config: UpConfig, port: int, run_dir: Path) -> ProcessSpec:
-    """Return a router without instances, which hosts the sidecars' directory and shows it at /admin."""
-    router = RouterConfig(
-        host=config.host,
-        port=port,
-        directory_listen=directory_of(run_dir),
-        stop_seconds=ROUTER_STOP_SECONDS,
-        log_level=config.log_level,
-        die_with_parent=True,
-    )
-    return ProcessSpec("directory", ("router", *to_arguments(router)))
 
 
 def vllm_server(
@@ -119,7 +104,7 @@ def vllm_server(
     return ProcessSpec(name, arguments, module, tuple(environment.items()))
 
 
-def _connector(**extra: str) -> dict[str, object]:
+def _connector(**extra: object) -> dict[str, object]:
     return {
         "kv_connector": "KvferryConnector",
         "kv_connector_module_path": "kvferry.workers.vllm.connector",

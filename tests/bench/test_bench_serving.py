@@ -12,7 +12,7 @@ from kvferry.bench.vllm.config import BenchVllmConfig, VllmSetup
 from kvferry.bench.vllm.results import Round, Spread, summary
 from kvferry.bench.vllm.setups import build_processes, list_prefill_urls
 from kvferry.cli import main
-from kvferry.config import RouterConfig
+from kvferry.config import DaemonConfig, RouterConfig
 from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import Cluster
 from kvferry.options import parse
@@ -63,8 +63,11 @@ def test_setups_have_equal_engines_and_only_one_splits_prefill(setup, mode, tmp_
     other_default = {"KVFERRY_SHARE_PROMPTS": "never" if mode == "idle" else "idle"}
     router = parse(RouterConfig, arguments, other_default, prog="router")
     assert router.share_prompts.value == mode
-    assert (len(router.prefill), len(router.decode)) == (2, 1)
-    assert list_prefill_urls(specs) == router.prefill
+    sidecars = [parse(DaemonConfig, spec.arguments[1:], {}, prog="daemon") for spec in specs if spec.name.endswith("-daemon")]
+    prefill = router.prefill + tuple(each.engine_url for each in sidecars if each.role.prefills)
+    decode = router.decode + tuple(each.engine_url for each in sidecars if each.role.decodes)
+    assert (len(prefill), len(decode)) == (2, 1)
+    assert list_prefill_urls(specs) == prefill
 
 
 def test_output_labels_split_prefill_and_threads(capsys, monkeypatch):

@@ -1,6 +1,5 @@
 """A router and real ``vllm serve`` instances with sidecars and stores, driven over HTTP as an operator would."""
 
-import asyncio
 import contextlib
 import json
 import random
@@ -13,11 +12,13 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+from kvferry.control import Empty
+from kvferry.proto.codec import api, rpc
 from tests.fakes.vllm import router_process
 from tests.integration.daemons import Daemon, directory_server, eventually
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.engines import POOL_BYTES
-from tests.vllm.servers import fetched, kvferry_of, ready, serving
+from tests.vllm.servers import fetched, minimal_config, ready, serving
 
 NUM_OUTPUT_TOKENS = 8
 _GREEDY = {"model": "tiny", "max_tokens": NUM_OUTPUT_TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
@@ -74,12 +75,15 @@ def make_adapter(checkpoint, directory, seed):
 
 @dataclass
 class Server:
-    """An OpenAI endpoint: the router, or a vLLM with its log, sidecar and store."""
+    """An OpenAI endpoint: the router, or a vLLM with its log and sidecar."""
 
     http: httpx.AsyncClient
     log: Path | None = None
     sidecar: Daemon | None = None
-    store: Daemon | None = None
+
+    async def store_status(self):
+        channel = self.sidecar.channel(rpc.with_route(self.sidecar.info.control, "store0"))
+        return await rpc.call(channel, api.GET_STATUS, Empty(), 30, "store")
 
     async def post(self, path, headers=None, **body):
         response = await self.http.post(path, json=body, headers=headers)
@@ -163,17 +167,16 @@ async def start_fleet(folder):
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
         servers, urls = {}, {}
         for name, (model, *flags) in plans.items():
-            sidecar, store = (Daemon(node, folder, f"unix:{socket}", pool_bytes=POOL_BYTES) for node in (name, f"{name}-store"))
-            for daemon in (sidecar, store):
-                stack.push_async_callback(daemon.close)
-            await asyncio.gather(sidecar.ready(directory), store.ready(directory))
-            log, transfer = folder / f"{name}.serve.log", kvferry_of(sidecar, store_dir=str(store.socket_dir))
+            sidecar = Daemon(name, folder, f"unix:{socket}", f"--store-bytes={POOL_BYTES}", pool_bytes=POOL_BYTES)
+            stack.push_async_callback(sidecar.close)
+            await sidecar.ready(directory)
+            log, transfer = folder / f"{name}.serve.log", minimal_config(sidecar)
             urls[name] = await stack.enter_async_context(serving(model, log, transfer, *_FLAGS, *flags))
             no_reuse = httpx.Limits(max_keepalive_connections=0)  # vLLM closes idle connections, which would race with a request
             http = await stack.enter_async_context(
                 httpx.AsyncClient(base_url=urls[name], timeout=120, trust_env=False, limits=no_reuse)
             )
-            servers[name] = Server(http, log, sidecar, store)
+            servers[name] = Server(http, log, sidecar)
         await ready(list(urls.values()))
         router = await stack.enter_async_context(router_process([urls["prefill"]], [urls["decode"]]))
         yield Fleet(old, new, Server(router), **servers)

@@ -74,7 +74,7 @@ async def test_handoff_transfers_whole_prompt(fleet, length):
 
 
 async def test_ordinary_engine_keeps_released_fingerprint(fleet):
-    announced = (await fleet.newcomer.store.status()).info.worker.fingerprint
+    announced = (await fleet.newcomer.store_status()).info.worker.fingerprint
     assert announced.revision == fingerprint(fleet.new, torch.float32).revision
     assert announced.dtype in {f"float32, vLLM's, {isa}, 32 tokens a block" for isa in ("vec", "neon")}
     assert (announced.model, announced.quantization, announced.adapter) == ("LlamaForCausalLM", "none", "none")

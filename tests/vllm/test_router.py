@@ -119,17 +119,16 @@ def descendants(pid: int) -> list[int]:
 
 
 async def keeps_a_prompt(http: httpx.AsyncClient, stores: str) -> bool:
-    """Whether the router at ``stores``, an URL of its admin page, knows of any, and that it is there for nothing else."""
+    """Return whether the admin page at ``stores`` shows cached blocks in the prefill instance's store."""
     state = (await http.get(f"{stores}/state.json")).json()
     nodes = {node["node"]: node for node in state["nodes"]}
-    assert {nodes[name]["state"] for name in ("prefill-0", "decode-0")} == {"hands over"}
-    return bool(state["directory_only"] and nodes["store-0"]["pool"]["cached"])
+    return bool(nodes["prefill-0.store0"]["pool"]["cached"])
 
 
 async def test_up_starts_all_of_it_and_leaves_nothing(tmp_path: Path) -> None:
     """Not the engine of a server that was killed either; without it the other one answers alone."""
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
-    sizes = ("--pool-bytes=64MiB", "--store-bytes=64MiB")
+    sizes = ("--pool-bytes=64MiB", "--store-bytes=64MiB", "--vllm-args=--enforce-eager")
     flags = ("--engine=vllm", f"--model={model}", "--port=0", *sizes, f"--run-dir={tmp_path / 'run'}")
     environment = {name: value for name, value in (os.environ | ENVIRONMENT).items() if name != "VLLM_CPU_KVCACHE_SPACE"}
     command = (PYTHON, "-m", "kvferry.cli", "up", *flags)
@@ -144,7 +143,7 @@ async def test_up_starts_all_of_it_and_leaves_nothing(tmp_path: Path) -> None:
             assert "kvferry_undivided_requests_total{" not in (await http.get("/metrics")).text
             await eventually(lambda: keeps_a_prompt(http, stores), "the store beside it has the prompt")
             lines = {pid: command_line(pid) for pid in children(process.pid)}
-            [server] = [pid for pid, line in lines.items() if "kvferry.cli.vllm_server" in line and "/prefill-0" in line[-1]]
+            [server] = [pid for pid, line in lines.items() if "kvferry.cli.vllm_server" in line and "/prefill-0" in line[-2]]
             engines = descendants(server)
             assert engines
             os.kill(server, signal.SIGKILL)

@@ -137,7 +137,7 @@ async def _start(
     await cluster.start()
     try:
         failing = asyncio.create_task(cluster.failed())
-        ready = asyncio.create_task(_wait_until_ready(contender))
+        ready = asyncio.create_task(_wait_until_ready(contender, config.prefill + config.decode))
         await asyncio.wait({failing, ready}, return_when=asyncio.FIRST_COMPLETED)
         await (failing if failing.done() else ready)
         failing.cancel()
@@ -167,11 +167,11 @@ async def _warm_up(contender: _Contender, model_dir: Path, number: int) -> None:
             raise PeerUnavailableError(f"the {contender.setup.value} setup failed a warm-up request", why=why, hint=_LOGS_HINT)
 
 
-async def _wait_until_ready(contender: _Contender) -> None:
+async def _wait_until_ready(contender: _Contender, num_instances: int) -> None:
     try:
         async with asyncio.timeout(_START_SECONDS):
             if contender.setup is not VllmSetup.SINGLE:
-                await until_ready(contender.url, lambda _: None)
+                await until_ready(contender.url, lambda _: None, num_instances)
                 return
             while (await asyncio.to_thread(get, f"{contender.url}/health"))[0] != 200:  # noqa: ASYNC110 - remote state
                 await asyncio.sleep(_POLL_SECONDS)

@@ -106,7 +106,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", [["fly"], ["up", "--prefill=0"], ["daemon"], ["drain"], ["up", "--dtype=int8", "--model=/"]]
+    "arguments", [["fly"], ["up", "--prefill=0"], ["daemon", "--role=store"], ["drain"], ["up", "--dtype=int8", "--model=/"]]
 )
 def test_usage_error_is_one_line_and_status_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments) == 2

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.config import DaemonConfig, PathPolicy, RouterConfig, UpConfig, WorkerConfig
+from kvferry.config import DaemonConfig, PathPolicy, RouterConfig, UpCommandConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import processes
-from kvferry.launch.vllm_cluster import Stores, vllm_processes
+from kvferry.launch.vllm_cluster import vllm_processes
 from kvferry.options import parse
 from kvferry.types import Role
 
@@ -58,8 +58,10 @@ def test_a_router_over_the_vllms_it_starts(monkeypatch: pytest.MonkeyPatch) -> N
     router = parse(RouterConfig, specs[0].arguments[1:], {}, prog="p")
     servers = [spec.arguments for spec in specs[2::2]]
     ports = [next(argument[7:] for argument in arguments if argument.startswith("--port=")) for arguments in servers]
-    assert [*router.prefill, *router.decode] == [f"http://127.0.0.1:{port}" for port in ports]
-    assert len(router.prefill) == 2
+    sidecars = [parse(DaemonConfig, spec.arguments[1:], {}, prog="p") for spec in specs[1::2]]
+    assert [sidecar.engine_url for sidecar in sidecars] == [f"http://127.0.0.1:{port}" for port in ports]
+    assert [sidecar.role.value for sidecar in sidecars] == ["prefill", "prefill", "decode"]
+    assert {sidecar.directory for sidecar in sidecars} == {router.directory_listen}
     assert {"/models/m", "--kv-cache-memory-bytes=1048576", "--max-model-len=512"} < set(servers[0])
     assert '"/run/k/decode-0"' in servers[2][-1]
 
@@ -69,17 +71,10 @@ def test_vllms_of_up_have_stores_only_if_they_are_asked_for(monkeypatch: pytest.
     config = UpConfig(prefill=2, disk_dir=Path("/d"), object_url="s3://b")
     with pytest.raises(ConfigError, match=r"cannot use --disk-dir, --object-url:.*--store-bytes"):
         vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)
-    specs = {
-        spec.name: spec.arguments
-        for spec in vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000, Stores(1 << 30, 9001))
-    }
-    directory = parse(RouterConfig, specs["directory"][1:], {}, prog="p")
-    daemons = {
-        name: parse(DaemonConfig, specs[f"{name}-daemon"][1:], {}, prog="p") for name in ("prefill-1", "decode-0", "store-1")
-    }
-    assert [daemon.disk_dir for daemon in daemons.values()] == [None, None, Path("/d/store-1")]
-    assert (daemons["store-1"].pool_bytes, daemons["store-1"].object_url) == (1 << 30, "s3://b")
-    assert {daemon.directory for daemon in daemons.values()} == {directory.directory_listen}
-    assert directory.port == 9001
-    assert '"store_dir": "/run/k/store-1"' in specs["prefill-1-vllm"][-1]
-    assert "store_dir" not in specs["decode-0-vllm"][-1], "what it answers is not kept"
+    flags = ["--engine=vllm", "--prefill=2", "--disk-dir=/d", "--store-bytes=1GiB", "--prefill-tp-size=2", "--vllm-args=-a 'b c'"]
+    config = parse(UpCommandConfig, flags, {}, prog="p")
+    specs = {spec.name: spec.arguments for spec in vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)}
+    sidecars = [parse(DaemonConfig, specs[f"{name}-daemon"][1:], {}, prog="p") for name in ("prefill-1", "decode-0")]
+    assert [(sidecar.store_bytes, sidecar.disk_dir) for sidecar in sidecars] == [(1 << 30, Path("/d/store-1")), (0, None)]
+    assert specs["prefill-1-vllm"][-3:] == ("--tensor-parallel-size=2", "-a", "b c")
+    assert '"max_tp_size": 2' in specs["decode-0-vllm"][-3]

@@ -185,9 +185,8 @@ def test_ranks_have_daemons_of_their_own() -> None:
     second = settings_of(both, ranks=2).of_rank(1)
     assert (second.socket_dir, second.store_dir, second.listen) == (Path("/run/a-1"), Path("/run/1/store"), "10.0.0.1:4712")
     assert settings_of({"socket_dir": "/run/{rank}"}, ranks=2).of_rank(1).listen == "127.0.0.1:0", "any free port"
-    for folder in ("socket_dir", "store_dir"):
-        with pytest.raises(ConfigError, match=f"one {folder} for 2 ranks"):
-            settings_of(both | {folder: "/run/a"}, ranks=2)
+    with pytest.raises(ConfigError, match="one store_dir for 2 ranks"):
+        settings_of(both | {"store_dir": "/run/a"}, ranks=2)
 
 
 def test_both_engines_may_be_asked_at_once() -> None:

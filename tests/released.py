@@ -1,0 +1,23 @@
+"""Checks out the released version from the repository's history, for mixed-version tests."""
+
+import shutil
+import subprocess
+
+import pytest
+
+from tests.integration.daemons import ROOT
+
+COMMIT = "0a052db"
+
+
+def check_out(directory):
+    """Extract the released code, and return a command prefix that makes Python import it. Skips without the history."""
+    git = shutil.which("git") or pytest.skip("needs git")
+    packages = ("kvferry", "kvstore", "proto", "router", "transfer", "workers")
+    archive = subprocess.run([git, "archive", COMMIT, *packages], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"needs commit {COMMIT} in the git history")
+    directory.mkdir()
+    subprocess.run([shutil.which("tar"), "-x"], input=archive.stdout, cwd=directory, check=True)
+    # The tree has no compiled core, so it runs its pure-Python fallback.
+    return ("env", f"--chdir={directory}", "--unset=KVFERRY_REQUIRE_CORE", f"PYTHONPATH={directory}")

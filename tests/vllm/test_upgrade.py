@@ -1,0 +1,57 @@
+"""A vLLM with the released connector and daemon exchanges KV with one that runs this version."""
+
+import contextlib
+
+import httpx
+import pytest
+
+from tests import released
+from tests.integration.daemons import Daemon, directory_server, eventually
+from tests.tiny_models import tiny_llama
+from tests.vllm.conftest import PYTHON
+from tests.vllm.engines import POOL_BYTES
+from tests.vllm.fleet import Server, expected_tokens, make_prompts
+from tests.vllm.servers import kvferry_of, minimal_config, ready, serving
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
+
+
+async def test_released_and_current_instances_hand_off_both_ways(tmp_path):
+    model, socket = tiny_llama(tmp_path / "model", head_dim=32), tmp_path / "directory.sock"
+    versions = (("old", released.check_out(tmp_path / "released"), kvferry_of), ("new", (), minimal_config))
+    async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
+        servers, urls = [], []
+        for name, within, configure in versions:
+            sidecar = Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=POOL_BYTES, within=within)
+            stack.push_async_callback(sidecar.close)
+            await sidecar.ready(directory)
+            log = tmp_path / f"{name}.serve.log"
+            urls.append(await stack.enter_async_context(serving(model, log, configure(sidecar), within=within)))
+            http = httpx.AsyncClient(base_url=urls[-1], timeout=120, trust_env=False, headers={"connection": "close"})
+            servers.append(Server(await stack.enter_async_context(http), log, sidecar))
+        await ready(urls)
+        old, new = servers
+        prompts = make_prompts("upgrade", 4)
+        cases = zip(prompts, expected_tokens(model, prompts), strict=True)
+
+        async def hand_off(prefill, decode, counts, **overrides):
+            prompt, expected = next(cases)
+            params = await prefill.prefill(prompt)
+            async with decode.counts(**counts):
+                assert await decode.generate([prompt], kv_transfer_params=params | overrides) == [expected]
+            return f"{params['remote_host']}:{params['remote_port']}"
+
+        assert await hand_off(old, new, {"received": 1}) != old.sidecar.info.control, "the released connector listens itself"
+        assert await hand_off(new, old, {"received": 1}) == new.sidecar.info.control
+        await hand_off(old, new, {"lost": 1}, remote_request_id="unknown")  # recomputed under the minimal configuration
+
+        await new.sidecar.stop()
+        assert (await new.prefill([1] * 40))["do_remote_prefill"] is False
+        new.sidecar.start()
+        await new.sidecar.ready(directory)
+
+        async def is_attached():
+            return new.log.read_text().count("attached to new@") == 2
+
+        await eventually(is_attached, "attached again", 60)
+        assert await hand_off(new, old, {"received": 1}) == new.sidecar.info.control, "the first response has the new port"
