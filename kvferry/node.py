@@ -220,7 +220,7 @@ class ReadCount:
 
 @dataclass(frozen=True, slots=True)
 class RailUse:
-    """Outbound statistics of one RDMA port. The counters start when the node begins serving its model.
+    """Outbound statistics of one RDMA port. The counters start when the pool's arena is registered.
 
     Attributes:
         port: Device name and port number.

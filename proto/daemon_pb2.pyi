@@ -28,18 +28,18 @@ class _PinEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Pin.ValueType], _
     DESCRIPTOR: _descriptor.EnumDescriptor
     PIN_UNSPECIFIED: _Pin.ValueType  # 0
     PIN_SOFT: _Pin.ValueType  # 1
-    """Evicted when nothing else is left."""
+    """Evicted last."""
     PIN_HARD: _Pin.ValueType  # 2
-    """Not evicted."""
+    """Never evicted."""
 
 class Pin(_Pin, metaclass=_PinEnumTypeWrapper):
-    """How firmly a stored block is kept while nobody holds it."""
+    """Eviction protection of a cached block."""
 
 PIN_UNSPECIFIED: Pin.ValueType  # 0
 PIN_SOFT: Pin.ValueType  # 1
-"""Evicted when nothing else is left."""
+"""Evicted last."""
 PIN_HARD: Pin.ValueType  # 2
-"""Not evicted."""
+"""Never evicted."""
 Global___Pin: _TypeAlias = Pin  # noqa: Y015
 
 class _BlockState:
@@ -159,9 +159,9 @@ class OpenGrantRequest(_message.Message):
     tokens: _builtins.int
     timeout_seconds: _builtins.float
     namespace: _builtins.str
-    """For which the keys were made."""
+    """The namespace of the keys."""
     keeps_checksums: _builtins.bool
-    """The ticket will reach the writer whole. Callers from before checksums drop what it says of those."""
+    """Whether the caller forwards the ticket's checksum requirement. Routers that predate checksums drop it."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Keys of the prompt's full blocks, in this daemon's block size."""
@@ -275,7 +275,7 @@ class GetStatusResponse(_message.Message):
     OBJECTS_FIELD_NUMBER: _builtins.int
     RAILS_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
-    """Copies of prefixes often read from here that other nodes have stored for it, since the daemon started."""
+    """Number of hot prefixes replicated to peers since the daemon started."""
     @_builtins.property
     def info(self) -> _types_pb2.NodeInfo: ...
     @_builtins.property
@@ -292,7 +292,7 @@ class GetStatusResponse(_message.Message):
 
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceUse]:
-        """Those that asked for blocks lately, bounded."""
+        """A bounded list of recently active namespaces."""
 
     @_builtins.property
     def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadCount]:
@@ -300,15 +300,15 @@ class GetStatusResponse(_message.Message):
 
     @_builtins.property
     def disk(self) -> Global___DiskUse:
-        """Not set where no disk keeps blocks."""
+        """Absent without a disk tier."""
 
     @_builtins.property
     def objects(self) -> Global___TierUse:
-        """Not set where no object store gets copies."""
+        """Absent without an object tier."""
 
     @_builtins.property
     def rails(self) -> _containers.RepeatedCompositeFieldContainer[Global___RailUse]:
-        """One for each RDMA port that pages may leave by."""
+        """One entry per RDMA port."""
 
     def __init__(
         self,
@@ -335,7 +335,7 @@ Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
 
 @_typing.final
 class RailUse(_message.Message):
-    """What leaves by one RDMA port."""
+    """Outbound statistics of one RDMA port."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -344,11 +344,11 @@ class RailUse(_message.Message):
     BROKEN_FIELD_NUMBER: _builtins.int
     SENT_BYTES_FIELD_NUMBER: _builtins.int
     port: _builtins.str
-    """Device and number."""
+    """Device name and port number."""
     rails: _builtins.int
     """Connections to peers that are up."""
     broken: _builtins.int
-    """Those that have broken, and bytes, since the node serves its model."""
+    """Number of connections that have failed."""
     sent_bytes: _builtins.int
     def __init__(
         self,
@@ -368,7 +368,7 @@ Global___RailUse: _TypeAlias = RailUse  # noqa: Y015
 
 @_typing.final
 class ReadCount(_message.Message):
-    """What the daemon read of its neighbours' stored blocks."""
+    """Reads from peers' caches that had one outcome."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -379,7 +379,7 @@ class ReadCount(_message.Message):
     outcome: _builtins.str
     """"complete", or the reason of the error."""
     path: _builtins.str
-    """By which the blocks came; empty where none did."""
+    """The transport. Empty if no data arrived."""
     reads: _builtins.int
     blocks: _builtins.int
     def __init__(
@@ -400,7 +400,7 @@ Global___ReadCount: _TypeAlias = ReadCount  # noqa: Y015
 
 @_typing.final
 class TierUse(_message.Message):
-    """Blocks that moved and were lost since the node serves its model."""
+    """A tier's block counters for the current pool generation."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -427,7 +427,7 @@ Global___TierUse: _TypeAlias = TierUse  # noqa: Y015
 
 @_typing.final
 class DiskUse(_message.Message):
-    """Blocks on a node's disk, and then as TierUse."""
+    """The disk tier's occupancy, and the counters of TierUse."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -460,7 +460,7 @@ Global___DiskUse: _TypeAlias = DiskUse  # noqa: Y015
 
 @_typing.final
 class NamespaceUse(_message.Message):
-    """Blocks that requests of one namespace asked for."""
+    """Cache statistics of one namespace."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -473,11 +473,11 @@ class NamespaceUse(_message.Message):
     namespace: _builtins.str
     found: _builtins.int
     blocks: _builtins.int
-    """Held for its requests, or cached."""
+    """Number of blocks held or cached."""
     quota: _builtins.int
-    """The most it may have; absent: as many as there are."""
+    """Maximum number of blocks. Absent if unlimited."""
     sent_bytes: _builtins.int
-    """Of its KV, to other nodes, since the daemon started."""
+    """KV bytes sent to peers since the daemon started."""
     @_builtins.property
     def missed(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissCount]: ...
     def __init__(
@@ -507,7 +507,7 @@ class MissCount(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """As in LookupPart."""
+    """See LookupPart.reason."""
     blocks: _builtins.int
     def __init__(
         self,
@@ -525,7 +525,7 @@ Global___MissCount: _TypeAlias = MissCount  # noqa: Y015
 
 @_typing.final
 class RefusalCount(_message.Message):
-    """What was refused that others sent to one of the daemon's ports."""
+    """Number of messages rejected on one port for one reason."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -557,7 +557,7 @@ class GetLookupsRequest(_message.Message):
 
     REQUEST_FIELD_NUMBER: _builtins.int
     request: _builtins.str
-    """The id that the client got, or that of one attempt."""
+    """The ID of a client request or of one attempt."""
     def __init__(
         self,
         *,
@@ -601,12 +601,12 @@ class FindBlocksRequest(_message.Message):
     MIN_AGE_SECONDS_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     min_age_seconds: _builtins.float
-    """Blocks that were stored later do not count."""
+    """Ignore blocks that were cached more recently than this."""
     disk: _builtins.bool
-    """Those on disk alone count too, unless an age is asked for, which no disk knows."""
+    """Include blocks that are only on disk. Ignored with a minimum age, which the disk tier does not track."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Of the prompt's blocks, first block first."""
+        """Block keys in token order."""
 
     def __init__(
         self,
@@ -629,7 +629,7 @@ class FindBlocksResponse(_message.Message):
 
     STORED_FIELD_NUMBER: _builtins.int
     stored: _builtins.int
-    """How many of them are there from the first one on."""
+    """Number of leading keys that are cached."""
     def __init__(
         self,
         *,
@@ -651,11 +651,11 @@ class ListPromptsRequest(_message.Message):
     MOST_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """Only those that have a block whose key begins with these hex digits."""
+    """List only prefixes that contain a key starting with these hex digits."""
     most: _builtins.int
-    """The latest used come first."""
+    """Maximum number of results, most recently used first."""
     disk: _builtins.bool
-    """Blocks on disk alone are looked at too."""
+    """Include blocks that are only on disk."""
     def __init__(
         self,
         *,
@@ -678,7 +678,7 @@ class ListPromptsResponse(_message.Message):
     PROMPTS_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     total: _builtins.int
-    """How many there are."""
+    """Number of matches before the limit was applied."""
     @_builtins.property
     def prompts(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredPrompt]: ...
     def __init__(
@@ -706,15 +706,15 @@ class StoredPrompt(_message.Message):
     PIN_FIELD_NUMBER: _builtins.int
     ON_DISK_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """Of its last block."""
+    """Key of the last block."""
     blocks: _builtins.int
-    """From its first one on."""
+    """Length of the prefix in blocks."""
     namespace: _builtins.str
     idle_seconds: _builtins.float
-    """Since it was last let go of; absent while somebody holds it."""
+    """Time since the last release. Absent while the prefix is held."""
     pin: Global___Pin.ValueType
     on_disk: _builtins.bool
-    """Its last block is on disk alone, which knows neither its namespace nor when it was used."""
+    """The last block is only on disk, so its namespace and idle time are unknown."""
     def __init__(
         self,
         *,
@@ -742,9 +742,9 @@ class PinPromptRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     PIN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The first hex digits of the key of its last block."""
+    """Leading hex digits of the prefix's last key."""
     pin: Global___Pin.ValueType
-    """Unspecified: none any more."""
+    """Unspecified removes the pin."""
     def __init__(
         self,
         *,
@@ -765,7 +765,7 @@ class PinPromptResponse(_message.Message):
 
     BLOCKS_FIELD_NUMBER: _builtins.int
     blocks: _builtins.int
-    """That have it now, or lost one."""
+    """Number of blocks pinned or unpinned."""
     def __init__(
         self,
         *,
@@ -785,7 +785,7 @@ class EvictPromptRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The first hex digits of the key of its last block."""
+    """Leading hex digits of the prefix's last key."""
     def __init__(
         self,
         *,
@@ -820,7 +820,7 @@ Global___EvictPromptResponse: _TypeAlias = EvictPromptResponse  # noqa: Y015
 
 @_typing.final
 class Lookup(_message.Message):
-    """One time that a request asked for the blocks of its prompt."""
+    """One cache lookup of a request's prompt."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -854,7 +854,7 @@ Global___Lookup: _TypeAlias = Lookup  # noqa: Y015
 
 @_typing.final
 class LookupPart(_message.Message):
-    """Neighbouring blocks of a prompt that had one fate."""
+    """Consecutive blocks with the same lookup outcome."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -866,10 +866,10 @@ class LookupPart(_message.Message):
     first: _builtins.int
     blocks: _builtins.int
     reason: _builtins.str
-    """Why they were missing, for example "evicted"; empty where they were found."""
+    """The miss reason, such as "evicted". Empty for a hit."""
     detail: _builtins.str
     seconds_before: _builtins.float
-    """How long before the lookup it came so; absent where that is not known."""
+    """Time from the cause of the miss to the lookup, if known."""
     def __init__(
         self,
         *,
@@ -910,7 +910,7 @@ Global___DrainRequest: _TypeAlias = DrainRequest  # noqa: Y015
 
 @_typing.final
 class DrainResponse(_message.Message):
-    """How far a drain is. The last one has `done`; the daemon ends then."""
+    """The progress of a drain. The daemon exits after the response that has `done`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -922,13 +922,13 @@ class DrainResponse(_message.Message):
     holders: _builtins.int
     """Requests and hand-offs that still hold blocks."""
     handed_over: _builtins.int
-    """Stored blocks of this daemon that its successor has by now."""
+    """Number of cached blocks migrated so far."""
     why: _builtins.str
-    """Why stored blocks are not handed over; empty where they are."""
+    """Why the migration stopped or could not start."""
     done: _builtins.bool
     @_builtins.property
     def successor(self) -> _types_pb2.NodeAddress:
-        """Who takes the stored blocks; absent where nobody does."""
+        """The node that receives the cached blocks, if any."""
 
     def __init__(
         self,
@@ -956,15 +956,15 @@ class TakeOverRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
     request: _builtins.str
-    """Names this transfer; used once."""
+    """A unique ID for this transfer."""
     timeout_seconds: _builtins.float
     @_builtins.property
     def source(self) -> _types_pb2.NodeAddress:
-        """The daemon that drains, as the directory lists it."""
+        """The draining node."""
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Keys of the prompt's blocks, first block first, in the block size of both."""
+        """Block keys in token order. Both nodes must use the same block size."""
 
     def __init__(
         self,
@@ -1012,20 +1012,20 @@ class ReadBlocksRequest(_message.Message):
     BACKGROUND_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     saved_seconds: _builtins.float
-    """Seconds by which a block is read faster than it is computed, by what both took lately: what a disk may take for it. Absent
-    while nothing was computed.
+    """Estimated time per block saved by reading instead of recomputing, which limits the time spent on disk reads. Absent if the
+    caller has no estimate.
     """
     background: _builtins.bool
-    """Nobody waits for them."""
+    """No request is waiting for the blocks."""
     namespace: _builtins.str
-    """For which the keys were made."""
+    """The namespace of the keys."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket:
-        """Of the daemon that asks, for what it lacks of the blocks."""
+        """The caller's ticket for the blocks that it lacks."""
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Keys of the blocks, the first of their prompt first, in the block size of both."""
+        """Block keys in token order. Both nodes must use the same block size."""
 
     def __init__(
         self,
@@ -1053,10 +1053,10 @@ class ReadBlocksResponse(_message.Message):
     STORED_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
     stored: _builtins.int
-    """How many of the keys are stored here, from the first on."""
+    """Number of leading keys that are cached."""
     @_builtins.property
     def report(self) -> _types_pb2.HandoffReport:
-        """How they were written; absent where they were not."""
+        """Absent if nothing was sent."""
 
     def __init__(
         self,
@@ -1079,9 +1079,9 @@ class CopyPromptRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The first hex digits of the key of its last block."""
+    """Leading hex digits of the prefix's last key."""
     node: _builtins.str
-    """The name of the node that is to have it."""
+    """Name of the destination node."""
     def __init__(
         self,
         *,
@@ -1104,11 +1104,11 @@ class CopyPromptResponse(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     COPIED_FIELD_NUMBER: _builtins.int
     stored: _builtins.int
-    """So many of the prompt's blocks does that node have by now, from the first on."""
+    """Number of leading blocks that the destination has."""
     blocks: _builtins.int
-    """Of so many."""
+    """Length of the prefix in blocks."""
     copied: _builtins.int
-    """It did not have so many of them before."""
+    """Number of blocks transferred so far."""
     def __init__(
         self,
         *,
@@ -1132,14 +1132,14 @@ class FetchBlocksRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     SPARE_ONLY_FIELD_NUMBER: _builtins.int
     spare_only: _builtins.bool
-    """Only into blocks that hold nothing, and in the place of idle ones: nothing else is evicted for them."""
+    """Evict only idle blocks to make room."""
     @_builtins.property
     def source(self) -> _types_pb2.NodeAddress:
-        """Who has them, and is listed by the directory."""
+        """The node to read from. The directory must list it."""
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """First block first, in the block size of both."""
+        """Block keys in token order. Both nodes must use the same block size."""
 
     def __init__(
         self,
@@ -1162,7 +1162,7 @@ class FetchBlocksResponse(_message.Message):
 
     COPIED_FIELD_NUMBER: _builtins.int
     copied: _builtins.int
-    """How many were not stored yet. All are now."""
+    """Number of blocks that were missing."""
     def __init__(
         self,
         *,
@@ -1178,7 +1178,7 @@ Global___FetchBlocksResponse: _TypeAlias = FetchBlocksResponse  # noqa: Y015
 
 @_typing.final
 class Holding(_message.Message):
-    """Who holds blocks, and how long still."""
+    """The blocks that one owner holds."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1194,14 +1194,14 @@ class Holding(_message.Message):
     blocks: _builtins.int
     held_seconds: _builtins.float
     remaining_seconds: _builtins.float
-    """Seconds until it is taken back; absent while the worker beside the daemon holds it by being alive, and in quarantine."""
+    """Time until the hold expires. Absent for quarantined blocks and for those held by the attached worker."""
     stage: _builtins.str
-    """Of the request they are held for; empty where it is not known."""
+    """The request's stage, or empty if unknown."""
     grant: _builtins.int
-    """Under which they are written, here or at `peer`."""
+    """The grant under which the blocks are written, on this node or on `peer`."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockRange]:
-        """Which blocks, by ascending number."""
+        """Sorted by block ID."""
 
     @_builtins.property
     def peer(self) -> _types_pb2.NodeAddress: ...
@@ -1234,7 +1234,7 @@ Global___Holding: _TypeAlias = Holding  # noqa: Y015
 
 @_typing.final
 class BlockRange(_message.Message):
-    """Neighbouring blocks in one state."""
+    """Consecutive blocks in one state."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1261,7 +1261,7 @@ Global___BlockRange: _TypeAlias = BlockRange  # noqa: Y015
 
 @_typing.final
 class HandoffRecord(_message.Message):
-    """One ended hand-off as its sending daemon saw it."""
+    """The sender's record of a finished hand-off."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1298,7 +1298,7 @@ class AttachRequest(_message.Message):
     WORKER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def worker(self) -> _types_pb2.WorkerInfo:
-        """Layout with blocks = 0: the daemon sizes the pool. Without a target the engine does, and gives its blocks out, as vLLM does."""
+        """With a target, the daemon sizes the pool and allocates its blocks. Without one, the engine does both, as vLLM does."""
 
     def __init__(
         self,
@@ -1323,7 +1323,7 @@ class AttachResponse(_message.Message):
     ATTACHMENT_FIELD_NUMBER: _builtins.int
     arena_bytes: _builtins.int
     attachment: _builtins.int
-    """The number of this attachment in the daemon's life; the memory socket repeats it with the memory."""
+    """The session's sequence number in this incarnation. The memory socket echoes it."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -1355,7 +1355,7 @@ class AcquireRequest(_message.Message):
     owner: _builtins.str
     blocks: _builtins.int
     namespace: _builtins.str
-    """For which the keys were made."""
+    """The namespace of the keys."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -1607,14 +1607,14 @@ class PushRequest(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     push: _builtins.int
-    """Chosen by the worker, used once in an attachment."""
+    """Chosen by the worker, and unique within its session."""
     owner: _builtins.str
     """Holder of the source blocks in this daemon's pool."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket: ...
     @_builtins.property
     def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The source blocks in token order, where the engine gives the pool's blocks out. It keeps them until the call ends."""
+        """The source blocks in token order, if the engine manages allocation. It keeps them until the call ends."""
 
     def __init__(
         self,
@@ -1664,11 +1664,11 @@ class ReceiveRequest(_message.Message):
     request: _builtins.str
     tokens: _builtins.int
     cached_tokens: _builtins.int
-    """Tokens at the start that are there already: whole blocks."""
+    """Number of leading tokens that are already present. Must be a multiple of the block size."""
     timeout_seconds: _builtins.float
     @_builtins.property
     def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """They hold the tokens in order. The engine keeps them until the call ends."""
+        """The destination blocks in token order. The engine keeps them until the call ends."""
 
     def __init__(
         self,

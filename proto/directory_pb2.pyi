@@ -136,7 +136,7 @@ class ReportInventoryRequest(_message.Message):
     REMOVED_FIELD_NUMBER: _builtins.int
     ANEW_FIELD_NUMBER: _builtins.int
     anew: _builtins.bool
-    """Whatever the node said before is void."""
+    """Full resync: discard the node's earlier reports."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -211,7 +211,7 @@ class LocateResponse(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]:
-        """Those that store most blocks come first."""
+        """Longest prefix first."""
 
     def __init__(
         self,

@@ -30,17 +30,17 @@ class _RoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Role.ValueType],
     ROLE_DECODE: _Role.ValueType  # 2
     ROLE_BOTH: _Role.ValueType  # 3
     ROLE_STORE: _Role.ValueType  # 4
-    """Keeps blocks for an engine whose KV cache lies elsewhere."""
+    """Caches blocks for an engine whose own KV cache is elsewhere."""
 
 class Role(_Role, metaclass=_RoleEnumTypeWrapper):
-    """Values that several services speak of. Durations are seconds that remain; no wall-clock time crosses a process."""
+    """Messages shared by several services. Durations are relative and in seconds; wall-clock times are never sent."""
 
 ROLE_UNSPECIFIED: Role.ValueType  # 0
 ROLE_PREFILL: Role.ValueType  # 1
 ROLE_DECODE: Role.ValueType  # 2
 ROLE_BOTH: Role.ValueType  # 3
 ROLE_STORE: Role.ValueType  # 4
-"""Keeps blocks for an engine whose KV cache lies elsewhere."""
+"""Caches blocks for an engine whose own KV cache is elsewhere."""
 Global___Role: _TypeAlias = Role  # noqa: Y015
 
 class _Path:
@@ -78,7 +78,7 @@ class _AxisEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Axis.ValueType],
     AXIS_HEAD: _Axis.ValueType  # 5
 
 class Axis(_Axis, metaclass=_AxisEnumTypeWrapper):
-    """An index of a pool; see kvferry/layout.py."""
+    """A dimension of a pool; see kvferry/layout.py."""
 
 AXIS_UNSPECIFIED: Axis.ValueType  # 0
 AXIS_LAYER: Axis.ValueType  # 1
@@ -99,7 +99,7 @@ class _PageKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PageKind.Val
     PAGE_KIND_LATENT: _PageKind.ValueType  # 2
 
 class PageKind(_PageKind, metaclass=_PageKindEnumTypeWrapper):
-    """What a page holds."""
+    """The content of a page."""
 
 PAGE_KIND_UNSPECIFIED: PageKind.ValueType  # 0
 PAGE_KIND_HEADS: PageKind.ValueType  # 1
@@ -108,7 +108,7 @@ Global___PageKind: _TypeAlias = PageKind  # noqa: Y015
 
 @_typing.final
 class NodeAddress(_message.Message):
-    """One life of one node."""
+    """One incarnation of a node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -132,7 +132,7 @@ Global___NodeAddress: _TypeAlias = NodeAddress  # noqa: Y015
 
 @_typing.final
 class DataEndpoint(_message.Message):
-    """Where a daemon takes pages from its peers."""
+    """The addresses at which a node accepts data connections."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -159,8 +159,8 @@ Global___DataEndpoint: _TypeAlias = DataEndpoint  # noqa: Y015
 
 @_typing.final
 class Layout(_message.Message):
-    """Shape of one rank's pool, and its share of the model; see kvferry/layout.py. What is not set has its default: order
-    layer, tensor, block, token, head; kind heads; tp_size and head_copies 1.
+    """The shape of one rank's pool and its shard of the model; see kvferry/layout.py. Defaults: the order is layer, tensor, block,
+    token, head; the kind is heads; tp_size and head_copies are 1.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -226,7 +226,7 @@ Global___Layout: _TypeAlias = Layout  # noqa: Y015
 
 @_typing.final
 class Fingerprint(_message.Message):
-    """What must agree for KV to be reusable; see kvferry/keys.py."""
+    """The model properties that must match for KV to be reused; see kvferry/keys.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -303,7 +303,7 @@ Global___WorkerInfo: _TypeAlias = WorkerInfo  # noqa: Y015
 
 @_typing.final
 class NodeInfo(_message.Message):
-    """What a node says of itself to the directory; no worker while none is ready."""
+    """The directory entry of one pool. A `control` that ends in #POOL requires POOL as the call metadata kvferry-route-bin."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -316,7 +316,7 @@ class NodeInfo(_message.Message):
     SIDECAR_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     draining: _builtins.bool
-    """It takes nothing new, finishes what runs, and leaves."""
+    """The node rejects new work, finishes the work in flight, and then exits."""
     sidecar: _builtins.str
     """Node name of the primary pool of the same sidecar. Empty for a primary pool."""
     @_builtins.property
@@ -401,7 +401,7 @@ class Grant(_message.Message):
     tokens: _builtins.int
     cached_tokens: _builtins.int
     checksum_every: _builtins.int
-    """The writer owes a checksum of every so many-th block; 0, or from a daemon that knows of none: it owes none."""
+    """The writer must send a checksum for every n-th block. 0 requires none."""
     @_builtins.property
     def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -425,7 +425,7 @@ Global___Grant: _TypeAlias = Grant  # noqa: Y015
 
 @_typing.final
 class Ticket(_message.Message):
-    """What the router carries from the decode side to the prefill side."""
+    """A grant and the address of its node, which the prefill side needs to send KV."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -463,7 +463,7 @@ Global___Ticket: _TypeAlias = Ticket  # noqa: Y015
 
 @_typing.final
 class HandoffReport(_message.Message):
-    """What one finished hand-off was."""
+    """The statistics of a finished hand-off."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -485,7 +485,7 @@ class HandoffReport(_message.Message):
     transfer_seconds: _builtins.float
     tail_seconds: _builtins.float
     detail: _builtins.str
-    """What makes it slower than its path should be; empty where nothing does."""
+    """Why the transfer was slower than its path allows, or empty."""
     @_builtins.property
     def source(self) -> Global___NodeAddress: ...
     @_builtins.property
@@ -514,7 +514,7 @@ Global___HandoffReport: _TypeAlias = HandoffReport  # noqa: Y015
 
 @_typing.final
 class PoolCounts(_message.Message):
-    """Blocks of a pool by state; free + owned + leased + quarantined is the pool."""
+    """Block counts by state. free, owned, leased and quarantined sum to the pool size."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -530,7 +530,7 @@ class PoolCounts(_message.Message):
     quarantined: _builtins.int
     cached: _builtins.int
     idle: _builtins.int
-    """About so many of the cached ones may give way to a prefix that is read often."""
+    """Approximate number of cached blocks that replicas of hot prefixes may replace."""
     def __init__(
         self,
         *,

@@ -89,13 +89,13 @@ class HandOverRequest(_message.Message):
     PART_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     request: _builtins.str
-    """As kv_transfer_params name it."""
+    """The transfer ID from kv_transfer_params."""
     early: _builtins.bool
-    """Its prompt may not have begun here: both engines were asked at once."""
+    """Concurrent dispatch: the prefill may not have started yet."""
     part: _builtins.int
-    """Which part of the model's heads is wanted, counted over all ranks; 0 where each rank's are one."""
+    """Engine-wide index of the KV head shard. 0 if max_tp_size is not set."""
     digest: _builtins.bytes
-    """Of the prompt's tokens, which each engine has made of the request by itself."""
+    """Digest of the prompt as the decode engine sees it."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket: ...
     def __init__(
@@ -141,7 +141,7 @@ class DeclineRequest(_message.Message):
 
     REQUEST_FIELD_NUMBER: _builtins.int
     request: _builtins.str
-    """As kv_transfer_params name it."""
+    """The transfer ID from kv_transfer_params."""
     def __init__(
         self,
         *,
@@ -176,7 +176,7 @@ class AwaitPromptRequest(_message.Message):
 
     REQUEST_FIELD_NUMBER: _builtins.int
     request: _builtins.str
-    """As kv_transfer_params name it."""
+    """The transfer ID from kv_transfer_params."""
     def __init__(
         self,
         *,
@@ -196,7 +196,7 @@ class AwaitPromptResponse(_message.Message):
 
     TOKENS_FIELD_NUMBER: _builtins.int
     tokens: _builtins.int
-    """How many of its first tokens; 0 where it computes all, or none."""
+    """Number of leading tokens that the prefill engine computes. 0 if the prompt is not split or is unknown."""
     def __init__(
         self,
         *,
@@ -219,7 +219,7 @@ class GetPromptKeysRequest(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     BLOCK_TOKENS_FIELD_NUMBER: _builtins.int
     request: _builtins.str
-    """That of one attempt."""
+    """The ID of one attempt."""
     namespace: _builtins.str
     block_tokens: _builtins.int
     @_builtins.property
@@ -247,7 +247,7 @@ class GetPromptKeysResponse(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """First block first."""
+        """In token order."""
 
     def __init__(
         self,
@@ -281,7 +281,7 @@ class Sampling(_message.Message):
     """0 is no limit."""
     seed: _builtins.int
     max_tokens: _builtins.int
-    """Tokens to generate in all, the first one included."""
+    """Maximum number of output tokens, including the first."""
     ignore_eos: _builtins.bool
     top_logprobs: _builtins.int
     """Alternatives to report with each token; absent: no logprobs at all."""
@@ -381,11 +381,11 @@ class PrefillRequest(_message.Message):
     def sampling(self) -> Global___Sampling: ...
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket:
-        """Absent: nobody will decode, keep nothing for anybody."""
+        """Absent if no decode follows."""
 
     @_builtins.property
     def fingerprint(self) -> _types_pb2.Fingerprint:
-        """Of the model that the tokens are for. Absent: of whichever is served."""
+        """The model that the tokens are meant for. If absent, any model is accepted."""
 
     def __init__(
         self,
@@ -413,7 +413,7 @@ class PrefillResponse(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     CACHED_TOKENS_FIELD_NUMBER: _builtins.int
     cached_tokens: _builtins.int
-    """Prompt tokens whose KV was found and not computed; set with the token."""
+    """Number of prompt tokens served from the cache. Set together with the token."""
     @_builtins.property
     def token(self) -> Global___Token: ...
     @_builtins.property

@@ -124,6 +124,8 @@ class Sidecar:
     async def _ensure_pool(self, name: str, config: DaemonConfig) -> Pool:
         if name not in self._pools:
             pool = await self._create_pool(name, replace(config, node=f"{config.node}.{name}"))
+            if not self._tasks:  # Shutdown began during the allocation.
+                raise PeerUnavailableError(f"{config.node} is stopping", where=Where(stage=Stage.ATTACH))
             pool.node.control = rpc.with_route(self._pools[_PRIMARY].node.control, name)
             pool.node.annotate = lambda info: replace(info, sidecar=config.node)
             self._spawn(pool.run())

@@ -1,4 +1,5 @@
-"""The only code that touches generated protobuf modules: values ↔ messages, errors ↔ google.rpc.Status, and the RPC table.
+"""Converts between kvferry's types and protobuf messages. No other package imports the generated modules.
 
-Everybody else calls and serves RPCs of :mod:`kvferry.proto.codec.api` in the vocabulary's own types.
+Callers and servers use the RPC definitions in :mod:`kvferry.proto.codec.api`. Every ``read_*`` function raises ValueError for an
+invalid message, which the RPC layer reports as a ProtocolError.
 """

@@ -1,4 +1,4 @@
-"""The table of RPCs: one :class:`~kvferry.proto.codec.rpc.Rpc` a method, named as in the .proto files."""
+"""The definition of every RPC, named as in the .proto files."""
 
 from __future__ import annotations
 

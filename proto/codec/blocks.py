@@ -1,7 +1,4 @@
-"""What people ask of stored blocks, and what they are told ↔ messages of daemon.proto.
-
-Each ``read_*`` raises ValueError where a message does not make a valid value; the RPC layer turns that into a ProtocolError.
-"""
+"""Encodes and decodes the cache inspection messages of daemon.proto."""
 
 from __future__ import annotations
 
@@ -140,5 +137,5 @@ def _read_lookup(message: daemon_pb2.Lookup) -> Lookup:
 
 
 def _reason(name: str) -> MissReason:
-    """One that only a later version knows is told as if nobody knew any."""
+    """Parse a miss reason. Reasons from later versions map to NEVER_STORED."""
     return _REASONS.get(name, MissReason.NEVER_STORED)

@@ -1,4 +1,4 @@
-"""gRPC channels to workers and daemons, one a target, kept while the target is in use."""
+"""A cache of gRPC channels by target."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Channels"]
 
 
 class Channels:
-    """Made on first use. A target that was not wanted for ``idle_seconds``, longer than any request, is closed."""
+    """Opens channels on first use. ``idle_seconds``, after which they may be closed, must exceed the longest call."""
 
     def __init__(self, clock: Clock, idle_seconds: float) -> None:
         self._clock = clock
@@ -29,7 +29,7 @@ class Channels:
         return self._channels[target]
 
     async def close_idle(self, wanted: Collection[str]) -> None:
-        """Close what nobody announces any more and no request can be using."""
+        """Close idle channels, except those to the targets in ``wanted``."""
         now = self._clock.now()
         self._used.update({target: now for target in wanted if target in self._used})
         for target in [target for target, used in self._used.items() if now - used > self._idle_seconds]:

@@ -1,7 +1,4 @@
-"""Requests and answers of the daemon's services ↔ messages of daemon.proto.
-
-Each ``read_*`` raises ValueError where a message does not make a valid value; the RPC layer turns that into a ProtocolError.
-"""
+"""Encodes and decodes the messages of daemon.proto."""
 
 from __future__ import annotations
 
@@ -229,7 +226,7 @@ def write_open_grant(value: OpenGrant) -> daemon_pb2.OpenGrantRequest:
 
 def read_open_grant(message: daemon_pb2.OpenGrantRequest) -> OpenGrant:
     if not message.request or message.tokens < 1 or not message.timeout_seconds > 0:
-        raise ValueError("a grant is opened for a named request, at least one token and a positive time")
+        raise ValueError("a grant needs a request ID, at least one token and a positive timeout")
     return OpenGrant(
         request=RequestId(read_name(message.request)),
         tokens=message.tokens,
@@ -254,7 +251,7 @@ def write_drain(value: Drain) -> daemon_pb2.DrainRequest:
 
 def read_drain(message: daemon_pb2.DrainRequest) -> Drain:
     if not message.timeout_seconds >= 0:
-        raise ValueError("a drain has a time that is not negative")
+        raise ValueError("the drain timeout must not be negative")
     return Drain(message.timeout_seconds)
 
 
@@ -286,7 +283,7 @@ def write_take_over(value: TakeOver) -> daemon_pb2.TakeOverRequest:
 
 def read_take_over(message: daemon_pb2.TakeOverRequest) -> TakeOver:
     if not message.request or not message.timeout_seconds > 0:
-        raise ValueError("blocks are taken over for a named transfer and in a positive time")
+        raise ValueError("a migration needs a request ID and a positive timeout")
     request, source = RequestId(read_name(message.request)), read_address(message.source)
     return TakeOver(request, source, read_keys(message.keys), message.timeout_seconds)
 
@@ -303,7 +300,7 @@ def write_read_blocks(value: ReadBlocks) -> daemon_pb2.ReadBlocksRequest:
 
 def read_read_blocks(message: daemon_pb2.ReadBlocksRequest) -> ReadBlocks:
     if not message.keys or not message.ticket.grant.request:
-        raise ValueError("a read is named and wants at least one block")
+        raise ValueError("a read needs a request ID and at least one key")
     saved = message.saved_seconds if message.HasField("saved_seconds") else None
     ticket, keys = read_ticket(message.ticket), _keys(message.keys)
     return ReadBlocks(ticket, keys, message.background, saved, Namespace(read_name(message.namespace)))
@@ -339,7 +336,7 @@ def write_fetch_blocks(value: FetchBlocks) -> daemon_pb2.FetchBlocksRequest:
 
 def read_fetch_blocks(message: daemon_pb2.FetchBlocksRequest) -> FetchBlocks:
     if not message.keys:
-        raise ValueError("at least one block is fetched")
+        raise ValueError("a fetch needs at least one key")
     return FetchBlocks(read_address(message.source), read_keys(message.keys), message.spare_only)
 
 
@@ -401,7 +398,7 @@ def write_seal(value: Seal) -> daemon_pb2.SealRequest:
 
 def read_seal(message: daemon_pb2.SealRequest) -> Seal:
     if len(message.blocks) != len(message.keys):
-        raise ValueError("each sealed block has one key")
+        raise ValueError("the numbers of blocks and keys must be equal")
     return Seal(_owner(message.owner), read_blocks(message.blocks), _keys(message.keys))
 
 
@@ -445,7 +442,7 @@ def write_receive(value: Receive) -> daemon_pb2.ReceiveRequest:
 
 def read_receive(message: daemon_pb2.ReceiveRequest) -> Receive:
     if not message.request or not message.timeout_seconds > 0:
-        raise ValueError("blocks are filled for a named request and in a positive time")
+        raise ValueError("a receive needs a request ID and a positive timeout")
     blocks = read_blocks(message.blocks)
     return Receive(RequestId(message.request), message.tokens, blocks, message.cached_tokens, message.timeout_seconds)
 
@@ -456,5 +453,5 @@ def _keys(keys: Iterable[bytes]) -> tuple[BlockKey, ...]:
 
 def _owner(owner: str) -> OwnerId:
     if not owner:
-        raise ValueError("blocks have a named owner")
+        raise ValueError("the owner must not be empty")
     return OwnerId(owner)

@@ -1,7 +1,4 @@
-"""Requests and answers of the directory ↔ messages of directory.proto.
-
-Each ``read_*`` raises ValueError where a message does not make a valid value; the RPC layer turns that into a ProtocolError.
-"""
+"""Encodes and decodes the messages of directory.proto."""
 
 from __future__ import annotations
 
@@ -37,7 +34,7 @@ def write_announce(value: Announce) -> directory_pb2.AnnounceRequest:
 
 def read_announce(message: directory_pb2.AnnounceRequest) -> Announce:
     if not message.ttl_seconds > 0:
-        raise ValueError("an announcement holds for a positive time")
+        raise ValueError("the TTL of an announcement must be positive")
     return Announce(read_node_info(message.node), message.ttl_seconds)
 
 
@@ -46,7 +43,7 @@ def write_nodes(value: tuple[NodeInfo, ...]) -> directory_pb2.ListNodesResponse:
 
 
 def read_nodes(message: directory_pb2.ListNodesResponse) -> tuple[NodeInfo, ...]:
-    """Those that this release understands: one of a later release keeps nobody from the others."""
+    """Decode a listing, skipping entries that this version cannot read so that they do not hide the others."""
     nodes = []
     for node in message.nodes:
         with contextlib.suppress(ValueError):

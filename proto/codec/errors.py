@@ -1,4 +1,4 @@
-"""Errors ↔ google.rpc.Status. :data:`CODES` is the one table of which reason travels under which gRPC code."""
+"""Converts errors to and from google.rpc.Status. :data:`CODES` maps each reason to its gRPC code."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvferry.proto.codec.shared import read_error, write_error
 
 __all__ = ["CODES", "from_rpc_error", "to_status"]
 
-# Of one text, which may repeat what a caller sent. A status has each three times, and callers refuse one of more than 8 KiB.
+# Limit per text field, which may quote caller input. A status repeats each three times, and clients reject more than 8 KiB.
 _MAX_TEXT_BYTES = 512
 
 CODES: dict[Reason, grpc.StatusCode] = {
@@ -52,7 +52,7 @@ CODES: dict[Reason, grpc.StatusCode] = {
 
 
 class _Status(grpc.Status):
-    """What ``abort_with_status`` takes: grpc wants its own type, built from a google.rpc.Status."""
+    """Adapts a google.rpc.Status to the type that ``abort_with_status`` requires."""
 
     def __init__(self, code: grpc.StatusCode, details: str, packed: bytes) -> None:
         self.code = code
@@ -61,8 +61,8 @@ class _Status(grpc.Status):
 
 
 def to_status(error: KvferryError) -> grpc.Status:
-    """The status that carries ``error``, very long texts cut short; :func:`from_rpc_error` is its inverse."""
-    error = _short(error)
+    """Encode ``error`` as a status, truncating long texts. :func:`from_rpc_error` is the inverse."""
+    error = _truncate_error(error)
     code = CODES[error.reason]
     detail = any_pb2.Any()
     detail.Pack(write_error(error))
@@ -70,19 +70,19 @@ def to_status(error: KvferryError) -> grpc.Status:
     return _Status(code, str(error), status.SerializeToString())
 
 
-def _short(error: KvferryError) -> KvferryError:
-    where = replace(error.where, peer=_cut(error.where.peer or "") or None)
-    field = _cut(error.field or "") or None
-    return type(error)(_cut(error.what), where=where, why=_cut(error.why), hint=_cut(error.hint), field=field)
+def _truncate_error(error: KvferryError) -> KvferryError:
+    where = replace(error.where, peer=_truncate(error.where.peer or "") or None)
+    field = _truncate(error.field or "") or None
+    return type(error)(_truncate(error.what), where=where, why=_truncate(error.why), hint=_truncate(error.hint), field=field)
 
 
-def _cut(text: str) -> str:
+def _truncate(text: str) -> str:
     data = text.encode(errors="replace")
     return text if len(data) <= _MAX_TEXT_BYTES else data[:_MAX_TEXT_BYTES].decode(errors="ignore") + "…"
 
 
 def from_rpc_error(error: grpc.aio.AioRpcError, method: str, where: Where) -> KvferryError:
-    """The error the other side raised, or, where none came across, what the failed call itself says."""
+    """Return the error that the peer raised, or one derived from the gRPC status code if it sent none."""
     status = rpc_status.from_call(error)  # type: ignore[arg-type]  # stubs want a Call; the error has the methods used
     for detail in status.details if status is not None else ():
         message = types_pb2.ErrorDetail()
@@ -100,10 +100,12 @@ def _from_code(error: grpc.aio.AioRpcError, method: str, where: Where) -> Kvferr
         case grpc.StatusCode.UNAVAILABLE:
             return PeerUnavailableError(f"{method} did not reach its peer", where=where, why=why)
         case grpc.StatusCode.DEADLINE_EXCEEDED:
-            return DeadlineExceededError(f"{method} was not answered in time", where=where, why=why)
+            return DeadlineExceededError(f"{method} timed out", where=where, why=why)
         case grpc.StatusCode.CANCELLED:
             return CancelledByCallerError(f"{method} was cancelled", where=where, why=why)
         case grpc.StatusCode.UNIMPLEMENTED | grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return ProtocolError(f"{method} was refused by its peer", where=where, why=why, hint="Are both of one version?")
+            return ProtocolError(
+                f"{method} was refused by its peer", where=where, why=why, hint="Check that both run the same kvferry version."
+            )
         case code:
             return InternalError(f"{method} failed at its peer", where=where, why=f"{code.name}: {why}")

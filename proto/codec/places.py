@@ -1,4 +1,4 @@
-"""How many calls of one method are served at a time."""
+"""Limits the number of concurrent calls per RPC method."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from kvferry.errors import OverloadedError
 
 __all__ = ["Places"]
 
-# A call that waits takes 50 KiB at both ends together, measured with a thousand. A router serves 256 requests at once unless told
-# otherwise, and makes no more calls of one method; a directory has one caller for each node.
-_MOST_CALLS = 4096
-_MOST_OF_A_CALLER = 2048
+# A pending call uses about 50 KiB across both ends.
+_MAX_CALLS = 4096
+_MAX_PER_CALLER = 2048
 
 
 class Places:
-    """Each method has its own, so that calls that wait for long keep none out that would end them."""
+    """The concurrency limit of one method. Limits are separate so that waiting calls cannot block those that would end them."""
 
     def __init__(self, method: str) -> None:
         self._method = method
@@ -25,11 +24,11 @@ class Places:
 
     @contextlib.contextmanager
     def taken(self, caller: str) -> Iterator[None]:
-        """One place for ``caller``, which is a connection. Raises OverloadedError where it, or all together, have too many."""
-        if self._callers[caller] >= _MOST_OF_A_CALLER:
-            raise self._full(f"{_MOST_OF_A_CALLER} calls of one caller")
-        if self._callers.total() >= _MOST_CALLS:
-            raise self._full(f"{_MOST_CALLS} calls")
+        """Hold a slot for the connection ``caller``. Raises OverloadedError at the per-connection or total limit."""
+        if self._callers[caller] >= _MAX_PER_CALLER:
+            raise self._full(f"{_MAX_PER_CALLER} calls of one caller")
+        if self._callers.total() >= _MAX_CALLS:
+            raise self._full(f"{_MAX_CALLS} calls")
         self._callers[caller] += 1
         try:
             yield
@@ -39,5 +38,5 @@ class Places:
                 del self._callers[caller]
 
     def _full(self, bound: str) -> OverloadedError:
-        why = f"{bound} are under way, the most there may be"
-        return OverloadedError(f"{self._method} is not served now", why=why, hint="Retry later.")
+        why = f"the limit of {bound} in flight is reached"
+        return OverloadedError(f"{self._method} is overloaded", why=why, hint="Retry later.")

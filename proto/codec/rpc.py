@@ -1,7 +1,7 @@
-"""One RPC as a value, and the ways to call and serve it in the vocabulary's own types.
+"""Calls and serves gRPC methods in terms of kvferry's own types.
 
-Handlers are coroutines (or async generators) over values. A KvferryError they raise reaches the caller as the same error;
-anything else is a defect: logged here with its traceback, and an InternalError there.
+Handlers are coroutines or async generators. A KvferryError reaches the caller as the same error. Any other exception is logged
+with its traceback and reaches the caller as an InternalError.
 """
 
 from __future__ import annotations
@@ -34,24 +34,23 @@ Q = TypeVar("Q")
 A = TypeVar("A")
 V = TypeVar("V")
 
-# Longest message either side takes: a 128k-token prompt is under 1 MiB of ids and keys; nothing legitimate is larger.
+# The token IDs and keys of a 128k-token prompt take less than 1 MiB.
 _MAX_MESSAGE_BYTES = 4 << 20
-# What an answer may take to its caller. It takes a few milliseconds, and tens of them on a machine that is busy.
-_ANSWER_SECONDS = 0.1
+# Time reserved for the response to reach the caller before its deadline.
+_RESPONSE_SECONDS = 0.1
 _OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_receive_message_length", _MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", _MAX_MESSAGE_BYTES),
-    # A peer that is silent for 7 s is given up. A ping has its own patience, a minute where nothing is said; and after two pings
-    # on a stream that carries nothing there would be no third.
+    # Detect a silent peer within 7 s. By default, pings have a separate 60 s timeout and stop after two on an idle stream.
     ("grpc.keepalive_time_ms", 3_000),
     ("grpc.keepalive_timeout_ms", 4_000),
     ("grpc.http2.ping_timeout_ms", 4_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", 500),
     ("grpc.keepalive_permit_without_calls", 0),
-    # What an attempt to connect may take, whatever its name says: a peer on a busy machine answers later than .1 s.
+    # Despite its name, this is the timeout of a connection attempt.
     ("grpc.min_reconnect_backoff_ms", 2_000),
-    # It would send a ping with every few messages to size windows for bulk data, which never travels here.
+    # Bandwidth probes add pings to size windows for bulk data, which the control plane never carries.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
@@ -70,7 +69,7 @@ _call_options: WeakKeyDictionary[grpc.aio.Channel, dict[str, Any]] = WeakKeyDict
 
 @dataclass(frozen=True, slots=True)
 class Wire(Generic[V]):
-    """How one kind of value crosses: its message class, and the functions there and back."""
+    """A message class with the functions that encode and decode its value."""
 
     message: type[Message]
     write: Callable[[V], Message]
@@ -79,8 +78,13 @@ class Wire(Generic[V]):
 
 @dataclass(frozen=True, slots=True)
 class Rpc(Generic[Q, A]):
-    """One method: ``service`` is the full name with its package; ``stage``: what of a request's life it serves;
-    ``streams_out``: many answers. No method takes many requests."""
+    """The definition of a unary or server-streaming method.
+
+    Attributes:
+        service: The fully qualified service name.
+        stage: The request stage to report in errors.
+        streams_out: Whether the server streams its responses.
+    """
 
     service: str
     method: str
@@ -95,14 +99,14 @@ class Rpc(Generic[Q, A]):
 
 
 class Call:
-    """What a handler may know of the call it serves."""
+    """The context of the call that a handler is serving."""
 
     def __init__(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         self._context = context
 
     @property
     def peer(self) -> str:
-        """Where the caller called from, for logs."""
+        """The caller's address, for logs."""
         return str(self._context.peer())
 
     @property
@@ -112,12 +116,12 @@ class Call:
         return next((value.decode(errors="replace") for value in routes if isinstance(value, bytes)), "")
 
     def remaining_seconds(self) -> float | None:
-        """Time for the work; None if the caller set no deadline.
+        """Return the time left for the handler, or None without a deadline.
 
-        It ends a little before the caller's: an error of ours says more than the caller's own that nobody answered in time.
+        It ends slightly before the caller's deadline, so that the caller receives a specific error instead of a timeout.
         """
         left = self._context.time_remaining()
-        return None if left is None else left - min(_ANSWER_SECONDS, left / 4)
+        return None if left is None else left - min(_RESPONSE_SECONDS, left / 4)
 
 
 Handler = Callable[[Any, Call], Any]
@@ -138,28 +142,28 @@ def connect(target: str) -> grpc.aio.Channel:
 
 
 async def call(channel: grpc.aio.Channel, rpc: Rpc[Q, A], request: Q, timeout: float, peer: str) -> A:
-    """Unary call. ``timeout`` in seconds is the deadline; ``peer`` names the other side in errors.
+    """Make a unary call with a ``timeout`` in seconds. ``peer`` names the server in errors.
 
-    Raises the KvferryError the other side raised, or PeerUnavailableError, DeadlineExceededError, ProtocolError.
+    Raises the server's KvferryError, or PeerUnavailableError, DeadlineExceededError or ProtocolError.
     """
     multi: grpc.aio.UnaryUnaryMultiCallable[Message, bytes] = channel.unary_unary(rpc.path, _serialize)
     try:
-        answer = await multi(rpc.request.write(request), timeout=timeout, **_call_options.get(channel, {}))
+        response = await multi(rpc.request.write(request), timeout=timeout, **_call_options.get(channel, {}))
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:
         raise _failure(error, rpc, peer) from error
-    return _read(rpc.response, answer, rpc.method, peer)
+    return _read(rpc.response, response, rpc.method, peer)
 
 
 async def stream(
     channel: grpc.aio.Channel, rpc: Rpc[Q, A], request: Q, timeout: float | None, peer: str
 ) -> AsyncGenerator[A, None]:
-    """Server-streaming call; closing the iterator early cancels the call. Raises as :func:`call` does."""
+    """Make a server-streaming call, with the errors of :func:`call`. Closing the iterator cancels it."""
     multi: grpc.aio.UnaryStreamMultiCallable[Message, bytes] = channel.unary_stream(rpc.path, _serialize)
     running = None
     try:
         running = multi(rpc.request.write(request), timeout=timeout, **_call_options.get(channel, {}))
-        async for answer in running:
-            yield _read(rpc.response, answer, rpc.method, peer)
+        async for response in running:
+            yield _read(rpc.response, response, rpc.method, peer)
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:
         raise _failure(error, rpc, peer) from error
     finally:
@@ -168,10 +172,9 @@ async def stream(
 
 
 def bind(server: grpc.aio.Server, address: str, advertise: str = "") -> str:
-    """Listen on "HOST:PORT" (port 0: a free one) or "unix:PATH"; the target under which others reach it.
+    """Listen on ``HOST:PORT`` or ``unix:PATH``, and return the target for clients. Raises ConfigError if binding fails.
 
-    ``advertise`` is that target where the address bound is not it; its port 0 stands for the bound one. Raises ConfigError
-    where the address cannot be had.
+    Port 0 selects a free port. ``advertise`` overrides the returned target; port 0 in it stands for the bound port.
     """
     try:
         port = server.add_insecure_port(address)
@@ -184,11 +187,11 @@ def bind(server: grpc.aio.Server, address: str, advertise: str = "") -> str:
 
 
 def _uncounted(_: object) -> None:
-    """For servers whose refusals nobody asks for."""
+    """Ignore a refusal."""
 
 
 class _Unknown(grpc.GenericRpcHandler):
-    """Is asked for methods that nobody else has, and has none either."""
+    """Counts calls to unknown methods, and leaves them to gRPC's UNIMPLEMENTED response."""
 
     def __init__(self, refused: Refused) -> None:
         self._refused = refused
@@ -200,11 +203,11 @@ class _Unknown(grpc.GenericRpcHandler):
 async def new_server(
     services: Sequence[Sequence[tuple[Rpc[Any, Any], Handler]]], refused: Refused = _uncounted
 ) -> grpc.aio.Server:
-    """A server of the given services (each a list of (rpc, handler)) plus gRPC health and reflection; not started yet.
+    """Create an unstarted server with health checking and reflection. Each service is a list of (rpc, handler).
 
-    ``refused`` hears of each call that ended with an error of ours, or could not be read.
+    ``refused`` is called for each malformed or failed call.
     """
-    logging.getLogger("grpc._cython.cygrpc").addFilter(_is_news)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(_should_log)
     server = grpc.aio.server(options=_OPTIONS)
     names = [reflection.SERVICE_NAME, health.SERVICE_NAME]
     for service in services:
@@ -215,38 +218,37 @@ async def new_server(
     servicer = health.aio.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
     reflection.enable_server_reflection(names, server)
-    server.add_generic_rpc_handlers((_Unknown(refused),))  # the last to be asked
+    server.add_generic_rpc_handlers((_Unknown(refused),))  # Handlers are tried in order.
     for name in ("", *names):
         await servicer.set(name, health_pb2.HealthCheckResponse.SERVING)
     return server
 
 
-def _is_news(record: logging.LogRecord) -> bool:
-    """Whether to log what gRPC says. Where a caller was killed just before its call ended, it says so with a traceback."""
+def _should_log(record: logging.LogRecord) -> bool:
+    """Filter out the traceback that gRPC logs when a caller dies just before its call completes."""
     return record.exc_info is None or type(record.exc_info[1]).__name__ != "ExecuteBatchError"
 
 
 def serve(rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted) -> grpc.RpcMethodHandler[Any, Any]:
-    """The grpc handler of ``rpc``.
+    """Wrap ``handler(request, call)`` with decoding, error conversion and a concurrency limit.
 
-    ``handler(request, call)`` gets a value; it is a coroutine function, or an async generator function where the method
-    streams out. So many calls of it are served at a time as :mod:`kvferry.proto.codec.places` says.
+    The handler is a coroutine function, or an async generator function for a streaming method.
     """
 
     async def request(context: grpc.aio.ServicerContext[Any, Any]) -> Q:
-        """The one message of the call. We read it, and not gRPC, which would tell nobody of what cannot be read."""
+        """Read and decode the request here, because gRPC would reject a malformed one without reporting it."""
         raw = None
         try:
             raw = await context.read()
-        except grpc.aio.BaseError:  # the server has stopped meanwhile
+        except grpc.aio.BaseError:  # The server has stopped.
             raise asyncio.CancelledError from None
-        finally:  # it may be cancelled
+        finally:  # Also count a cancelled call.
             if not isinstance(raw, bytes):
                 refused(Refusal.INCOMPLETE)
         if not isinstance(raw, bytes):
             try:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the call carried no message")
-            except grpc.aio.InternalError:  # it carried one that is too long, and gRPC has ended the call
+            except grpc.aio.InternalError:  # gRPC has already ended the call because the message was too large.
                 raise asyncio.CancelledError from None
         return _read(rpc.request, raw, rpc.method, "caller")
 
@@ -254,20 +256,20 @@ def serve(rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted) -> gr
 
     async def unary(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
-            asked = await request(context)
+            value = await request(context)
             with places.taken(str(context.peer())):
-                return rpc.response.write(await handler(asked, Call(context)))
-        except Exception as error:  # noqa: BLE001  # the edge: _abort re-raises it as the call's status
+                return rpc.response.write(await handler(value, Call(context)))
+        except Exception as error:  # noqa: BLE001 - converted to the call's status
             await _abort(context, rpc, error, refused)
 
     async def streaming(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
         try:
-            asked = await request(context)
+            value = await request(context)
             with places.taken(str(context.peer())):
-                async with aclosing(handler(asked, Call(context))) as answers:
-                    async for answer in answers:
-                        yield rpc.response.write(answer)
-        except Exception as error:  # noqa: BLE001  # the edge: _abort re-raises it as the call's status
+                async with aclosing(handler(value, Call(context))) as responses:
+                    async for response in responses:
+                        yield rpc.response.write(response)
+        except Exception as error:  # noqa: BLE001 - converted to the call's status
             await _abort(context, rpc, error, refused)
 
     if rpc.streams_out:
@@ -276,28 +278,28 @@ def serve(rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted) -> gr
 
 
 async def _abort(context: grpc.aio.ServicerContext[Any, Any], rpc: Rpc[Any, Any], error: Exception, refused: Refused) -> NoReturn:
-    """The edge where errors leave the process."""
+    """End the call with ``error`` as its status."""
     if isinstance(error, (grpc.aio.AbortError, grpc.aio.UsageError)):
         raise error
     if not isinstance(error, KvferryError):
-        log.error("%s failed by a defect", rpc.path, exc_info=error)
+        log.error("internal error in %s", rpc.path, exc_info=error)
         error = InternalError(f"{rpc.method} failed", why=f"{type(error).__name__}: {error}", hint="Please report this.")
     refused(error.reason)
     await context.abort_with_status(to_status(error))
-    raise asyncio.CancelledError  # abort_with_status has raised already; this tells the type checker
+    raise asyncio.CancelledError  # unreachable, because abort_with_status raises
 
 
 def _failure(
     error: grpc.aio.AioRpcError | grpc.aio.UsageError | asyncio.CancelledError, rpc: Rpc[Any, Any], peer: str
 ) -> KvferryError:
-    """What a failed call means. Raises the cancellation of the calling task itself."""
+    """Convert a failed call to a KvferryError. Re-raise the cancellation of the calling task."""
     where = Where(stage=rpc.stage, peer=peer)
     if isinstance(error, grpc.aio.AioRpcError):
         return from_rpc_error(error, rpc.method, where)
     task = asyncio.current_task()
     if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
         raise error
-    # What grpc says of a call on a channel that is closed, before or during it: the tie to the peer had been given up.
+    # gRPC raises these when the channel is closed before or during the call.
     return PeerUnavailableError(f"{rpc.method} did not reach its peer", where=where, why=str(error) or "the channel was closed")
 
 
@@ -306,10 +308,13 @@ def _serialize(message: Message) -> bytes:
 
 
 def _read(wire: Wire[V], raw: bytes, method: str, peer: str) -> V:
-    """Raises ProtocolError where the bytes are no message, or one that makes no valid value."""
+    """Decode a message. Raises ProtocolError if it is malformed or invalid."""
     try:
         return wire.read(wire.message.FromString(raw))
     except (DecodeError, ValueError) as error:
         raise ProtocolError(
-            f"{method} carried an invalid message", where=Where(peer=peer), why=str(error), hint="Are both of one version?"
+            f"{method} carried an invalid message",
+            where=Where(peer=peer),
+            why=str(error),
+            hint="Check that both run the same kvferry version.",
         ) from error

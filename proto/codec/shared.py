@@ -1,7 +1,4 @@
-"""Values that several services speak of ↔ messages of types.proto.
-
-Each ``read_*`` raises ValueError where a message does not make a valid value; the RPC layer turns that into a ProtocolError.
-"""
+"""Encodes and decodes the messages of types.proto."""
 
 from __future__ import annotations
 
@@ -68,29 +65,29 @@ _PATHS = {
     Path.STAGED: types_pb2.PATH_STAGED,
 }
 
-# Characters. What is told of many requests and nodes has to fit in one message.
+# In characters. A status or listing with many names must fit into one message.
 _MAX_NAME = 256
-# A router reads what the directory lists twice a second, and of most nodes it is the same each time.
-_MOST_KEPT = 2048
-_MOST_KEPT_BYTES = 2048
+# Routers list the directory twice a second and most entries do not change, so conversions are cached.
+_MAX_CACHED = 2048
+_MAX_CACHED_BYTES = 2048
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 
-def _made_once(read: Callable[[bytes], V]) -> Callable[[Message], V]:
-    """``read`` of a message. What comes again and again, as each node does with each look into the directory, is made once."""
-    kept = lru_cache(_MOST_KEPT)(read)
+def _cache_decoded(read: Callable[[bytes], V]) -> Callable[[Message], V]:
+    """Turn a decoder of serialized bytes into a decoder of messages that caches the results for small ones."""
+    cached = lru_cache(_MAX_CACHED)(read)
 
     def of_message(message: Message) -> V:
         raw = message.SerializeToString(deterministic=True)
-        return (kept if len(raw) <= _MOST_KEPT_BYTES else read)(raw)
+        return (cached if len(raw) <= _MAX_CACHED_BYTES else read)(raw)
 
     return of_message
 
 
 def inverse(table: dict[K, V], value: V, what: str) -> K:
-    """The key under which ``value`` stands. Raises ValueError where it does not."""
+    """Return the key that maps to ``value``. Raises ValueError if there is none."""
     for key, candidate in table.items():
         if candidate == value:
             return key
@@ -102,17 +99,17 @@ def read_blocks(ids: Iterable[int]) -> tuple[BlockId, ...]:
 
 
 def read_name(text: str) -> str:
-    """What a request, node or namespace is called. Raises ValueError for one that is too long."""
+    """Validate the length of a request, node or namespace name."""
     if len(text) > _MAX_NAME:
-        raise ValueError(f"a name has at most {_MAX_NAME} characters")
+        raise ValueError(f"a name can have at most {_MAX_NAME} characters")
     return text
 
 
 def read_keys(keys: Iterable[bytes]) -> tuple[BlockKey, ...]:
-    """Of blocks that are, or are to be, stored. Their length is checked: nothing else may get into a pool or the directory."""
+    """Decode block keys and validate their length, before they can enter a pool or the directory."""
     found = tuple(BlockKey(key) for key in keys)
     if any(len(key) != KEY_BYTES for key in found):
-        raise ValueError(f"a block key has {KEY_BYTES} bytes")
+        raise ValueError(f"a block key must have {KEY_BYTES} bytes")
     return found
 
 
@@ -122,7 +119,7 @@ def write_address(value: NodeAddress) -> types_pb2.NodeAddress:
 
 def read_address(message: types_pb2.NodeAddress) -> NodeAddress:
     if not message.node or not message.incarnation:
-        raise ValueError("a node address names a node and an incarnation")
+        raise ValueError("a node address needs a node name and an incarnation")
     return NodeAddress(NodeId(read_name(message.node)), Incarnation(read_name(message.incarnation)))
 
 
@@ -154,7 +151,7 @@ def write_layout(value: Layout) -> types_pb2.Layout:
     )
 
 
-@_made_once
+@_cache_decoded
 def read_layout(raw: bytes) -> Layout:
     message = types_pb2.Layout.FromString(raw)
     return Layout(
@@ -225,9 +222,9 @@ def read_worker_info(message: types_pb2.WorkerInfo) -> WorkerInfo:
     )
 
 
-@lru_cache(_MOST_KEPT)
+@lru_cache(_MAX_CACHED)
 def write_node_info(value: NodeInfo) -> types_pb2.NodeInfo:
-    """To be put into other messages, which copy it: each look into the directory asks for the same ones."""
+    """Encode a directory entry. The result is cached, so embed it in other messages and do not modify it."""
     return types_pb2.NodeInfo(
         address=write_address(value.address),
         control=value.control,
@@ -239,7 +236,7 @@ def write_node_info(value: NodeInfo) -> types_pb2.NodeInfo:
     )
 
 
-@_made_once
+@_cache_decoded
 def read_node_info(raw: bytes) -> NodeInfo:
     message = types_pb2.NodeInfo.FromString(raw)
     return NodeInfo(

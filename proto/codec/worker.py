@@ -1,7 +1,4 @@
-"""Requests and answers of the worker's service ↔ messages of worker.proto.
-
-Each ``read_*`` raises ValueError where a message does not make a valid value; the RPC layer turns that into a ProtocolError.
-"""
+"""Encodes and decodes the messages of worker.proto."""
 
 from __future__ import annotations
 
@@ -69,7 +66,7 @@ def write_sampling(value: SamplingParams) -> worker_pb2.Sampling:
 
 def read_sampling(message: worker_pb2.Sampling) -> SamplingParams:
     if message.max_tokens < 1 or message.temperature < 0 or not 0 < message.top_p <= 1:
-        raise ValueError("sampling asks for at least one token, a temperature of at least 0 and a top_p in (0, 1]")
+        raise ValueError("sampling needs max_tokens >= 1, temperature >= 0 and top_p in (0, 1]")
     return SamplingParams(
         temperature=message.temperature,
         top_p=message.top_p,
@@ -113,7 +110,7 @@ def write_prefill(value: PrefillWork) -> worker_pb2.PrefillRequest:
 
 def read_prefill(message: worker_pb2.PrefillRequest) -> PrefillWork:
     if not message.request or not message.token_ids:
-        raise ValueError("a prefill has a request id and at least one token")
+        raise ValueError("a prefill needs a request ID and at least one token")
     return PrefillWork(
         request=RequestId(message.request),
         namespace=Namespace(message.namespace),
@@ -137,7 +134,7 @@ def read_prefill_output(message: worker_pb2.PrefillResponse) -> PrefillOutput:
         case "report":
             return PrefillOutput(read_report(message.report), message.cached_tokens)
         case _:
-            raise ValueError("a prefill response is a token or a report")
+            raise ValueError("a prefill response must contain a token or a report")
 
 
 def write_decode(value: DecodeWork) -> worker_pb2.DecodeRequest:
@@ -154,7 +151,7 @@ def write_decode(value: DecodeWork) -> worker_pb2.DecodeRequest:
 
 def read_decode(message: worker_pb2.DecodeRequest) -> DecodeWork:
     if not message.request or not 0 < message.prompt_tokens < len(message.token_ids):
-        raise ValueError("a decode has a request id, a prompt and at least one generated token")
+        raise ValueError("a decode needs a request ID, a prompt and at least one generated token")
     return DecodeWork(
         request=RequestId(message.request),
         namespace=Namespace(message.namespace),
@@ -193,7 +190,7 @@ def write_prompt_keys(value: PromptKeys) -> worker_pb2.GetPromptKeysRequest:
 
 def read_prompt_keys(message: worker_pb2.GetPromptKeysRequest) -> PromptKeys:
     if not message.request or message.block_tokens < 1:
-        raise ValueError("keys are those of a named request, for blocks of at least one token")
+        raise ValueError("GetPromptKeys needs a request ID and a positive block size")
     return PromptKeys(
         request=RequestId(message.request),
         namespace=Namespace(message.namespace),

@@ -197,7 +197,12 @@ async def test_default_arena_grows_to_the_kv_cache(tmp_path, monkeypatch):
 async def test_drain_waits_for_the_engine_and_migrates_every_store(tmp_path, monkeypatch):
     monkeypatch.setattr(lifecycle, "SETTLED_SECONDS", 0.0)
     async with cluster_in(tmp_path) as cluster:
-        leaving, staying = [await cluster.sidecar(name, store_bytes=POOL_BYTES, path=PathPolicy.TCP) for name in "ab"]
+        leaving, staying = [
+            await cluster.sidecar(
+                name, store_bytes=POOL_BYTES, path=PathPolicy.TCP, disk_dir=tmp_path / f"disk-{name}", disk_bytes=1 << 20
+            )
+            for name in "ab"
+        ]
         engine, other = [await cluster.engine(name, 2) for name in "ab"]
         stored = []
         for rank in range(2):

@@ -286,7 +286,7 @@ async def test_a_channel_closed_during_a_call_is_a_lost_peer_and_no_cancellation
     await server.stop(0)
 
 
-@pytest.mark.parametrize(("bound", "told"), [("_MOST_CALLS", "1 calls are"), ("_MOST_OF_A_CALLER", "1 calls of one caller are")])
+@pytest.mark.parametrize(("bound", "told"), [("_MAX_CALLS", "1 calls in"), ("_MAX_PER_CALLER", "1 calls of one caller in")])
 async def test_calls_that_wait_at_their_bound_keep_out_their_like_and_not_who_ends_them(
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch, bound: str, told: str
 ) -> None:
