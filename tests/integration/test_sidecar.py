@@ -37,7 +37,7 @@ from tests.integration.daemons import (
     worker_info,
     workers_listed,
 )
-from tests.integration.test_vllm_carrier import ORDER
+from tests.integration.test_vllm_agent import ORDER
 
 BLOCKS = (7, 2, 4)
 POOL_BYTES = 64 << 10

@@ -112,7 +112,7 @@ async def test_a_step_goes_on_without_its_daemon(engines: Engines) -> None:
 async def test_how_much_another_engine_computes_is_known_when_it_comes_to_the_end_of_that(engines: Engines) -> None:
     source = Source("engine", (engines.prefill.address,), NAME, early=True, may_share=True)
     nobody = replace(source, addresses=("127.0.0.1:1",))
-    engines.decode.ask([SplitQuery(R, source), SplitQuery(RequestId("lost"), nobody)])
+    engines.decode.query_split_points([SplitQuery(R, source), SplitQuery(RequestId("lost"), nobody)])
     told: dict[RequestId, int] = {}
 
     async def knows(request: RequestId) -> bool:
