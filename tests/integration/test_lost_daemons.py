@@ -68,16 +68,16 @@ async def test_an_idle_vllm_keeps_no_memory_of_daemons_that_came_and_went(tmp_pa
     before = _arenas()
     async with directory_server(tmp_path / "d"):
         daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}", pool_bytes=1 << 20)
-        carrier = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=replace(LAYOUT, blocks=9)), target=""))
+        agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=replace(LAYOUT, blocks=9)), target=""))
 
         async def has(daemon_there: bool) -> bool:
-            return (carrier.tie._daemon is not None) is daemon_there
+            return (agent.connection._live is not None) is daemon_there
 
         async def given_back() -> bool:
             return _arenas() == before
 
         try:
-            await asyncio.to_thread(carrier.start)
+            await asyncio.to_thread(agent.start)
             for _ in range(3):
                 await eventually(lambda: has(True), "attached", 60)
                 assert _arenas() > before
@@ -86,7 +86,7 @@ async def test_an_idle_vllm_keeps_no_memory_of_daemons_that_came_and_went(tmp_pa
                 await eventually(given_back, "its memory is given back", 60)
                 daemon.start()
         finally:
-            await asyncio.to_thread(carrier.close)
+            await asyncio.to_thread(agent.close)
             await daemon.close()
 
 

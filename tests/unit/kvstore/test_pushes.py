@@ -336,7 +336,7 @@ async def test_what_no_correct_worker_opens(world: World) -> None:
 async def test_blocks_that_a_peer_may_be_writing_are_not_handed_off(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their quarantine would end with the hand-off, and not when the last write has landed."""
     windows = Restless()
-    monkeypatch.setattr(world.store, "_windows", windows)
+    monkeypatch.setattr(world.store._ledger, "windows", windows)
     grant = world.store.open_grant(OpenGrant(RequestId("x"), 10, (), 5.0))
     owner = decode_owner(grant.request)
     with pytest.raises(StaleGrantError, match="has not been awaited"):

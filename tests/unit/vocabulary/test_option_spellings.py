@@ -20,7 +20,7 @@ COMMANDS = {
     "router": (config.RouterConfig, {}),
     "doctor": (config.DoctorConfig, {}),
     "drain": (config.DrainConfig, {"KVFERRY_NODES": "n"}),
-    "daemon": (config.DaemonConfig, {"KVFERRY_NODE": "n", "KVFERRY_SOCKET_DIR": "/s", "KVFERRY_DIRECTORY": "unix:/d"}),
+    "daemon": (config.DaemonConfig, {}),
     "worker": (config.WorkerConfig, {"KVFERRY_ROLE": "both", "KVFERRY_SOCKET_DIR": "/s"}),
 }
 FIELDS = [(command, field) for command, (cls, _) in COMMANDS.items() for field in dataclasses.fields(cls)]
@@ -101,7 +101,6 @@ def test_spelling_is_accepted_and_reaches_child_processes(line, expected, monkey
         ("up --bandwidth 'a=1;b=2'", "commas"),
         ("up --disk-dir s3://bucket", "not a URL"),
         ("up --disk-dir ~no-such-user/kv", "home directory"),
-        ("daemon --node ''", "empty"),
         ("daemon --socket-dir ''", "empty"),
         ("daemon --listen 7100", "HOST:PORT"),
         ("daemon --listen 127.0.0.1:70000", "0 to 65535"),
