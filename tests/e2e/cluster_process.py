@@ -64,18 +64,17 @@ class ClusterProcess:
         """All processes' logs, for a failing test's message."""
         return "\n".join(f"--- {path.name}\n{path.read_text()[-4000:]}" for path in sorted((self.run_dir / "logs").glob("*.log")))
 
-    def pid(self, name: str) -> int:
-        """Process id of ``decode-0-worker`` and the like, or of ``router``, from the arguments the kernel shows."""
-        node, _, kind = name.rpartition("-")
+    def list_processes(self) -> dict[str, int]:
+        """Return the PID of each supervised process by its name, which is that of the log it writes to."""
+        found = {}
         for child in children(self.process.pid):
-            arguments = command_line(child)
-            if kind not in arguments:
-                continue
-            if kind == "router":
-                return child
-            if any(argument.endswith(f"/{node}") for argument in arguments if argument.startswith("--socket-dir=")):
-                return child
-        raise LookupError(f"no process {name}")
+            with contextlib.suppress(OSError):  # It has just exited.
+                found[Path(f"/proc/{child}/fd/2").readlink().stem] = child
+        return found
+
+    def pid(self, name: str) -> int:
+        """Return the PID of a process such as ``decode-0-worker`` or ``router``. Raises LookupError if it is not running."""
+        return self.list_processes()[name]
 
     @property
     def model(self) -> str:
@@ -120,8 +119,8 @@ class ClusterProcess:
     def resources(self) -> dict[str, tuple[int, int]]:
         """The most open descriptors and the most threads of a process, by its kind."""
         found: dict[str, tuple[int, int]] = {}
-        for pid in children(self.process.pid):
-            kind = next(kind for kind in ("router", "daemon", "worker") if kind in command_line(pid))
+        for name, pid in self.list_processes().items():
+            kind = name.rpartition("-")[2]
             descriptors, threads = found.get(kind, (0, 0))
             found[kind] = max(descriptors, _entries(pid, "fd")), max(threads, _entries(pid, "task"))
         return found
@@ -132,8 +131,11 @@ class ClusterProcess:
             f"{log.name}: {line}"
             for log in sorted((self.run_dir / "logs").glob("*.log"))
             for line in log.read_text().splitlines()
-            if " ERROR " in line or line.startswith("Traceback")
+            if self.is_defect(log, line)
         ]
+
+    def is_defect(self, log: Path, line: str) -> bool:
+        return " ERROR " in line or line.startswith("Traceback")
 
     def stop(self, number: int = signal.SIGINT, seconds: float = 20.0) -> int:
         self.process.send_signal(number)
@@ -178,15 +180,21 @@ def run_up(
 
 @contextlib.contextmanager
 def started(
-    model: Path, run_dir: Path, *arguments: str, env: dict[str, str] | None = None, mock: bool = False
+    model: Path,
+    run_dir: Path,
+    *arguments: str,
+    env: dict[str, str] | None = None,
+    mock: bool = False,
+    python: str = sys.executable,
+    cls: type[ClusterProcess] = ClusterProcess,
 ) -> Iterator[ClusterProcess]:
     """Run a cluster on a free port and yield it once it is ready. ``mock`` selects the torch-free mock engine."""
     module = mock_engine.MODULE if mock else "kvferry.cli"
-    command = [sys.executable, "-m", module, "up", "--port=0", f"--model={model}", f"--run-dir={run_dir}", *arguments]
+    command = [python, "-m", module, "up", "--port=0", f"--model={model}", f"--run-dir={run_dir}", *arguments]
     process = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env={**os.environ, "COLUMNS": "200", **(env or {})}
     )
-    cluster = ClusterProcess(process, run_dir)
+    cluster = cls(process, run_dir)
     try:
         cluster.wait_ready()
         yield cluster

@@ -33,6 +33,8 @@ _BROKEN_OFF = {"peer_unavailable", "deadline_exceeded", "stale_grant", "cancelle
 _PAUSE_SECONDS = 0.3
 # A router that was killed serves again after this, on a machine that is busy.
 _ROUTER_BACK_SECONDS = 30.0
+# vLLM's API server has exited this long after its engine was killed.
+_VLLM_EXIT_SECONDS = 15.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +60,14 @@ class Load:
 class Tally:
     """How requests ended, what should not have happened, and by how much the slowest missed its deadline (if above 0).
 
-    ``router_killed``: when, on the monotonic clock; it can tell nobody that it is gone.
+    ``router_killed`` and ``vllm_killed`` are the monotonic times of the last such kill, which excuses some errors.
     """
 
     ends: Counter[str] = field(default_factory=Counter)
     wrong: list[str] = field(default_factory=list)
     lateness: float = float("-inf")
     router_killed: float = float("-inf")
+    vllm_killed: float = float("-inf")
 
     def check(self, condition: bool, what: str) -> None:
         if not condition:
@@ -138,6 +141,10 @@ async def _ask(http: httpx.AsyncClient, model: str, rng: random.Random, asks: li
         excused = begun < tally.router_killed + _ROUTER_BACK_SECONDS and not isinstance(failure, httpx.TimeoutException)
         tally.ends["router killed"] += excused
         tally.check(excused, f"no answer: {failure!r}")
+        return False
+    if "EngineCore encountered an issue" in response.text:
+        tally.ends["engine killed"] += 1
+        tally.check(begun < tally.vllm_killed + _VLLM_EXIT_SECONDS, f"an engine crashed: {response.text[-300:]}")
         return False
     if response.status_code != 200:
         tally.ends[str(response.status_code)] += 1

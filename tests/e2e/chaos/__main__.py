@@ -15,13 +15,15 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--seed", type=int, default=secrets.randbits(32))
     parser.add_argument("--folder", type=Path, help="where models and logs are kept (default: a temporary folder)")
+    parser.add_argument("--vllm-python", default="", help="run real vLLM with this interpreter instead of the reference engine")
     given = parser.parse_args()
     folder = given.folder or Path(tempfile.mkdtemp(prefix="chaos-"))
     total = Result()
-    for number, round_ in enumerate(rounds(given.seed, given.minutes * 60)):
+    for number, round_ in enumerate(rounds(given.seed, given.minutes * 60, given.vllm_python)):
         total.add(play(round_, folder / str(number)))
     print("\n".join(total.tally.wrong))
-    print(f"{total}\nlogs: {folder}\nagain: make chaos MINUTES={given.minutes:g} SEED={given.seed}")
+    engine = " ENGINE=vllm" if given.vllm_python else ""
+    print(f"{total}\nlogs: {folder}\nagain: make chaos{engine} MINUTES={given.minutes:g} SEED={given.seed}")
     return 1 if total.tally.wrong else 0
 
 

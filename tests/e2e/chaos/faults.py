@@ -1,4 +1,4 @@
-"""Doing what the plan says to the processes of a real cluster."""
+"""Injects planned faults into the processes of a real cluster."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ import httpx
 from kvferry.control import OpenGrant
 from kvferry.errors import KvferryError, OutOfBlocksError
 from kvferry.proto.codec import api, rpc
+from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.types import RequestId
 from tests.e2e.chaos.plan import Fault, Kind
+from tests.e2e.chaos.vllm_cluster import VllmClusterProcess
 from tests.e2e.cluster_process import ClusterProcess
 
 __all__ = ["act"]
@@ -30,6 +32,7 @@ _CALL_SECONDS = 2.0
 
 async def act(cluster: ClusterProcess, fault: Fault) -> bool:
     """Inject a fault and undo it if it is temporary. Return whether it had any effect."""
+    node, _, part = fault.process.rpartition("-")
     with contextlib.ExitStack() as stack:
         try:
             pid = cluster.pid(fault.process)
@@ -43,9 +46,12 @@ async def act(cluster: ClusterProcess, fault: Fault) -> bool:
                     stack.callback(_resume, process)
                     await asyncio.sleep(fault.seconds)
                 case Kind.CUT:
-                    return _cut(pid, process, fault.share, Random(str(fault)))
+                    port = cluster.get_url(node).port if part == "vllm" else None
+                    return _cut(pid, process, fault.share, Random(str(fault)), port)
+                case Kind.FILL if isinstance(cluster, VllmClusterProcess):
+                    return await _fill_vllm(cluster.get_url(node), fault.seconds)
                 case Kind.FILL:
-                    return await _fill(await asyncio.to_thread(_control, cluster, fault.process), fault.seconds)
+                    return await _fill(await asyncio.to_thread(_control, cluster, node), fault.seconds)
         except (LookupError, ProcessLookupError, KvferryError, httpx.HTTPError):
             return False
     return True
@@ -56,19 +62,19 @@ def _resume(process: int) -> None:
         signal.pidfd_send_signal(process, signal.SIGCONT)
 
 
-def _cut(pid: int, process: int, share: float, rng: Random) -> bool:
-    """Shut down a share of the process's connections, as a network failure would. Return whether any was shut down."""
+def _cut(pid: int, process: int, share: float, rng: Random, port: int | None) -> bool:
+    """Shut down a share of the process's connections, or of those accepted on ``port``. Return whether any was shut down."""
     cut_any = False
     for connection in _connections(pid, process):
         with connection:
-            if rng.random() < share:
+            if (port is None or connection.getsockname()[1:] == (port,)) and rng.random() < share:
                 connection.shutdown(socket.SHUT_RDWR)
                 cut_any = True
     return cut_any
 
 
 def _connections(pid: int, process: int) -> Iterator[socket.socket]:
-    """Our own descriptors of the process's connections. What it says to itself, and what it listens on, is left out."""
+    """Yield duplicates of the process's sockets, except socket pairs and listeners."""
     getfd = ctypes.CDLL(None, use_errno=True).syscall
     for entry in sorted(Path(f"/proc/{pid}/fd").iterdir(), key=lambda path: int(path.name)):
         with contextlib.suppress(OSError):
@@ -88,8 +94,7 @@ def _connections(pid: int, process: int) -> Iterator[socket.socket]:
                 sock.close()
 
 
-def _control(cluster: ClusterProcess, process: str) -> str:
-    name = process.rpartition("-")[0]
+def _control(cluster: ClusterProcess, name: str) -> str:
     return next((str(node["control"]) for node in cluster.state()["nodes"] if node["node"] == name), "")
 
 
@@ -111,3 +116,21 @@ async def _fill(control: str, seconds: float) -> bool:
     finally:
         await channel.close()
     return granted_any
+
+
+async def _fill_vllm(url: httpx.URL, seconds: float) -> bool:
+    """Run prefills that keep their KV until vLLM admits no more, and release them after ``seconds``. Return whether any ran."""
+    body, held = {"prompt": [0] * 200, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}, []
+    async with httpx.AsyncClient(base_url=url, timeout=_CALL_SECONDS, trust_env=False) as http:
+        with contextlib.suppress(httpx.HTTPError):
+            while True:
+                response = await http.post("/v1/completions", json={**body, "cache_salt": secrets.token_hex(8)})
+                if not (params := response.raise_for_status().json()["kv_transfer_params"]):
+                    break
+                held.append(keepers(params))
+    await asyncio.sleep(seconds)
+    for name, (address,) in held:
+        async with rpc.connect(address) as channel:
+            with contextlib.suppress(KvferryError):  # Another fault has hit the instance. The KV then expires.
+                await rpc.call(channel, api.DECLINE, name, _CALL_SECONDS, address)
+    return bool(held)

@@ -1,13 +1,13 @@
-"""Which faults come when. Pure: the same random generator gives the same plan, so that a run can be played again."""
+"""Schedules faults. The plan depends only on the random generator, so a seed replays a run."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from enum import Enum
 from random import Random
 
-__all__ = ["Fault", "Kind", "plan"]
+__all__ = ["Fault", "Kind", "adapt_to_vllm", "plan"]
 
 
 class Kind(Enum):
@@ -18,7 +18,7 @@ class Kind(Enum):
     CUT = "cut"
     """``share`` of the process's connections are shut down"""
     FILL = "fill"
-    """the node's pool is granted away for ``seconds``, down to the last block"""
+    """the node's pool is exhausted for ``seconds``"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +38,9 @@ class Fault:
 
 _WEIGHTS = {Kind.KILL: 5, Kind.STOP: 4, Kind.CUT: 3, Kind.FILL: 1}
 _PAUSES = (0.5, 7.0)
-# Shorter than anybody gives a peer up, about as long as that takes, and longer than a request may last.
+# Shorter than any peer timeout, about as long as one, and longer than the request deadline.
 _STOPS = (0.3, 2.0, 6.0, 8.0, 15.0)
+_VLLM_RESTART_SECONDS = 60.0
 
 
 def plan(rng: Random, seconds: float, nodes: Sequence[str]) -> Iterator[Fault]:
@@ -60,3 +61,19 @@ def plan(rng: Random, seconds: float, nodes: Sequence[str]) -> Iterator[Fault]:
             case Kind.FILL:
                 yield Fault(at, kind, f"{node}-daemon", seconds=rng.choice((1.0, 5.0)))
         at += rng.uniform(*_PAUSES)
+
+
+def adapt_to_vllm(faults: Iterable[Fault]) -> Iterator[Fault]:
+    """Retarget the faults of workers.
+
+    vLLM restarts slowly, so kills that closely follow the kill of an engine hit the sidecar instead. Cuts hit the API server,
+    because vLLM does not tolerate message loss between its own processes.
+    """
+    next_kill = 0.0
+    for fault in faults:
+        node, _, part = fault.process.rpartition("-")
+        if part == "worker" and fault.kind is Kind.CUT:
+            part = "vllm"
+        elif part == "worker" and fault.kind is Kind.KILL:
+            part, next_kill = ("daemon", next_kill) if fault.at < next_kill else (part, fault.at + _VLLM_RESTART_SECONDS)
+        yield replace(fault, process=f"{node}-{part}") if node else fault

@@ -1,20 +1,25 @@
-"""One round: a cluster under load, hit as planned, and what must hold when all is over."""
+"""Runs one round: injects the planned faults into a cluster under load, then checks that it has recovered."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import httpx
+
 from tests.e2e.chaos.faults import act
-from tests.e2e.chaos.plan import Fault, plan
+from tests.e2e.chaos.plan import Fault, Kind, adapt_to_vllm, plan
+from tests.e2e.chaos.vllm_cluster import VllmClusterProcess
 from tests.e2e.cluster_process import ClusterProcess, children, command_line, started
 from tests.e2e.load import LONGEST_ASK, Load, Tally, make_asks, put_under_load
 from tests.tiny_models import tiny_llama
+from tests.vllm.engines import ENVIRONMENT
 
 __all__ = ["CLIENTS", "Result", "Round", "play", "rounds"]
 
@@ -28,27 +33,31 @@ _LONGEST_ROUND_SECONDS = 300.0
 _SHM = Path("/dev/shm")
 # More than a calm cluster has: channels to nodes that came back, pools of threads that grow to their bound; not one a request.
 _SPARE = 24
+_VLLM_ARGS = "--enforce-eager --block-size=32 --max-num-batched-tokens=128 --max-num-seqs=16"
 _BLOCKS = (("--prefill-block-tokens=16", "--decode-block-tokens=32"), ("--prefill-block-tokens=32", "--decode-block-tokens=16"))
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """``seed`` draws the model, the prompts and the plan; ``path`` is the cluster's."""
+    """``seed`` draws the model, the prompts and the plan; ``path`` is the transfer path; ``vllm_python`` selects vLLM."""
 
     seed: str
     seconds: float
     path: str
+    vllm_python: str = ""
 
 
 @dataclass(slots=True)
 class Result:
-    """What was done and how requests ended; ``tally.wrong`` is empty where every promise was kept."""
+    """Counts of faults, request outcomes and vLLM's hand-offs. ``tally.wrong`` lists the violations."""
 
     faults: Counter[str] = field(default_factory=Counter)
     tally: Tally = field(default_factory=Tally)
+    handoffs: Counter[str] = field(default_factory=Counter)
 
     def add(self, other: Result) -> None:
         self.faults += other.faults
+        self.handoffs += other.handoffs
         self.tally.ends += other.tally.ends
         self.tally.wrong += other.tally.wrong
         self.tally.lateness = max(self.tally.lateness, other.tally.lateness)
@@ -62,38 +71,47 @@ class Result:
     def __str__(self) -> str:
         done = ", ".join(f"{count} {name}" for name, count in sorted(self.faults.items()))
         ends = ", ".join(f"{count} {name}" for name, count in self.tally.ends.most_common())
+        if self.handoffs:
+            ends += f"\nhand-offs: {self.handoffs['received']} received, {self.handoffs['lost']} lost and recomputed"
         lateness = f"the slowest client finished {-self.tally.lateness:.2f} s before its deadline"
         if self.tally.lateness > 0:
             lateness = f"the slowest client finished {self.tally.lateness:.2f} s after its deadline"
         return f"faults: {done}\nrequests: {ends}\n{lateness}\n{len(self.tally.wrong)} violations"
 
 
-def rounds(seed: int, seconds: float) -> list[Round]:
+def rounds(seed: int, seconds: float, vllm_python: str = "") -> list[Round]:
     """Rounds of at most five minutes, by shared memory and by TCP in turn."""
     count = -(-int(seconds) // int(_LONGEST_ROUND_SECONDS)) or 1
     first = random.Random(seed).randrange(2)
-    return [Round(f"{seed}-{number}", seconds / count, ("shm", "tcp")[(first + number) % 2]) for number in range(count)]
+    return [
+        Round(f"{seed}-{number}", seconds / count, ("shm", "tcp")[(first + number) % 2], vllm_python) for number in range(count)
+    ]
 
 
 def play(round_: Round, folder: Path) -> Result:
-    """The whole round, printed as it goes. Nothing of it is left, but its logs in ``folder``."""
+    """Run a round and print its faults as they happen. The logs stay in ``folder``."""
     rng = random.Random(round_.seed)
     faults = list(plan(rng, round_.seconds, NODES))
     before = set(_SHM.iterdir())
-    model = tiny_llama(folder / "model", seed=rng.randrange(1000))
+    model = tiny_llama(folder / "model", seed=rng.randrange(1000), head_dim=32 if round_.vllm_python else 16)
     load = Load(make_asks(model, rng, 60), CLIENTS, DEADLINE, round_.seed)
-    result = Result()
-    settings = (
-        *("--prefill=2", "--decode=2", "--chunk-tokens=64", "--pool-bytes=512KiB", f"--context={LONGEST_ASK + 20}"),
-        *(f"--path={round_.path}", f"--request-timeout={DEADLINE}", *rng.choice(_BLOCKS)),
-    )
+    result, options = Result(), {}
+    settings = ["--prefill=2", "--decode=2", f"--path={round_.path}", f"--request-timeout={DEADLINE}"]
+    if round_.vllm_python:
+        faults = list(adapt_to_vllm(faults))
+        settings += ["--engine=vllm", "--pool-bytes=4MiB", "--store-bytes=8MiB", f"--vllm-args={_VLLM_ARGS}"]
+        env = {name: value for name, value in ENVIRONMENT.items() if name != "VLLM_CPU_KVCACHE_SPACE"}
+        options = {"python": round_.vllm_python, "cls": VllmClusterProcess, "env": env}
+    else:
+        settings += ["--chunk-tokens=64", "--pool-bytes=512KiB", f"--context={LONGEST_ASK + 20}", *rng.choice(_BLOCKS)]
     print(f"round {round_.seed}: {round_.seconds:g} s, {len(faults)} faults, {' '.join(settings)}", flush=True)
-    with started(model, folder / "run", *settings) as cluster:
+    with started(model, folder / "run", *settings, **options) as cluster:
         cluster.wait_whole(len(NODES))
-        calm = asyncio.run(put_under_load(cluster, load, _CALM_SECONDS))
+        if isinstance(cluster, VllmClusterProcess):
+            load = replace(load, asks=[cluster.answer_alone(NODES[0], ask) for ask in load.asks])
+        _check_calm(cluster, load, result.tally, "before the faults")
         usual = cluster.resources()
-        result.tally = asyncio.run(_storm(cluster, load, faults, round_.seconds, result.faults))
-        result.tally.wrong += calm.wrong
+        asyncio.run(_run_load(cluster, load, faults, round_.seconds, result))
         result.check_faults_injected()
         _check_end(cluster, load, usual, result.tally)
         processes = children(cluster.process.pid)
@@ -106,40 +124,67 @@ def play(round_: Round, folder: Path) -> Result:
     return result
 
 
-async def _storm(cluster: ClusterProcess, load: Load, faults: Sequence[Fault], seconds: float, done: Counter[str]) -> Tally:
-    begun, tally = time.monotonic(), Tally()
+async def _run_load(cluster: ClusterProcess, load: Load, faults: Sequence[Fault], seconds: float, result: Result) -> None:
+    begun, tally, is_vllm = time.monotonic(), result.tally, isinstance(cluster, VllmClusterProcess)
+    counters: dict[tuple[int, str], int] = {}  # By PID, because a restarted vLLM counts from zero.
+
+    def read_handoffs() -> None:
+        for node in (node for node in NODES if is_vllm and node.startswith("decode")):
+            with contextlib.suppress(LookupError, httpx.HTTPError):
+                pid, metrics = cluster.pid(f"{node}-vllm"), cluster.read_metrics(node)
+                for name in ("received", "lost"):
+                    counters[pid, name] = int(metrics[f"vllm:kvferry_{name}_prompts_total"])
 
     async def hit(fault: Fault) -> None:
         await asyncio.sleep(begun + fault.at - time.monotonic())
         if fault.process == "router":
             tally.router_killed = time.monotonic()
+        elif is_vllm and fault.kind is Kind.KILL and fault.process.endswith("worker"):
+            await asyncio.to_thread(read_handoffs)
+            tally.vllm_killed = time.monotonic()
         injected = await act(cluster, fault)
-        done[fault.kind.value if injected else "missed"] += 1
+        result.faults[fault.kind.value if injected else "missed"] += 1
         print(fault, "" if injected else "missed", flush=True)
 
+    read_handoffs()
+    before = dict(counters)
     async with asyncio.TaskGroup() as group:
         group.create_task(put_under_load(cluster, load, seconds, tally))
         for fault in faults:
             group.create_task(hit(fault))
-    return tally
+    read_handoffs()
+    for (pid, name), count in counters.items():
+        result.handoffs[name] += count - before.get((pid, name), 0)
+    if is_vllm:  # A decode instance recomputes what it does not receive, so equal tokens alone prove no transfer.
+        num_received, num_whole = result.handoffs["received"], tally.ends["whole"]
+        tally.check(
+            num_received >= num_whole * (0.5 if faults else 1), f"only {num_received} hand-offs for {num_whole} responses"
+        )
+
+
+def _check_calm(cluster: ClusterProcess, load: Load, tally: Tally, when: str) -> None:
+    """Check that no request fails without faults."""
+    calm = Result()
+    asyncio.run(_run_load(cluster, load, (), _CALM_SECONDS, calm))
+    ends = calm.tally.ends
+    calm.tally.check(set(ends) <= {"whole", "left", "429"} and ends["whole"] > 0, str(ends))
+    tally.wrong += [f"{when}: {each}" for each in calm.tally.wrong]
 
 
 def _check_end(cluster: ClusterProcess, load: Load, usual: dict[str, tuple[int, int]], tally: Tally) -> None:
-    """All nodes serve again, all blocks are free, nothing has grown, nobody speaks of a defect."""
+    """Check that all nodes serve again, that no blocks, descriptors or threads have leaked, and that no log shows a defect."""
     try:
         cluster.wait_whole(len(NODES))
         cluster.wait_quiet(DEADLINE + 10)
-        after = asyncio.run(put_under_load(cluster, load, _CALM_SECONDS))
+        _check_calm(cluster, load, tally, "after the faults")
         cluster.wait_quiet(DEADLINE + 10)
     except AssertionError as error:
         tally.wrong.append(str(error))
         return
-    tally.wrong += after.wrong
-    tally.check(set(after.ends) <= {"whole", "left", "429"}, f"after the storm: {after.ends}")
-    tally.check(after.ends["whole"] > 0, f"after the storm: {after.ends}")
+    finally:
+        tally.wrong += cluster.defects()
     pools = [node["pool"] for node in cluster.state()["nodes"]]
-    tally.check(len(pools) == len(NODES) and all(pool["free"] == pool["total"] for pool in pools), f"pools: {pools}")
+    tally.check(len(pools) >= len(NODES) and all(pool["free"] == pool["total"] for pool in pools), f"pools: {pools}")
     for kind, (descriptors, threads) in cluster.resources().items():
         few = descriptors <= usual[kind][0] + _SPARE and threads <= usual[kind][1] + _SPARE
         tally.check(few, f"a {kind} has {descriptors} descriptors and {threads} threads, {usual[kind]} before")
-    tally.wrong += cluster.defects()
