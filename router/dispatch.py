@@ -243,7 +243,7 @@ class Run(Generic[T]):
             return
         excluded = {name, *self._failures.decodes}
         others = self._cluster.registry.find_standalone(self._demand.model, self._demand.engine)
-        if any(record.is_ready and record.instance.name not in excluded for record in others):
+        if any(record.is_ready and not record.is_paused and record.instance.name not in excluded for record in others):
             self._has_left_stalled = True
             self._handle(steps.Failed(part, self._locate(error, part)))
 

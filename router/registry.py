@@ -106,6 +106,10 @@ class Record:
     cooldown_until: float = -math.inf
     pairs: tuple[dict[str, PairStatus], dict[str, PairStatus]] = field(default_factory=lambda: ({}, {}))
 
+    @property
+    def is_paused(self) -> bool:
+        return self.cooldown_until == math.inf
+
 
 class _Index:
     """Records grouped by engine, model, side and KV format."""
@@ -284,6 +288,11 @@ class Registry:
             )
             record.cooldown_until = now + record.cooldown_seconds
             self._pairs[name, name].next_probe = -math.inf  # Ahead of any backlog of routine checks.
+
+    def set_paused(self, name: str, *, is_paused: bool) -> None:
+        """Start or end an unlimited cooldown. A paused instance stays ready, but only gets requests as a last resort."""
+        if (record := self.records.get(name)) and record.is_paused != is_paused:
+            record.cooldown_until = math.inf if is_paused else -math.inf
 
     def pair_failed(self, pair: Pair, error: KvferryError, now: float) -> None:
         """Take a pair out of service until a probe succeeds. Both instances keep serving with other partners."""

@@ -87,6 +87,8 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
     problems += [each.error for each in statuses if each.error and each.pair.decode.standalone]
     if problems:
         return f"degraded: {problems[0]}"
+    if paused := [record.instance.label for record in registry.records.values() if record.is_paused]:
+        return f"paused: {', '.join(paused)}"
     # Suspect pairs of announced workers do not count: usually one worker has left and its entry is about to expire.
     num_new, num_failed = (sum(each.state is wanted for each in statuses) for wanted in (PairState.NEW, PairState.FAILED))
     if num_new or num_failed:

@@ -43,6 +43,7 @@ class FakeVllm:
         status: Respond to everything with this status, and with ``message`` as the error.
         breaks: Drop the connection in the middle of the body or of the second event.
         hold: Requests wait for this event.
+        paused: What /is_paused reports, or None if the development routes are off.
         connector: HOST:PORT that prefill responses name, as kvferry's connector does.
         loses: Every hand-off to this server fails, and it recomputes the prompt.
         steps: Engine steps so far, which the metrics reflect.
@@ -53,6 +54,7 @@ class FakeVllm:
     message: str = ""
     breaks: bool = False
     hold: asyncio.Event | None = None
+    paused: bool | None = None
     connector: str = ""
     models: tuple[str, ...] = ("m",)
     api_key: str = ""
@@ -76,6 +78,8 @@ class FakeVllm:
             return web.json_response({"error": "Unauthorized"}, status=401)
         if request.path == "/metrics":
             return web.Response(text=format_metrics(self.steps, self.block_size, self.fetched, self.lost))
+        if request.path == "/is_paused":
+            return web.Response(status=404) if self.paused is None else web.json_response({"is_paused": self.paused})
         if request.path == "/kv_event_sources":
             return web.json_response({"0": {"endpoint": self.events_endpoint}} if self.events_endpoint else {})
         if request.path == "/tokenize" and "prompt" in (body := await request.json()):

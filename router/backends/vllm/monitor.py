@@ -2,7 +2,8 @@
 
 ``/health`` stays 200 while the engine process hangs, so progress is read from the scheduler's metrics instead. They change with
 every step, including each chunk of a long prefill. If they stand still while work is pending, a one-token canary request
-distinguishes an engine that is merely waiting from one that hangs.
+distinguishes an engine that is merely waiting from one that hangs. An engine that was paused on purpose, as for a weight
+update, is avoided but stays ready, so that pausing a whole fleet does not make every router unready.
 """
 
 from __future__ import annotations
@@ -30,12 +31,14 @@ __all__ = ["Monitor"]
 
 _CHECK_SECONDS = 5.0
 _CANARY_SECONDS = 2.0
+_PAUSE_CHECK_SECONDS = 0.5
 _IDLE_SCRAPE_SECONDS = 30.0
 # An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
 _EJECTION_SECONDS = 30.0
 _MAX_CONSECUTIVE_LOSSES = 8
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
 _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
+_PAUSED = re.compile(rb'"is_paused": ?(true|false)')
 _BLOCK_SIZE = re.compile(rb'\nvllm:cache_config_info\{(?:.*,)?block_size="(\d+)"')
 
 
@@ -63,6 +66,7 @@ class Monitor:
         self._stall_seconds = stall_seconds
         self._pending_since = math.inf  # Since when the engine has had work without showing progress.
         self._next_scrape = -math.inf
+        self._can_pause, self._is_paused = True, False
         self._progress: list[bytes] = []
         self._num_received, self._num_lost, self._num_lost_before = math.nan, 0.0, 0.0
         self._sources: dict[str, None] = {}  # The prefill instances used since the last successful hand-off.
@@ -97,6 +101,10 @@ class Monitor:
         """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
         where, now = Where(peer=self.client.name), self._cluster.clock.now
         next_scrape, self._next_scrape = self._next_scrape, -math.inf  # After a failure it may restart with other settings.
+        if self._can_pause or next_scrape == -math.inf:
+            await self._check_paused()
+        if now() - self._pending_since >= self._stall_seconds / 2 and not self._is_paused:
+            await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
                 (health, _), (listing, _) = await self.client.fetch("/health"), await self.list_models({})
@@ -115,10 +123,13 @@ class Monitor:
                 self._cluster.report_stall(self.client.name, error)
             raise error from None
         self._next_scrape = next_scrape
-        if now() - self._pending_since >= self._stall_seconds / 2:
-            await self._send_canary()
+        is_stalled = now() - self._pending_since >= self._stall_seconds
+        if self._is_paused:
+            if is_stalled or not self.instance.role.decodes:  # Moving a decode request discards the tokens generated so far.
+                self._cluster.report_stall(self.client.name, PeerUnavailableError("the vLLM engine is paused", where=where))
+            return
         # Without metrics, a canary that is queued behind a long prefill would look like a hang.
-        if self._progress and now() - self._pending_since >= self._stall_seconds:
+        if self._progress and is_stalled:
             why = f"it has made no progress for {self._stall_seconds:g} s"
             hint = "If one engine step can take that long, raise --stall-timeout."
             error = PeerUnavailableError("the vLLM engine is hung", where=where, why=why, hint=hint)
@@ -169,6 +180,16 @@ class Monitor:
     def _note_progress(self) -> None:
         self.progressed_at = self._cluster.clock.now()
         self._pending_since = self.progressed_at if self._cluster.registry.get_load(self.client.name) else math.inf
+
+    async def _check_paused(self) -> None:
+        """Read ``/is_paused``, which exists wherever ``/pause`` does. An engine that is too busy to respond keeps its state."""
+        with contextlib.suppress(TimeoutError, PeerUnavailableError):
+            async with asyncio.timeout(_PAUSE_CHECK_SECONDS):
+                found = _PAUSED.search((await self.client.fetch("/is_paused"))[1])
+            was_paused, self._is_paused, self._can_pause = self._is_paused, bool(found and found[1] == b"true"), bool(found)
+            if was_paused and not self._is_paused:
+                self._note_progress()
+        self._cluster.registry.set_paused(self.client.name, is_paused=self._is_paused)
 
     async def _send_canary(self) -> None:
         body = to_json({"model": self.instance.models[0] or None, "prompt": [0], "max_tokens": 1, "temperature": 0})

@@ -1,0 +1,65 @@
+"""How the router tells hung, slow and paused vLLM instances apart. tests/vllm checks the same against real engines."""
+
+import asyncio
+
+import pytest
+
+from tests.fakes.cluster import eventually
+from tests.fakes.vllm import ANSWER, vllm_cluster
+
+STALL_SECONDS = 0.5
+
+
+@pytest.fixture(autouse=True)
+def _frequent_checks(monkeypatch):
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.registry._HEALTH_CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.backends.vllm.monitor._CANARY_SECONDS", 0.3)
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+async def test_hung_instance_is_ejected_and_readmitted(side):
+    async with vllm_cluster(stall_timeout=STALL_SECONDS) as router:
+        hung, other = getattr(router, side)
+        hung.hold = asyncio.Event()
+        assert (await router.ask()).json()["kvferry"][side] == other.url
+        assert "hung" in (await router.until(lambda body: not body[side][hung.url]))["why"]
+        hung.hold.set()
+        await router.until(lambda body: body["whole"])
+
+
+async def test_prefill_whose_metrics_change_is_not_a_hang():
+    async with vllm_cluster([{"hold": asyncio.Event()}], [{}], stall_timeout=STALL_SECONDS) as router:
+        waiting = asyncio.create_task(router.ask())
+        for _ in range(30):
+            router.prefill[0].steps += 1
+            await asyncio.sleep(STALL_SECONDS / 10)
+        router.prefill[0].hold.set()
+        assert (await waiting).json()["kvferry"]["attempts"] == 1
+
+
+@pytest.mark.parametrize(("side", "num_attempts"), [("prefill", 2), ("decode", 1)])
+async def test_paused_instance_is_avoided_and_keeps_only_its_decode_requests(side, num_attempts):
+    async with vllm_cluster(**{side: [{"paused": False, "hold": asyncio.Event()}, {}]}) as router:
+        paused, other = getattr(router, side)
+        waiting = asyncio.create_task(router.ask())
+        await eventually(lambda: paused.asked, "the request has arrived")
+        paused.paused = True
+        await router.until(lambda body: body["why"] == f"paused: {paused.url}")
+        responses = await asyncio.gather(*(router.ask() for _ in range(8)))
+        assert {each.json()["kvferry"][side] for each in responses} == {other.url}
+        paused.paused = False
+        await router.until(lambda body: body["whole"])
+        paused.hold.set()
+        assert (await waiting).json()["kvferry"]["attempts"] == num_attempts
+
+
+async def test_router_stays_ready_while_all_instances_are_paused():
+    hold = asyncio.Event()
+    servers = [{"paused": True, "hold": hold}] * 2
+    async with vllm_cluster(servers, servers, stall_timeout=STALL_SECONDS) as router:
+        waiting = asyncio.gather(router.ask(), router.ask())
+        await asyncio.sleep(3 * STALL_SECONDS)
+        assert (await router.http.get("/ready")).status_code == 200
+        hold.set()
+        assert [(each.json()["text"], each.json()["kvferry"]["attempts"]) for each in await waiting] == [(ANSWER, 1)] * 2

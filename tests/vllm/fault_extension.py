@@ -1,0 +1,25 @@
+"""A vLLM worker extension that slows or crashes engine steps. Tests call it through ``/collective_rpc``."""
+
+import os
+import time
+
+from tests.vllm.trainer_extension import TrainerExtension
+
+
+class FaultExtension(TrainerExtension):
+    def get_pid(self):
+        return os.getpid()
+
+    def set_faults(self, step_seconds=0, fatal_length=0):
+        """Add ``step_seconds`` to each step that computes tokens, and raise on a prompt of ``fatal_length`` tokens."""
+        runner = self.model_runner
+        execute = vars(self).setdefault("_execute_without_faults", runner.execute_model)
+
+        def execute_model(step, *args, **kwargs):
+            if any(len(request.prompt_token_ids) == int(fatal_length) for request in step.scheduled_new_reqs):
+                raise RuntimeError("injected crash")
+            if step.total_num_scheduled_tokens:
+                time.sleep(float(step_seconds))
+            return execute(step, *args, **kwargs)
+
+        runner.execute_model = execute_model
