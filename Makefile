@@ -44,6 +44,7 @@ PACKAGES.test-rdma := $(PACKAGES.test) perftest rdma-core
 PACKAGES.setup-vllm := libnuma1
 PACKAGES.test-vllm := $(PACKAGES.test) $(PACKAGES.setup-vllm)
 PACKAGES.demo := $(if $(USES_VLLM),$(PACKAGES.setup-vllm))
+PACKAGES.chaos := $(PACKAGES.demo)
 PACKAGES.system-packages := $(PACKAGES.test-slow) $(PACKAGES.test-rdma) $(PACKAGES.test-vllm)
 
 # In these functions $(1) is a virtual environment.
@@ -102,8 +103,9 @@ test-vllm: setup-vllm ## run the tests against real vLLM; VLLM=0.31.0 selects th
 sim: setup ## simulate clusters with SEEDS (200) new seeds; SEED=n replays one with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)
 
-chaos: setup ## inject faults into a real cluster under load for MINUTES (10); SEED=n replays a run
-	$(BIN)/python -m tests.e2e.chaos --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED)) $(ARGS)
+chaos: $(if $(USES_VLLM),setup-vllm,setup) ## inject faults into a real cluster under load for MINUTES (10); SEED=n replays a run; ENGINE=vllm uses real vLLM
+	$(BIN)/python -m tests.e2e.chaos --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED)) \
+		$(if $(USES_VLLM),--vllm-python='$(abspath $(VLLM_VENV))/bin/python') $(ARGS)
 
 pressure: setup ## check an oversubscribed block pool for MINUTES (10); SEED=n replays a run
 	$(BIN)/python -m tests.pressure --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED)) $(ARGS)
