@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from kvferry.clock import Clock
-from kvferry.errors import ContextLengthError, InternalError, KvferryError, NoWorkersError, Stage, Where
+from kvferry.errors import ChecksumMismatchError, ContextLengthError, InternalError, KvferryError, NoWorkersError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.kvstore.directory import Directory
 from kvferry.logs import shown
@@ -126,6 +126,18 @@ class Cluster:
         """Let the requests that are waiting for a hung instance move elsewhere."""
         for listener in list(self.stall_listeners.values()):
             listener(name, error)
+
+    def count_handoff(self, result: HandoffReport | KvferryError) -> None:
+        """Add a completed or failed hand-off to the metrics."""
+        if isinstance(result, HandoffReport):
+            self.metrics.counter("handoffs").labels(result.path.value, "complete").inc()
+            self.metrics.counter("handoff_bytes").labels(result.path.value).inc(result.bytes)
+            self.metrics.histogram("handoff_seconds").labels(result.path.value).observe(result.transfer_seconds)
+            return
+        path = result.where.path.value if result.where.path else "unknown"
+        self.metrics.counter("handoffs").labels(path, "failed").inc()
+        if isinstance(result, ChecksumMismatchError):
+            self.metrics.counter("checksum_mismatches").labels(path).inc()
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         """Run short-lived work that must outlive the request that started it."""

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
 
-from kvferry.errors import ChecksumMismatchError, InternalError, KvferryError, Stage
+from kvferry.errors import InternalError, KvferryError, Stage
 from kvferry.handoff import HandoffReport
 from kvferry.logs import shown
 from kvferry.router import steps
@@ -257,19 +257,12 @@ class Run(Generic[T]):
         return type(error)(error.what, where=where, why=error.why, hint=error.hint, field=error.field)
 
     def _account(self, event: steps.Event) -> None:
-        metrics = self._cluster.metrics
         if isinstance(event, steps.Reported) or (isinstance(event, (steps.Closed, steps.Failed)) and event.part is Part.PREFILL):
             self._unload(Part.PREFILL)
         if isinstance(event, steps.Reported) and self.report:
-            path = self.report.path.value
-            metrics.counter("handoffs").labels(path, "complete").inc()
-            metrics.counter("handoff_bytes").labels(path).inc(self.report.bytes)
-            metrics.histogram("handoff_seconds").labels(path).observe(self.report.transfer_seconds)
+            self._cluster.count_handoff(self.report)
         if isinstance(event, steps.Failed) and event.error.where.stage is Stage.HANDOFF:
-            path = event.error.where.path.value if event.error.where.path else "unknown"
-            metrics.counter("handoffs").labels(path, "failed").inc()
-            if isinstance(event.error, ChecksumMismatchError):
-                metrics.counter("checksum_mismatches").labels(path).inc()
+            self._cluster.count_handoff(event.error)
 
     def _blame(self, part: Part, error: KvferryError) -> None:
         if self.pair is not None and self._only is None:

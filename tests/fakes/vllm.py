@@ -218,14 +218,14 @@ async def vllm_cluster(prefill: Any = ({}, {}), decode: Any = ({}, {}), **option
 
 
 @contextlib.asynccontextmanager
-async def fake_connector(declined: list[str]) -> AsyncIterator[str]:
-    """Serve the Decline RPC, recording transfer IDs in ``declined``, and yield the address."""
+async def fake_connector(declined: list[str], *handlers: Any) -> AsyncIterator[str]:
+    """Serve ``handlers`` and the Decline RPC, recording transfer IDs in ``declined``, and yield the address."""
 
     async def decline(name: str, _: rpc.Call) -> Empty:
         declined.append(name)
         return Empty()
 
-    server = await rpc.new_server([[(api.DECLINE, decline)]])
+    server = await rpc.new_server([[(api.DECLINE, decline), *handlers]])
     address = rpc.bind(server, "127.0.0.1:0")
     await server.start()
     try:

@@ -13,7 +13,11 @@ import httpx
 import pytest
 
 from kvferry.config import Placement, SharePrompts
+from kvferry.errors import ChecksumMismatchError, ProtocolError, Stage, StaleGrantError, Where
+from kvferry.handoff import HandoffReport
+from kvferry.proto.codec import api
 from kvferry.router.backends.vllm import prediction
+from kvferry.types import NodeAddress, Path
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.vllm import (
     ANSWER,
@@ -496,6 +500,33 @@ async def test_a_new_adapter_is_routed_at_once():
 async def test_a_url_that_is_not_vllm_is_not_ready():
     async with vllm_cluster([{"status": 404}]) as router:
         assert "/health returned HTTP 404" in (await router.http.get("/ready")).json()["why"]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_handoff_reports_reach_the_response_and_the_metrics(stream, monkeypatch):
+    for name in ("request._REPORT_WAIT", "backend._REPORT_PAUSE"):
+        monkeypatch.setattr(f"kvferry.router.backends.vllm.{name}_SECONDS", 30)
+    corrupt, node = ChecksumMismatchError("corrupt", where=Where(Stage.HANDOFF, path=Path.TCP)), NodeAddress("n", "1" * 16)
+    errors, names, seen = [None, StaleGrantError("declined"), corrupt, None, ProtocolError("unsupported")], [], []
+
+    async def get_handoff(name, _):
+        names.append(name)
+        if error := errors.pop(0):
+            raise error
+        return HandoffReport(name, node, node, Path.TCP, 7, 4096, 2, 0.5, 0.1)
+
+    async with (
+        fake_connector([], (api.GET_HANDOFF, get_handoff)) as address,
+        vllm_cluster([{"connector": address}], [{}]) as router,
+    ):
+        for _ in range(6):
+            response = await router.ask(stream=stream, stream_options={"include_usage": True})
+            summary = (stream_events(response)[-2] if stream else response.json())["kvferry"]
+            seen.append((summary["path"], summary["kv_bytes"]))
+        assert seen == [("tcp", 4096), (None, None), (None, None)] * 2
+        assert names == [asked.body["kv_transfer_params"]["remote_request_id"] for asked in router.decode[0].asked[:5]]
+        assert await router.counted('handoff_bytes_total{path="tcp"}') == 8192
+        assert await router.counted('handoffs_total{outcome="failed",path="tcp"}') == 1
 
 
 async def test_differing_block_sizes_are_reported_and_waste_no_prefill():

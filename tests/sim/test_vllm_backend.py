@@ -78,6 +78,7 @@ class World:
         self.cluster = Cluster(EmbeddedDirectory(self.clock), Channels(self.clock, 60), self.clock, Metrics())
         self.backend = VllmBackend(self.cluster, self.config, self)
         self.backend.release = lambda params: self.kept.pop(params["remote_request_id"], None)
+        self.backend.fetch_report = lambda prefill, params: None
         self.watching = asyncio.create_task(self.cluster.run(self.backend))
 
     @contextlib.asynccontextmanager
@@ -99,7 +100,8 @@ class World:
         engine.running += "authorization" in headers
         try:
             async with contextlib.aclosing(engine.generate(body)) as parts:
-                yield SimpleNamespace(status=status, headers=kind, read=read, content=SimpleNamespace(iter_any=lambda: parts))
+                content = SimpleNamespace(readany=lambda: anext(parts, b""))
+                yield SimpleNamespace(status=status, headers=kind, read=read, content=content, connection=None)
         finally:
             engine.running -= "authorization" in headers
 

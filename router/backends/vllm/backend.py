@@ -11,7 +11,8 @@ from typing import Any
 import aiohttp
 
 from kvferry.config import Placement, RouterConfig, SharePrompts
-from kvferry.errors import KvferryError, NoWorkersError, PeerUnavailableError, Stage, Where
+from kvferry.errors import KvferryError, NoWorkersError, PeerUnavailableError, Stage, StaleGrantError, Where
+from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.vllm.bodies import keepers
@@ -32,6 +33,8 @@ log = logging.getLogger(__name__)
 _CALL_SECONDS = 2.0
 # A pair whose hand-offs all fail is suspended for these times in turn. They are short because a weight update has this effect.
 _SUSPENSION_SECONDS = (3.0, 7.0, 12.0)
+# Pause in requests for hand-off reports to a sidecar that is unreachable or too old to provide them.
+_REPORT_PAUSE_SECONDS = 10.0
 _RETENTION_SECONDS = 120.0
 # Minimum time between model listings that a request triggers, if its model is unknown and if it is known.
 _UNKNOWN_REFRESH_SECONDS, _KNOWN_REFRESH_SECONDS = 1.0, 10.0
@@ -154,16 +157,36 @@ class VllmBackend:
         if not is_known and self._refresh is not None:
             await asyncio.shield(self._refresh)
 
+    def fetch_report(self, prefill: Monitor, params: Mapping[str, Any]) -> asyncio.Future[HandoffReport | None] | None:
+        """Start fetching and counting a hand-off's report, or return None if the prefill instance cannot provide one."""
+        name, addresses = keepers(params)
+        # With one daemon per rank, a report would cover only part of the KV.
+        if len(set(addresses)) != 1 or self.cluster.clock.now() < prefill.reports_paused_until:
+            return None
+        return self.cluster.spawn(self._get_report(prefill, name, addresses[0]))
+
     def release(self, params: Mapping[str, Any]) -> None:
         """Tell a prefill instance's connectors to free KV that will not be fetched. Otherwise they hold it for a minute."""
         name, addresses = keepers(params)
-        for address in addresses:
+        for address in dict.fromkeys(addresses):
             _ = self.cluster.spawn(_decline(name, address))
 
     async def close(self) -> None:
         for monitor in self.monitors.values():
             monitor.close()
         await self._session.close()
+
+    async def _get_report(self, prefill: Monitor, name: RequestId, address: str) -> HandoffReport | None:
+        try:
+            report = await rpc.call(self.cluster.channels.to(address), api.GET_HANDOFF, name, _CALL_SECONDS, address)
+        except KvferryError as error:
+            if error.where.stage is not None and error.where.peer != address:  # The hand-off failed, not this call.
+                self.cluster.count_handoff(error)
+            elif not isinstance(error, StaleGrantError):  # Stale means that the decode instance requested no KV.
+                prefill.reports_paused_until = self.cluster.clock.now() + _REPORT_PAUSE_SECONDS
+            return None
+        self.cluster.count_handoff(report)
+        return report
 
     def _ensure_monitor(self, url: str, role: Role) -> Monitor:
         if url not in self._names:

@@ -16,7 +16,7 @@ from kvferry.router.api.exchange import DONE, Endpoint, Exchange
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.client import filter_headers
-from kvferry.router.backends.vllm.request import COMPLETION_PATHS, SPLIT_PATHS, Call, VllmRequest
+from kvferry.router.backends.vllm.request import COMPLETION_PATHS, FINAL_EVENT, SPLIT_PATHS, Call, VllmRequest
 from kvferry.router.dispatch import Run
 
 __all__ = ["create"]
@@ -33,8 +33,6 @@ _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
 
 _LOGGABLE = re.compile(r"[!-~]{1,128}")
 _FORM_MODEL = re.compile(rb'; name="?model"?\r\n(?:[^\r]{1,256}\r\n){0,4}\r\n([^\r]{1,512})')
-# Quotes inside JSON strings are escaped, so generated text cannot match.
-_FINAL_EVENT = re.compile(rb'"(?:finish_reason": ?"|usage": ?\{)')
 
 
 def create(backend: VllmBackend) -> list[Endpoint]:
@@ -96,7 +94,7 @@ async def _relay(request: VllmRequest, exchange: Exchange) -> None:
                     request.forward = partial(_forward, transport)
             if output.endswith(DONE):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
-            await exchange.response.write(_annotate_events(output, run) if annotates and _FINAL_EVENT.search(output) else output)
+            await exchange.response.write(_annotate_events(output, run) if annotates and FINAL_EVENT.search(output) else output)
     exchange.outcome = "ok"
     if not request.is_stream:
         run.first_token_at = None  # The time of the first token is not observable.
@@ -106,7 +104,7 @@ async def _relay(request: VllmRequest, exchange: Exchange) -> None:
 
 def _forward(transport: asyncio.Transport, chunk: bytes) -> bool:
     """Write a framed chunk, unless the client is behind or gone, or :func:`_relay` needs to see the chunk's events."""
-    if transport.is_closing() or transport.get_write_buffer_size() or DONE in chunk or _FINAL_EVENT.search(chunk):
+    if transport.is_closing() or transport.get_write_buffer_size() or DONE in chunk or FINAL_EVENT.search(chunk):
         return False
     transport.write(chunk)
     return True
@@ -114,7 +112,7 @@ def _forward(transport: asyncio.Transport, chunk: bytes) -> bool:
 
 def _annotate_events(events: bytes, run: Run[bytes]) -> bytes:
     return b"\n\n".join(
-        b"data: " + _annotate(event[6:], run) if event.startswith(b"data: ") and _FINAL_EVENT.search(event) else event
+        b"data: " + _annotate(event[6:], run) if event.startswith(b"data: ") and FINAL_EVENT.search(event) else event
         for event in events.split(b"\n\n")
     )
 

@@ -61,6 +61,7 @@ class Monitor:
         self.mirror: CacheMirror | None = None
         self.num_suspensions = 0
         self.requires_key = False
+        self.reports_paused_until = -math.inf
         self.progressed_at = -math.inf
         self._cluster = cluster
         self._stall_seconds = stall_seconds

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import re
 import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from typing import Any
 import aiohttp
 
 from kvferry.errors import InternalError, InvalidRequestError, PeerUnavailableError, StaleGrantError, Where
+from kvferry.handoff import HandoffReport
 from kvferry.router import steps
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.backend import VllmBackend
@@ -26,15 +28,19 @@ from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.policy import Demand
 from kvferry.router.steps import Part
 
-__all__ = ["COMPLETION_PATHS", "SPLIT_PATHS", "Call", "VllmRequest"]
+__all__ = ["COMPLETION_PATHS", "FINAL_EVENT", "SPLIT_PATHS", "Call", "VllmRequest"]
 
 COMPLETION_PATHS = ("/v1/completions", "/v1/chat/completions")
 SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages")
+# Quotes inside JSON strings are escaped, so generated text cannot match.
+FINAL_EVENT = re.compile(rb'"(?:finish_reason": ?"|usage": ?\{)')
 
 # A miss means recomputing the prefix, while requests that hit the cache are short. So a hit is worth several queued requests.
 _HIT_WEIGHT = 4.0
 # Under concurrent dispatch, decode's usage can overtake the prefill response that carries the number of cached tokens.
 _USAGE_WAIT_SECONDS = 0.5
+# How long the end of a response waits for the hand-off report.
+_REPORT_WAIT_SECONDS = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +106,7 @@ class _Attempt:
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
         self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
         self._is_prefilling = self._is_decoding = False
+        self._report: asyncio.Future[HandoffReport | None] | None = None
         self._prefilled = asyncio.Event()
 
     async def reserve(self) -> None:
@@ -183,6 +190,12 @@ class _Attempt:
         return self._run.bypass(self._request.forward, chunk)
 
     async def _emit(self, output: bytes, *, last: bool) -> None:
+        if self._run.first_token_at is None and self._params:
+            self._report = self._backend.fetch_report(self._monitors[self._prefill], self._params)
+        if self._report and (last or FINAL_EVENT.search(output)):
+            report, self._report = self._report, None
+            await asyncio.wait({report}, timeout=_REPORT_WAIT_SECONDS)
+            self._run.report = report.result() if report.done() else None
         if self._is_prefilling:
             if b'"prompt_tokens"' in output:
                 with contextlib.suppress(TimeoutError):
