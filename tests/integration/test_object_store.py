@@ -126,7 +126,7 @@ async def test_a_store_that_does_not_answer_is_told_of_once(tmp_path: Path, monk
             assert await all_free(running)
 
             async def told() -> bool:
-                return running.log.read_text().count("object store") == 1
+                return running.log.read_text().count("object store request failed") == 1
 
             await eventually(told, "the warning")
             assert await running.stop() == 0

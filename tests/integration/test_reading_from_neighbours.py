@@ -389,7 +389,7 @@ async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FileP
         reading = asyncio.create_task(worker.acquire(OwnerId("r"), len(keys), keys))
         store_here = here.node.generation.store
         async with asyncio.timeout(30):
-            while not store_here._open or store_here._grants.is_untouched(*_first(store_here)):  # noqa: ASYNC110 - no event says so
+            while not store_here._ledger.unadopted or store_here._grants.is_untouched(*_first(store_here)):  # noqa: ASYNC110
                 await asyncio.sleep(0)
         there[0].kill()
         found = await reading

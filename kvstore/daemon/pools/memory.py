@@ -29,6 +29,7 @@ from kvferry.transfer.verbs.adapters import allowed_ports
 from kvferry.transfer.verbs.device import Port as RdmaPort
 from kvferry.transfer.wire import Identity
 from kvferry.types import GrantId
+from kvferry.types import Path as DataPath
 
 __all__ = ["PoolMemory"]
 
@@ -90,14 +91,17 @@ class PoolMemory:
 
 def _register_with_fallback(policy: PathPolicy, arena: Arena) -> Regions:
     """Register the arena with every usable RDMA port. Without one, use the policy's other paths or raise KvferryError."""
-    ports = allowed_ports(policy, arena.array[: mmap.PAGESIZE])
-    if ports:
+    # Probing with the whole arena pins it twice. Do so only after a failure, to find the ports that fit the locked-memory limit.
+    for sample in (arena.array[: mmap.PAGESIZE], arena.array):
+        if not (ports := allowed_ports(policy, sample)):
+            break
         try:
             return _register(ports, arena)
         except KvferryError as error:
-            log.warning("cannot register the arena with all RDMA ports: %s", error)
-        ports = allowed_ports(policy, arena.array)  # The locked-memory limit may be enough for some of them.
-    return _register(ports, arena)
+            if sample is arena.array and policy.paths == (DataPath.RDMA,):
+                raise
+            log.warning("cannot register the arena with the RDMA ports: %s", error)
+    return _register((), arena)
 
 
 def _register(ports: Sequence[RdmaPort], arena: Arena) -> Regions:
