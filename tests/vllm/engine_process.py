@@ -2,6 +2,7 @@
 
 In: ``{"id", "tokens", "max_tokens", "params", "salt"}`` for a request, ``{"abort": id}``, ``{"forget": true}`` for all prompts.
 ``{"count": id}`` asks for the number of blocks held, ``{"digest": id}`` for one number of each block's bytes; tokens say it.
+``{"reload": path}`` loads the weights of another checkpoint.
 Out: ``{"ready": true}``, then for each request that ends ``{"id", "tokens", "params"}``. It ends with its input.
 """
 
@@ -50,6 +51,9 @@ def main() -> None:
                 continue
             if "digest" in command:
                 print(json.dumps({"id": command["digest"], "tokens": _digests(engine), "params": None}), file=answers)
+                continue
+            if "reload" in command:
+                engine.collective_rpc("reload_weights", kwargs={"weights_path": command["reload"]})
                 continue
             if "forget" in command:
                 engine.reset_prefix_cache()

@@ -137,6 +137,11 @@ class Engine:
     def abort(self, name: str) -> None:
         self._tell({"abort": name})
 
+    def reload(self, checkpoint: Path) -> None:
+        """Load other weights in place and reset the prefix cache."""
+        self._tell({"reload": str(checkpoint)})
+        self.forget()
+
     def forget(self) -> None:
         """Empty the prefix cache."""
         self._tell({"forget": True})

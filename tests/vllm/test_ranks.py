@@ -16,6 +16,7 @@ from tests.integration.daemons import Daemon, all_free, directory_server, eventu
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES, Engine, Pair
+from tests.vllm.fleet import NUM_OUTPUT_TOKENS, expected_tokens, make_prompts
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(900)]
 
@@ -62,7 +63,7 @@ async def test_tokens_are_those_of_a_single_engine(engines: tuple[Pair, dict[str
     assert len(set(single)) > 15, "the prompts matter"
     assert [(await pair.ask(tokens, 12)).tokens for tokens in asked] == single
     for rank in range(RANKS):
-        handoffs = (await daemons[f"prefill-{rank}"].status()).handoffs
+        handoffs = (await daemons[f"prefill-{rank}"].status()).handoffs[: len(asked)]
         assert [handoff.error for handoff in handoffs] == [None] * len(asked), "each rank's part has come from its like"
     for daemon in daemons.values():
         await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
@@ -81,6 +82,22 @@ async def test_each_rank_finds_its_part_in_its_store(engines: tuple[Pair, dict[s
     assert [(await pair.prefill.ask(tokens, 12)).tokens for tokens in asked] == computed
     blocks = sum(len(tokens) // 32 for tokens in asked)
     assert [await found(rank) - earlier for rank, earlier in enumerate(before)] == [blocks] * RANKS
+
+
+async def test_weight_update_with_host_staging_and_async_scheduling(engines, tmp_path):
+    pair, daemons = engines
+    asked = make_prompts("update")
+    original = Path((await daemons["store-0"].status()).info.worker.model_dir)
+    for checkpoint in (original, tiny_llama(tmp_path / "new", 1, head_dim=32), original):
+        await eventually(pair.all_free, "free", 30)
+        before = {handoff.report.request for handoff in (await pair.source.status()).handoffs}
+        pair.prefill.reload(checkpoint)
+        pair.decode.reload(checkpoint)
+        assert [list((await pair.ask(tokens, NUM_OUTPUT_TOKENS)).tokens) for tokens in asked] == expected_tokens(
+            checkpoint, asked
+        )
+        handoffs = (await pair.source.status()).handoffs
+        assert [handoff.error for handoff in handoffs if handoff.report.request not in before] == [None] * len(asked)
 
 
 async def test_one_rank_and_two_hand_over_to_each_other(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 from kvferry.control import Empty
 from kvferry.proto.codec import api, rpc
 from tests.e2e.cluster_process import children, command_line
+from tests.integration.daemons import eventually
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT, START_SECONDS
@@ -24,6 +25,21 @@ async def query(target, method):
 
 def connect(url):
     return httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, headers={"connection": "close"})
+
+
+async def check_rolling_update(router, prefill, decode, checkpoint, prompts):
+    """The router stops using the outdated prefill instance, and must pair it again although it gets no requests."""
+    expected = expected_tokens(checkpoint, prompts)
+    for server, is_whole in ((decode, False), (prefill, True)):
+        await server.reload(checkpoint)
+        await decode.reset_prefix_cache()
+
+        async def router_has_noticed(is_whole=is_whole):
+            return (await router.http.get("/ready")).json()["whole"] == is_whole
+
+        await eventually(router_has_noticed, "the router has the new fingerprint", 60)
+        async with decode.counts(received=len(prompts) * is_whole, lost=0), prefill.counts(fetched=0):
+            assert await router.generate(prompts) == expected
 
 
 async def test_one_router_and_two_sidecars_serve_mixed_tp_sizes(tmp_path):
@@ -55,6 +71,10 @@ async def test_one_router_and_two_sidecars_serve_mixed_tp_sizes(tmp_path):
         for name in ("prefill-0", "prefill-0.rank1"):
             handoffs = (await query(nodes[name].control, api.GET_STATUS)).handoffs
             assert [(each.error, each.report.bytes) for each in handoffs] == [(None, shard_bytes)] * 2 * len(prompts)
+        async with connect(urls[0]) as first, connect(urls[1]) as second, connect(urls[2]) as third:
+            await check_rolling_update(
+                *map(Server, (first, second, third)), tiny_llama(tmp_path / "new", 1, head_dim=32), prompts
+            )
     finally:
         if process.returncode is None:
             process.terminate()

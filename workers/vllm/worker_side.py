@@ -89,7 +89,7 @@ class WorkerSide:
         local_rank = 0 if settings.has_daemon_per_rank else rank % ranks_per_host
         settings = settings.of_rank(rank)
         parts = assign_shards(rank, self._layout.tp_size, settings.most_ranks)
-        self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version)
+        self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version, self._follow_weights)
         self._identity = self.weights.report.identity
         checkpoints, attention = self.weights.checkpoints, [layers[name] for name in kv_caches]
         base = replace(checkpoints.config, revision=self.weights.revision)
@@ -227,6 +227,7 @@ class WorkerSide:
             self.agent.change_fingerprint(self._fingerprint)
         if self._store is not None:
             self._store.change_weights(replace(self._store_fingerprint, revision=revision))
+        self._relocate_cache()
 
     def _relocate_cache(self) -> None:
         """Move the cache to the live sidecar's arena, or to private memory, because a lost sidecar may still write to its own."""

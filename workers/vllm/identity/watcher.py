@@ -41,14 +41,16 @@ class WeightWatcher:
 
     Args:
         version: The operator's name for the weights loaded at start, if any.
+        on_update: Called when an update has finished and :attr:`report` reflects it.
 
     Attributes:
-        report: The rank's state as of the latest :meth:`refresh`.
+        report: The rank's state as of the latest step or finished update.
         revision: The fingerprint revision that goes with it.
         adapters: The rank's LoRA adapters, or None if LoRA is disabled.
     """
 
-    def __init__(self, worker: Any, rank: int, version: str = "") -> None:
+    def __init__(self, worker: Any, rank: int, version: str = "", on_update: Callable[[], None] = lambda: None) -> None:
+        self._on_update = on_update
         self._engine = worker.vllm_config
         self._model = worker.get_model()
         self.checkpoints = Checkpoints(self._engine)
@@ -76,9 +78,7 @@ class WeightWatcher:
         """Bring :attr:`report` up to date before a step, and return whether the scheduler planned the step with it."""
         rank = self.report.rank
         if self._may_have_changed or view.num_checks > self.report.num_checks:
-            self._may_have_changed = self._is_reported = False
-            sequence = self.report.sequence + 1
-            self._publish(WeightReport(rank, self._identify(), sequence, view.num_checks, self._num_adapter_swaps))
+            self._advance(view.num_checks)
         return rank < len(view.sequences) and view.sequences[rank] == self.report.sequence
 
     def take_reports(self) -> tuple[WeightReport, ...]:
@@ -90,7 +90,12 @@ class WeightWatcher:
     def set_version(self, version: object) -> None:
         """Name the weights that are loaded now. Operators call this as the worker RPC ``kvferry_set_weight_version``."""
         self._replace_identity(WeightIdentity(Origin.VERSION, parse_weight_version(version)))
-        self._baseline = self._checksum_parameters()
+        self._end_update()
+
+    def _advance(self, num_checks: int) -> None:
+        self._may_have_changed = self._is_reported = False
+        rank, sequence = self.report.rank, self.report.sequence + 1
+        self._publish(WeightReport(rank, self._identify(), sequence, num_checks, self._num_adapter_swaps))
 
     def _publish(self, report: WeightReport) -> None:
         self.report = report
@@ -102,7 +107,8 @@ class WeightWatcher:
     def _identify(self) -> WeightIdentity:
         if self._in_session:
             return unknown("a weight update has started and not finished")
-        self._commit()
+        update, self._update = self._update, Update()
+        self._history.apply(update)
         before, self._baseline = self._baseline, self._checksum_parameters()
         if before not in (None, self._baseline):
             self._history.reset(unknown("the model's parameters were modified directly"))
@@ -114,10 +120,6 @@ class WeightWatcher:
         moves_experts = self._engine.parallel_config.enable_eplb  # load balancing rearranges equal weights
         tensors = [tensor.data for name, tensor in self._model.named_parameters() if not (moves_experts and ".experts." in name)]
         return hash_values(*(tensor_checksum(tensor) for tensor in tensors if is_readable(tensor)))
-
-    def _commit(self) -> None:
-        update, self._update = self._update, Update()
-        self._history.apply(update)
 
     def _replace_identity(self, identity: WeightIdentity) -> None:
         self._update = Update()
@@ -155,9 +157,9 @@ class WeightWatcher:
             raise
 
     def _end_update(self) -> None:
-        """Settle the identity and baseline now, so that a direct write before the next step is still detected."""
-        self._commit()
-        self._baseline = self._checksum_parameters()
+        """Publish the new identity now. Routers pair instances by fingerprint, so a stale one might never get another step."""
+        self._advance(self.report.num_checks)
+        self._on_update()
 
     def _run_unobserved(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._may_have_changed = True
