@@ -3,8 +3,9 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from kvferry.layout import DType
 from kvferry.workers.vllm.parts import Parts
+
+from kvferry.layout import DType
 from kvferry.workers.vllm.views import View, layout_of
 from tests.compat.snapshots import RELEASED
 
