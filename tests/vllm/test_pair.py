@@ -78,16 +78,17 @@ async def test_both_engines_compute_a_prompt(engines: Pair) -> None:
 
 
 @pytest.mark.parametrize("client", ["waits", "leaves"])
-async def test_a_beginning_that_does_not_come_is_computed(client: str, engines: Pair) -> None:
-    """The decode engine is computing the end when the other one is killed."""
+async def test_split_prefill_recomputes_a_stalled_prefix(client: str, engines: Pair) -> None:
+    """The prefill sidecar stalls while the decode engine computes the suffix."""
     skip_on_gpu(engines)
     draw = random.Random(client)
     tokens, name = [draw.randrange(VOCAB_SIZE) for _ in range(400)], f"client-{client}"
-    params = await engines.compute([1, 2])
+    params = (await engines.prefill.ask(tokens, 1, {"do_remote_decode": True, "may_share": True})).params
+    assert 0 < params["remote_tokens"] < len(tokens)
     source = engines.source.process
     source.send_signal(signal.SIGSTOP)
     try:
-        answer = asyncio.create_task(engines.ask_at_once(tokens, 12, params, name, may_share=True))
+        answer = asyncio.create_task(engines.decode.ask(tokens, 12, params, name))
 
         async def waits() -> bool:
             return len((await engines.target.status()).holdings) == 1
@@ -98,8 +99,6 @@ async def test_a_beginning_that_does_not_come_is_computed(client: str, engines: 
         assert not others.done(), "it waits within its step"
         if client == "leaves":  # when the step has ended, and before it is computed again
             engines.decode.abort(name)
-        await engines.prefill.kill()
-        if client == "leaves":
             assert (await answer).tokens is None
             computed = (await engines.decode.ask(tokens, 12)).tokens
         else:
@@ -107,7 +106,6 @@ async def test_a_beginning_that_does_not_come_is_computed(client: str, engines: 
         await others
     finally:
         source.send_signal(signal.SIGCONT)
-    await engines.prefill.start()
     assert computed == (await engines.prefill.ask(tokens, 12)).tokens
     await eventually(engines.all_free, "free", KEEP_SECONDS + 10)
 
