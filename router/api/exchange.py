@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 from pydantic_core import to_json
 
 from kvferry.config import RouterConfig
@@ -170,6 +170,8 @@ class Exchange:
 
     async def start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
         self.response.headers.update({**headers, "x-request-id": self.id})
+        if self._request.version < HttpVersion11:  # Without chunks, only closing the connection ends the body.
+            self.response.force_close()
         await self.response.prepare(self._request)
 
     def get_chunk_transport(self) -> asyncio.Transport | None:
