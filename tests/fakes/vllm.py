@@ -103,6 +103,7 @@ class FakeVllm:
         if self.hold is not None:
             await self.hold.wait()
         status = self.status if body.get("model") in (None, *self.models) else 404
+        self.steps += is_canary and status == 200
         if status != 200 or is_canary:
             return web.json_response({"error": {"message": self.message or f"says {self.url}", "code": status}}, status=status)
         params = body.get("kv_transfer_params") or {}

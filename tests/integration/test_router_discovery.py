@@ -101,6 +101,16 @@ async def test_handoffs_pause_only_while_announced_weights_differ(fleet):
         assert ("revision: r1" in str((await fleet.http.get("/ready")).json()["why"])) == (prefill == "d")
 
 
+async def test_idle_instance_with_other_weights_runs_a_step_to_notice_its_update(fleet, monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.monitor._FINGERPRINT_REFRESH_SECONDS", 0)
+    await fleet.add("p", "d")
+    assert fleet.servers["p"].steps == 0
+    engine = fleet.nodes["d"].engine
+    worker = replace(engine.worker, fingerprint=replace(FINGERPRINT, revision="r2"))
+    await fleet.announce("d", engine=replace(engine, worker=worker))
+    await eventually(lambda: fleet.servers["p"].steps, "the prefill instance has run a step")
+
+
 async def test_requests_wait_out_a_directory_restart(fleet):
     await fleet.add("p", "d")
     for info in fleet.nodes.values():

@@ -83,9 +83,10 @@ class Router(Server):
         return (await self.http.get(path)).json()
 
     async def until(self, condition, seconds=30):
-        async with asyncio.timeout(seconds):
-            while not condition(state := await self.get()):  # noqa: ASYNC110
-                await asyncio.sleep(0.2)
+        deadline = time.monotonic() + seconds
+        while not condition(state := await self.get()):
+            assert time.monotonic() < deadline, state["why"]
+            await asyncio.sleep(0.2)
         return state
 
     async def route(self, prompt, side="prefill", **fields):
@@ -136,7 +137,9 @@ async def start_engines(folder):
             log, transfer = folder / f"{name}.serve.log", kvferry_of(SimpleNamespace(socket_dir=folder / name))
             url = await stack.enter_async_context(serving(checkpoint, log, transfer, *_FLAGS, *flags))
             announced = (f"--role={role}", f"--engine-url={url}") if role else ()
-            sidecar = Daemon(name, folder, fleet.directory, *announced, pool_bytes=POOL_BYTES)
+            sidecar = Daemon(
+                name, folder, fleet.directory if role else f"unix:{folder}/absent.sock", *announced, pool_bytes=POOL_BYTES
+            )
             stack.push_async_callback(sidecar.close)
             http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
             setattr(fleet, name, Engine(await stack.enter_async_context(http), log, sidecar))
@@ -156,7 +159,7 @@ async def fleet(tmp_path_factory):
         yield engines
 
 
-@pytest_asyncio.fixture(loop_scope="module", scope="module")
+@pytest_asyncio.fixture(loop_scope="module")
 async def router(fleet):
     """A router with default flags in front of ``p1`` and ``d``."""
     async with start_router([fleet.p1], [fleet.d]) as running:
@@ -174,6 +177,16 @@ async def test_cached_tokens_are_those_of_the_prefill_instance(fleet, stream):
             last = stream_events(response)[-1] if stream else response.json()
             cached.append((last["usage"]["prompt_tokens_details"]["cached_tokens"], last["kvferry"]["cached_tokens"]))
     assert cached == [(0, 0)] + [(320, 320)] * 9
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_kvferry_field_reports_the_handoff(fleet, router, stream):
+    for prompt in make_prompts(f"report {stream}", 6):  # The later ones are dispatched concurrently.
+        response = await router.post("/v1/completions", prompt=prompt, max_tokens=40, ignore_eos=True, stream=stream)
+        report = (stream_events(response)[-1] if stream else response.json())["kvferry"]
+        # 7 blocks of 32 tokens, with 3 layers of keys and values for 2 heads of 32 float32 values.
+        assert (report["path"], report["kv_bytes"]) == ("shm", 7 * 32 * 3 * 2 * 2 * 32 * 4)
+        assert (report["prefill"], report["decode"], report["attempts"]) == (fleet.p1.url, fleet.d.url, 1)
 
 
 async def test_stream_outlasts_the_default_timeout(fleet, router):
@@ -363,7 +376,6 @@ async def test_requests_wait_out_a_weight_update_of_all_engines(fleet, is_announ
 
 async def test_seeded_sampling_with_a_chunked_prompt(fleet, router):
     """vLLM for CPU crashes if it samples with a seed in a step that does not complete the prompt."""
-    await router.until(lambda state: state["whole"])
     async with fleet.d.counts(received=2, lost=0):
         first, second = await router.generate(make_prompts(14, 1, 600) * 2, seed=5, temperature=1)
     assert first == second
@@ -377,7 +389,7 @@ async def test_announced_instances_are_shown_and_drained(fleet):
         assert {(each["prefill"], each["decode"], each["attempts"]) for each in reports} == {("p1", "d", 1), ("p2", "d", 1)}
         state = await router.get("/admin/state.json")
         assert {node["node"] for node in state["nodes"] if node["state"] == "ready"} == {"p1", "p2", "d"}
-        assert (state["handoffs"][0]["outcome"], state["handoffs"][0]["tokens"]) == ("complete", 200)
+        assert (state["handoffs"][0]["outcome"], state["handoffs"][0]["path"]) == ("complete", "shm")
         async with fleet.p2.slowed(8):
             running = asyncio.gather(*map(router.complete, prompts[2:4]))
             await router.until(lambda state: any(each["node"] == "p2" and each["requests"] for each in state["instances"]))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -53,6 +54,7 @@ class VllmBackend:
         self._static: dict[str, Role] = {}
         self._absent_since: dict[str, float] = {}
         self._drained: set[str] = set()
+        self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
         self._index = Index(cluster.directory, cluster.clock)
         self._exact: dict[str, Monitor] = {}  # Prefill instances that have a KV store or publish KV events.
         self._stall_seconds = config.stall_timeout
@@ -92,6 +94,8 @@ class VllmBackend:
                 instances.append(monitor.instance)
             elif name not in self._static and now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS:
                 self._forget(name)
+        versions = {(node.engine.worker.model, node.engine.worker.fingerprint) for node in nodes if node.engine}
+        self._mixed_models = {model for model, count in Counter(model for model, _ in versions).items() if count > 1}
         return instances
 
     async def refine_hits(self, hits: dict[str, float], model: str, body: Mapping[str, Any], headers: Mapping[str, str]) -> None:
@@ -115,6 +119,8 @@ class VllmBackend:
             return
         monitor = self.monitors[pair.decode.name]
         await monitor.check(follows_events=self.history is not None)
+        if self._mixed_models.intersection(monitor.instance.models):
+            await monitor.refresh_fingerprint()
         self._exact.pop(pair.decode.name, None)
         if self.history is not None and monitor.instance.role.prefills and (monitor.store or monitor.mirror):
             self._exact[pair.decode.name] = monitor

@@ -32,6 +32,7 @@ __all__ = ["Monitor"]
 _CHECK_SECONDS = 5.0
 _CANARY_SECONDS = 2.0
 _PAUSE_CHECK_SECONDS = 0.5
+_FINGERPRINT_REFRESH_SECONDS = 5.0
 _IDLE_SCRAPE_SECONDS = 30.0
 # An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
 _EJECTION_SECONDS = 30.0
@@ -136,6 +137,15 @@ class Monitor:
             error = PeerUnavailableError("the vLLM engine is hung", where=where, why=why, hint=hint)
             self._cluster.report_stall(self.client.name, error)
             raise error
+
+    async def refresh_fingerprint(self) -> None:
+        """Make an idle engine run a step, because its connector notices and announces new weights only then.
+
+        Otherwise an updated instance that gets no requests because of its old fingerprint would never return to service.
+        """
+        is_idle = self._pending_since == math.inf and not (self._is_paused or self.requires_key)
+        if is_idle and self._cluster.clock.now() - self.progressed_at >= _FINGERPRINT_REFRESH_SECONDS:
+            await self._send_canary()
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
         """Fetch ``/v1/models`` and update the instance's models. A malformed response counts as status 502."""

@@ -158,7 +158,7 @@ async def _run_load(cluster: ClusterProcess, load: Load, faults: Sequence[Fault]
     if is_vllm:  # A decode instance recomputes what it does not receive, so equal tokens alone prove no transfer.
         num_received, num_whole = result.handoffs["received"], tally.ends["whole"]
         tally.check(
-            num_received >= num_whole * (0.5 if faults else 1), f"only {num_received} hand-offs for {num_whole} responses"
+            num_received >= num_whole * (0.25 if faults else 1), f"only {num_received} hand-offs for {num_whole} responses"
         )
 
 

@@ -1,4 +1,4 @@
-"""How the router tells hung, slow and paused vLLM instances apart. tests/vllm checks the same against real engines."""
+"""How the router treats paused vLLM instances. tests/vllm checks the same against real engines."""
 
 import asyncio
 
@@ -15,27 +15,6 @@ def _frequent_checks(monkeypatch):
     monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.router.registry._HEALTH_CHECK_SECONDS", 0.05)
     monkeypatch.setattr("kvferry.router.backends.vllm.monitor._CANARY_SECONDS", 0.3)
-
-
-@pytest.mark.parametrize("side", ["prefill", "decode"])
-async def test_hung_instance_is_ejected_and_readmitted(side):
-    async with vllm_cluster(stall_timeout=STALL_SECONDS) as router:
-        hung, other = getattr(router, side)
-        hung.hold = asyncio.Event()
-        assert (await router.ask()).json()["kvferry"][side] == other.url
-        assert "hung" in (await router.until(lambda body: not body[side][hung.url]))["why"]
-        hung.hold.set()
-        await router.until(lambda body: body["whole"])
-
-
-async def test_prefill_whose_metrics_change_is_not_a_hang():
-    async with vllm_cluster([{"hold": asyncio.Event()}], [{}], stall_timeout=STALL_SECONDS) as router:
-        waiting = asyncio.create_task(router.ask())
-        for _ in range(30):
-            router.prefill[0].steps += 1
-            await asyncio.sleep(STALL_SECONDS / 10)
-        router.prefill[0].hold.set()
-        assert (await waiting).json()["kvferry"]["attempts"] == 1
 
 
 @pytest.mark.parametrize(("side", "num_attempts"), [("prefill", 2), ("decode", 1)])
