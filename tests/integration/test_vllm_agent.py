@@ -78,6 +78,36 @@ async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_dae
             await server.stop(0)
 
 
+@pytest.mark.parametrize("is_aborted", [False, True])
+async def test_router_can_abort_a_prompt_that_crashed_prefill_before_it_is_recomputed(tmp_path: Path, is_aborted: bool) -> None:
+    declined = asyncio.Event()
+
+    async def hand_over(*_):
+        raise PeerUnavailableError("the engine has died")
+
+    async def decline(*_):
+        declined.set()
+        await hand_over()
+
+    server = await rpc.new_server([[(api.HAND_OVER, hand_over), (api.DECLINE, decline)]])
+    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R, early=True)
+    await server.start()
+    async with processes(tmp_path) as pair:
+        info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
+        agent = TransferAgent(Settings(pair.target.socket_dir), info)
+        try:
+            await asyncio.to_thread(agent.start)
+            agent.connection.use(agent.connection.select_session())
+            agent.load([Load(R, source, (BlockId(3),), 0)])
+            await declined.wait()  # The load has failed.
+            while not (finished := agent.take_finished([R] if is_aborted else [])).received:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            assert finished.failed == (set() if is_aborted else {R})
+        finally:
+            await asyncio.to_thread(agent.close)
+            await server.stop(0)
+
+
 @pytest.mark.parametrize("how", ["declined", "given up"])
 async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(how: str) -> None:
     """Who was to ask for it early may find all of it in its cache, or lose its client."""

@@ -17,6 +17,7 @@ class FaultExtension(TrainerExtension):
 
         def execute_model(step, *args, **kwargs):
             if any(len(request.prompt_token_ids) == int(fatal_length) for request in step.scheduled_new_reqs):
+                time.sleep(1)  # Under concurrent dispatch, the decode instance receives the request meanwhile.
                 raise RuntimeError("injected crash")
             if step.total_num_scheduled_tokens:
                 time.sleep(float(step_seconds))

@@ -406,12 +406,17 @@ async def test_request_that_crashes_an_engine_is_not_replayed(fleet):
     prompts, engines = make_prompts(16), (fleet.p2, fleet.p1, fleet.d)
     for engine in engines:
         await engine.call_extension("set_faults", fatal_length=77)
-    async with start_router([fleet.p2, fleet.p1], [fleet.d]) as router:
-        await router.warm_up(16)
-        response = await router.http.post("/v1/completions", json={"model": "tiny", "prompt": [7] * 77})
-        assert (response.status_code, response.headers.get("x-should-retry")) == (500, "false"), response.text
-        assert await router.generate(prompts) == expected_tokens(fleet.model, prompts)
-    assert ["injected crash" in engine.log.read_text() for engine in engines] == [True, False, False]
-    for engine in engines[1:]:
-        await engine.call_extension("set_faults")
-    await fleet.restart("p2")
+    try:
+        async with start_router([fleet.p2, fleet.p1], [fleet.d]) as router:
+            await router.warm_up(16)
+            response = await router.http.post("/v1/completions", json={"model": "tiny", "prompt": [7] * 77})
+            assert (response.status_code, response.headers.get("x-should-retry")) == (500, "false"), response.text
+            await router.until(lambda state: not state["prefill"][fleet.p2.url])
+            await fleet.d.reset_prefix_cache()  # Succeeds once the decode instance has dropped the request.
+            assert await router.generate(prompts) == expected_tokens(fleet.model, prompts)
+    finally:
+        crashed = [name for name in ("p1", "p2", "d") if "injected crash" in getattr(fleet, name).log.read_text()]
+        await fleet.restart(*crashed)
+        for engine in (fleet.p1, fleet.p2, fleet.d):
+            await engine.call_extension("set_faults")
+    assert crashed == ["p2"]

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from kvferry import logs
 from kvferry.clock import SystemClock
 from kvferry.control import Empty, HandOver, OpenRank, PushOpen, Receive
-from kvferry.errors import KvferryError
+from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError
 from kvferry.generation import WorkerLoad
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import Fingerprint
@@ -55,6 +55,9 @@ _CONCURRENT_SECONDS = 300.0
 _IDLE_STEP_SECONDS = 0.005
 # Stall timeout of split prefill, which blocks the whole step. Large models on CPUs need about a second per layer.
 _LAYER_SECONDS = 10.0
+# If a prefill engine dies under concurrent dispatch, the prompt may have crashed it. The router gets this long to abort the
+# request before this engine recomputes the same prompt.
+_CRASH_GRACE_SECONDS = 2.0
 
 
 @dataclass(slots=True)
@@ -390,6 +393,9 @@ class TransferAgent:
             if not all(task.done() for task in tasks):
                 await self._abort(load.request, decode_owner)
                 await asyncio.gather(*tasks, return_exceptions=True)
+            is_peer_gone = isinstance(error, (PeerUnavailableError, CancelledByCallerError)) and self._has_sidecar()
+            if is_peer_gone and load.source.early and not load.in_step and load.request not in self._aborted:
+                await asyncio.sleep(_CRASH_GRACE_SECONDS)
             if load.request not in self._aborted:
                 fields = logs.shown(request=load.request, source=", ".join(sorted(sources)), why=error)
                 log.warning("hand-off failed; recomputing the prompt: %s", fields, exc_info=not isinstance(error, KvferryError))
