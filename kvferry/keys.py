@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from typing import NewType
+from urllib.parse import unquote
 
 from kvferry.layout import FieldDifference, known_fields, select_stored_fields
 
@@ -24,7 +26,10 @@ __all__ = [
     "Fingerprint",
     "Namespace",
     "block_keys",
+    "derive_namespace",
     "fingerprint_differences",
+    "get_tenant",
+    "is_derived",
     "namespace_label",
 ]
 
@@ -33,6 +38,9 @@ Namespace = NewType("Namespace", str)
 
 NO_NAMESPACE = Namespace("")
 """The namespace of requests that specify none."""
+
+_DERIVED = re.compile(r".*~[0-9a-f]{40}", re.DOTALL)
+_ESCAPES = {ord(char): f"%{ord(char):02X}" for char in "%@/\\\0"}  # The escape character, and those that vLLM refuses in a salt.
 
 BlockKey = NewType("BlockKey", bytes)
 """A hash of KEY_BYTES bytes that identifies a block and its prefix. Only :func:`block_keys` creates one."""
@@ -108,6 +116,22 @@ def fingerprint_differences(ours: Fingerprint, theirs: Fingerprint) -> list[Fiel
         for f in fields(Fingerprint)
         if getattr(ours, f.name) != getattr(theirs, f.name)
     ]
+
+
+def derive_namespace(name: str, salt: str) -> Namespace:
+    """Return the namespace ``NAME~HASH`` for one cache salt of a tenant. Stored block keys depend on this derivation."""
+    digest = hashlib.sha256(json.dumps([name, salt]).encode()).hexdigest()[:40]
+    return Namespace(f"{name.translate(_ESCAPES)}~{digest}")
+
+
+def is_derived(value: str) -> bool:
+    """Return whether a value has the form that :func:`derive_namespace` returns."""
+    return "~" in value and _DERIVED.fullmatch(value) is not None
+
+
+def get_tenant(namespace: Namespace) -> Namespace:
+    """Return the name that quotas, bandwidth weights and usage apply to: NAME for ``NAME~HASH``, otherwise the namespace."""
+    return Namespace(unquote(namespace.rpartition("~")[0]) or namespace) if is_derived(namespace) else namespace
 
 
 def namespace_label(namespace: Namespace) -> str:

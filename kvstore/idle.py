@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from itertools import islice
 
-from kvferry.keys import BlockKey
+from kvferry.keys import BlockKey, get_tenant
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.types import BlockState
@@ -45,5 +45,5 @@ def _is_idle(block: Block, pool: BlockPool, now: float) -> bool:
         and block.state is BlockState.FREE
         and block.pin is None
         and now - block.used_at >= IDLE_SECONDS
-        and block.namespace not in pool.quotas.most
+        and get_tenant(block.namespace) not in pool.quotas.most
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 
-from kvferry.keys import Namespace
+from kvferry.keys import Namespace, get_tenant
 from kvferry.kvstore.holds import Block, holds_true
 from kvferry.types import BlockState
 
@@ -15,7 +15,8 @@ __all__ = ["Quotas"]
 class Quotas:
     """Counts each namespace's held and cached blocks, and selects blocks to evict when it exceeds its quota.
 
-    Blocks in use are never evicted, so running requests can take a namespace over its quota.
+    Blocks in use are never evicted, so running requests can take a namespace over its quota. A namespace that is derived from a
+    name and a cache salt is charged to the name.
 
     Attributes:
         most: The block limit of each namespace that has one.
@@ -33,13 +34,14 @@ class Quotas:
 
     def take(self, namespace: Namespace, blocks: int) -> None:
         """Add ``blocks`` to a namespace's usage."""
-        self._blocks[namespace] += blocks
+        self._blocks[get_tenant(namespace)] += blocks
 
     def give_back(self, namespace: Namespace, blocks: int) -> None:
         """Subtract ``blocks`` from a namespace's usage."""
-        self._blocks[namespace] -= blocks
-        if not self._blocks[namespace]:
-            del self._blocks[namespace]
+        tenant = get_tenant(namespace)
+        self._blocks[tenant] -= blocks
+        if not self._blocks[tenant]:
+            del self._blocks[tenant]
 
     def claim(self, namespace: Namespace, blocks: Iterable[Block]) -> None:
         """Reassign blocks to a namespace. Blocks received from a peer have none until a request uses them."""
@@ -54,28 +56,34 @@ class Quotas:
         if not self._cached:
             return
         for block in blocks:
-            cached = self._cached.get(block.namespace)
+            cached = self._cached.get(get_tenant(block.namespace))
             if cached is not None:
                 cached[block] = None
                 cached.move_to_end(block)
 
     def excess(self, namespace: Namespace, more: int) -> list[Block]:
         """Select the least recently used blocks that a namespace must evict to allocate ``more`` within its quota."""
-        cached = self._cached.get(namespace)
+        tenant = get_tenant(namespace)
+        cached = self._cached.get(tenant)
         if cached is None:
             return []
-        over = self._blocks[namespace] + more - self.most[namespace]
+        over = self._blocks[tenant] + more - self.most[tenant]
         victims: list[Block] = []
         while len(victims) < over and cached:
             block, _ = cached.popitem(last=False)
-            if block.state is BlockState.FREE and block.key is not None and block.pin is None and block.namespace == namespace:
+            if _is_evictable(block, tenant):
                 victims.append(block)
         return victims
 
     def check_invariants(self, blocks: Sequence[Block]) -> None:
         """Raise AssertionError if the accounting disagrees with the pool's ``blocks``. O(blocks)."""
-        usage = Counter([block.namespace for block in blocks if block.state is not BlockState.FREE or block.key is not None])
+        usage = Counter(get_tenant(each.namespace) for each in blocks if each.state is not BlockState.FREE or each.key)
         holds_true(dict(self._blocks) == dict(usage), "namespace usage must match the blocks")
-        for namespace, cached in self._cached.items():
-            own = [block for block in blocks if block.state is BlockState.FREE and block.key and block.namespace == namespace]
-            holds_true(all(block in cached for block in own if block.pin is None), "unpinned cached blocks must be evictable")
+        for tenant, cached in self._cached.items():
+            own = [block for block in blocks if _is_evictable(block, tenant)]
+            holds_true(all(block in cached for block in own), "unpinned cached blocks must be evictable")
+
+
+def _is_evictable(block: Block, tenant: Namespace) -> bool:
+    is_cached = block.state is BlockState.FREE and block.key is not None
+    return is_cached and block.pin is None and get_tenant(block.namespace) == tenant

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from kvferry.keys import Namespace
+from kvferry.keys import Namespace, get_tenant
 
 __all__ = ["FairQueue"]
 
@@ -55,11 +55,12 @@ class FairQueue(Generic[T]):
         return self._num_waiting
 
     def wait(self, namespace: Namespace, who: T) -> None:
-        """Append the sender ``who`` to its namespace's queue."""
-        queue = self._queues.get(namespace)
+        """Append the sender ``who`` to its tenant's queue, which all of the tenant's cache salts share."""
+        tenant = get_tenant(namespace)
+        queue = self._queues.get(tenant)
         if queue is None:
-            weight = self._weights.get(namespace, 1.0)
-            queue = self._queues[namespace] = _Queue(weight, self._frame_bytes / weight, self._virtual_time)
+            weight = self._weights.get(tenant, 1.0)
+            queue = self._queues[tenant] = _Queue(weight, self._frame_bytes / weight, self._virtual_time)
         elif not queue.waiting:
             queue.start = max(queue.start, self._virtual_time)
         queue.waiting.append(who)
@@ -67,7 +68,7 @@ class FairQueue(Generic[T]):
 
     def leave(self, namespace: Namespace, who: T) -> None:
         """Remove the sender ``who``, if it is queued."""
-        queue = self._queues.get(namespace)
+        queue = self._queues.get(get_tenant(namespace))
         if queue is not None and who in queue.waiting:
             queue.waiting.remove(who)
             self._num_waiting -= 1
@@ -87,7 +88,7 @@ class FairQueue(Generic[T]):
 
         If the sender has more frames, queue it again with :meth:`wait` before this call.
         """
-        sender = self._queues[namespace]
+        sender = self._queues[get_tenant(namespace)]
         self._num_waiting -= 1
         if len(self._queues) == 1:
             sender.waiting.popleft()

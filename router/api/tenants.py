@@ -5,14 +5,12 @@ The result is hashed into stored block keys, so the derivation must not change b
 
 from __future__ import annotations
 
-import hashlib
-import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvferry.errors import InvalidRequestError
-from kvferry.keys import Namespace
+from kvferry.keys import Namespace, derive_namespace, is_derived
 
 __all__ = ["MAX_NAMESPACE", "NAMESPACE_HEADER", "Tenant"]
 
@@ -20,7 +18,6 @@ NAMESPACE_HEADER = "x-kvferry-namespace"
 MAX_NAMESPACE = 256
 
 _VALID_VLLM_SALT = re.compile(r"[^@/\\\x00]{1,128}")
-_DERIVED = re.compile(r"[\w.-]{0,64}~[0-9a-f]{40}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,17 +48,23 @@ class Tenant:
         A single value that looks like such a hash is hashed too, so that it cannot name another tenant's namespace.
         """
         single = self.name or self.salt
-        return Namespace(self._derive() if (self.name and self.salt) or _DERIVED.fullmatch(single) else single)
+        return derive_namespace(self.name, self.salt) if (self.name and self.salt) or is_derived(single) else Namespace(single)
 
     @property
     def vllm_salt(self) -> str:
-        """The namespace as a ``cache_salt`` for vLLM. A name that vLLM would refuse as a salt is hashed."""
-        return self._derive() if self.name and not _VALID_VLLM_SALT.fullmatch(self.name) else self.namespace
+        """The namespace in a form that vLLM accepts as a ``cache_salt``.
 
-    def _derive(self) -> str:
-        digest = hashlib.sha256(json.dumps([self.name, self.salt]).encode()).hexdigest()[:40]
-        readable = f"{self.name}~{digest}"
-        return readable if self.name.isascii() and _DERIVED.fullmatch(readable) else f"~{digest}"
+        Raises InvalidRequestError if a salt leaves no room for the name, because the request would escape the name's quota.
+        """
+        if not self.name or _VALID_VLLM_SALT.fullmatch(self.namespace):
+            return self.namespace
+        derived = derive_namespace(self.name, self.salt)
+        if _VALID_VLLM_SALT.fullmatch(derived):
+            return derived
+        if self.salt:
+            what = "cache_salt: cannot be combined with a namespace of more than 87 characters"
+            raise InvalidRequestError(what, why="vLLM limits the combined salt to 128 characters", field="cache_salt")
+        return derived[derived.rindex("~") :]
 
 
 def _check_string(field: str, value: object) -> str:

@@ -5,6 +5,7 @@ import itertools
 
 import pytest
 
+from kvferry.keys import get_tenant
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import REQUEST, concurrent_cluster, vllm_cluster
 
@@ -52,13 +53,21 @@ async def test_a_single_value_cannot_name_a_combined_namespace(namespace_at_engi
     assert await namespace_at_engines(combined, None) != combined
 
 
+async def test_every_salt_is_charged_to_the_name(namespace_at_engines):
+    names = ["acme", "team/a", "team%2Fa", "a@b.c", "two words", "a\nb", "租户", "x" * 87, "a~" + "0" * 40]
+    tenants = list(itertools.product(names, (None, "alice", "bob")))
+    seen = [await namespace_at_engines(None, salt, kv_namespace=name) for name, salt in tenants]
+    assert len(set(seen)) == len(tenants)
+    assert [get_tenant(each) for each in seen] == [name for name, _ in tenants]
+
+
 async def test_namespaces_that_vllm_would_refuse_as_salts_are_hashed():
-    names = ["team/a", "team@a", "team\\a", "x" * 200, "x" * 201]
+    names = ["team/a", "team@a", "team\\a", "x" * 88, "x" * 200, "x" * 201]
     async with vllm_cluster() as router:
         for name, salt in itertools.product(names, (None, "s" * 128)):
-            (await send(router.http, name, salt, "m")).raise_for_status()
+            assert (await send(router.http, name, salt, "m")).status_code == (400 if salt and len(name) > 87 else 200)
         salts = {asked.body["cache_salt"] for server in router.decode for asked in server.asked}
-    assert len(salts) == 2 * len(names)
+    assert len(salts) == 9
     assert all(len(salt) <= 128 and not set(salt) & set("@/\\\0") for salt in salts)
 
 

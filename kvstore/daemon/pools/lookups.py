@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from kvferry.clock import Clock
 from kvferry.errors import Stage
-from kvferry.keys import BlockKey, Namespace
+from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.misses import Misses
 from kvferry.layout import Layout, differences, render_differences
@@ -93,9 +93,10 @@ class Lookups:
                 self._apply_journal(self._store)
 
     def _touch(self, namespace: Namespace) -> _Use:
-        """Return a namespace's counters and mark them as most recently used."""
-        use = self._uses.setdefault(namespace, _Use())
-        self._uses.move_to_end(namespace)
+        """Return the counters of a namespace's tenant and mark them as most recently used."""
+        tenant = get_tenant(namespace)
+        use = self._uses.setdefault(tenant, _Use())
+        self._uses.move_to_end(tenant)
         while len(self._uses) > _MAX_NAMESPACES:
             self._uses.popitem(last=False)
         return use

@@ -13,7 +13,7 @@ from concurrent.futures import Executor
 from typing import TypeVar
 
 from kvferry import logs
-from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore import prompts
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.fill import BATCH_BYTES, ProgressCallback, fill, ignore_progress
@@ -88,7 +88,7 @@ class DiskBlocks:
         await self._delete_records(self._apply_journal())
         waiting = self._backlog.next(self._batch)
         found = self._store.ask(lambda pool, _: [pool.stored().get(each.key) for each in waiting])
-        blocks = [(block.id, tenant_of(block.namespace)) for block in found if block is not None]
+        blocks = [(block.id, tenant_of(get_tenant(block.namespace))) for block in found if block is not None]
         if not waiting or len(blocks) < len(waiting):  # A block was just evicted; the next call sees that in the journal.
             return 0
         checksums = await self._in_thread(lambda: self._gather([block for block, _ in blocks]))

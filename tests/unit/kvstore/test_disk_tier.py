@@ -16,7 +16,7 @@ import pytest
 from kvferry.clock import ManualClock
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
-from kvferry.keys import BlockKey, Fingerprint, Namespace
+from kvferry.keys import BlockKey, Fingerprint, Namespace, derive_namespace
 from kvferry.kvstore.daemon.attachment.session import WorkerSession
 from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
 from kvferry.kvstore.daemon.pools.generation import PoolGeneration
@@ -185,7 +185,8 @@ async def test_who_floods_a_disk_keeps_to_its_quota_there_and_leaves_others_alon
         nonlocal floods
         for _ in range(9):
             floods += 1
-            await store(tier, [BlockKey(b"%016d" % (2 * floods + number)) for number in range(2)], READER)
+            namespace = derive_namespace(READER, str(floods)) if floods % 2 else READER
+            await store(tier, [BlockKey(b"%016d" % (2 * floods + number)) for number in range(2)], namespace)
         index = tier.index()
         assert index is not None
         index.check_invariants()

@@ -7,7 +7,7 @@ from random import Random
 
 from kvferry.clock import ManualClock
 from kvferry.errors import Stage
-from kvferry.keys import BlockKey, Fingerprint, Namespace
+from kvferry.keys import BlockKey, Fingerprint, Namespace, derive_namespace
 from kvferry.kvstore.daemon.pools.lookups import Lookups
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.layout import DType, Layout
@@ -91,3 +91,13 @@ def test_probes_are_not_counted_and_namespaces_are_bounded() -> None:
     for number in range(100):
         world.prefill(f"r{number}-1", KEYS[:1], Namespace(str(number)))
     assert [use.namespace for use in world.lookups.uses()] == [str(number) for number in range(36, 100)]
+
+
+def test_cache_salts_are_counted_under_their_name():
+    world, salted = World(), derive_namespace(ACME, "alice")
+    world.prefill("r1-1", KEYS[:1])
+    world.prefill("r2-1", KEYS[1:3], salted)
+    world.lookups.sent("r2-1", salted, 7)
+    [use] = world.lookups.uses()
+    assert (use.namespace, use.missed, use.sent_bytes) == (ACME, (MissCount(MissReason.NEVER_STORED, 3),), 7)
+    assert world.lookups.of("r2")[0].namespace == salted

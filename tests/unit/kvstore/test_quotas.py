@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.config import Quota
-from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, derive_namespace
 from kvferry.kvstore.journal import Removal, Removed
 from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import DType, Layout
@@ -167,3 +167,12 @@ def test_a_quota_is_a_size_or_a_part_of_the_pool() -> None:
     for wrong in ("acme", "acme=", "acme=0%", "acme=101%", "acme=much"):
         with pytest.raises(ValueError, match=r"expected|must"):
             Quota.parse(wrong)
+
+
+@pytest.mark.parametrize("name", ["acme", "équipe/a"])
+def test_cache_salts_share_the_quota_of_their_name(name):
+    pool = BlockPool(8, quotas={name: 3})
+    prefill(pool, B, "vwxyz")
+    for salt in "123":
+        assert prefill(pool, derive_namespace(name, salt), "pq") == 0
+    assert (pool.quotas.blocks(name), len(stored(pool, B))) == (3, 5)

@@ -9,7 +9,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvferry.keys import Namespace
+from kvferry.keys import Namespace, derive_namespace
 from kvferry.transfer.fair_queue import FairQueue
 
 MOST = 1 << 20
@@ -133,3 +133,14 @@ def test_who_leaves_sends_nothing_and_delays_nobody() -> None:
     assert not shares
     shares.wait(A, "a3")
     assert shares.first() == "a3"
+
+
+def test_cache_salts_share_the_weight_of_their_name():
+    queue, served = FairQueue({"acme": 3.0}, 100), []
+    for namespace in ("other", *(derive_namespace("acme", salt) for salt in "123456789")):
+        queue.wait(namespace, namespace)
+    for _ in range(400):
+        served.append(namespace := queue.first())
+        queue.wait(namespace, namespace)
+        queue.sent(namespace, 100)
+    assert abs(served.count("other") - 100) <= 1
