@@ -59,9 +59,10 @@ class Router:
         self._stop_seconds = config.stop_seconds
         self._stopping = asyncio.Event()
         self.application = web.Application(middlewares=[handle_errors])
+        for endpoint in self.backend.endpoints:
+            self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))
         self.application.add_routes(
             [
-                *(web.post(endpoint.path, partial(self._admission.serve, endpoint)) for endpoint in self.backend.endpoints),
                 web.get("/v1/models", self._get_models),
                 web.get("/v1/models/{name:.*}", self._get_models),
                 web.get("/health", self._get_health),
@@ -146,4 +147,5 @@ async def _get_page(name: str, content_type: str, _: web.Request) -> web.Respons
 
 
 async def _redirect_without_slash(request: web.Request) -> web.Response:
-    return web.Response(status=307, headers={"location": request.path.rstrip("/")})
+    path, separator, query = request.rel_url.raw_path_qs.partition("?")
+    return web.Response(status=307, headers={"location": path.rstrip("/") + separator + query})

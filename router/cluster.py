@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _POLL_SECONDS = 0.5
+# An unchanged listing is applied again after this time, so that backends release the state of instances that have left.
+_REAPPLY_SECONDS = 60.0
 _MIN_CONCURRENT_PROBES = 4
 _INSTANCES_PER_PROBE = 16
 # How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
@@ -52,6 +54,7 @@ class Cluster:
         self.num_decode_instances = 0
         self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
         self._listing: tuple[NodeInfo, ...] = ()
+        self._listed_at = clock.now()
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._logged_mismatches: set[str] = set()
@@ -69,7 +72,7 @@ class Cluster:
 
     def apply_listing(self, listing: tuple[NodeInfo, ...], backend: Backend) -> None:
         """Update the registry from a directory listing."""
-        registry, self._listing = self.registry, listing
+        registry, self._listing, self._listed_at = self.registry, listing, self.clock.now()
         before = {node.address.node: node for node in registry.nodes()}
         registry.set_nodes(listing)
         instances = backend.discover(registry.nodes())
@@ -186,7 +189,7 @@ class Cluster:
                 if self.directory_error is not None:
                     log.info("the directory is reachable again")
                 self.directory_error = None
-                if listing != self._listing:
+                if listing != self._listing or self.clock.now() - self._listed_at >= _REAPPLY_SECONDS:
                     self.apply_listing(listing, backend)
                     self._start_probes(backend, tasks)
                 self.registry.expire(self.clock.now())

@@ -239,7 +239,7 @@ class Run(Generic[T]):
     def _leave_stalled(self, name: str, error: KvferryError) -> None:
         """Retry elsewhere if possible, but only once, because the request itself may be what stalls engines."""
         part = next((part for part, record in self._loaded.items() if record.instance.name == name), None)
-        if part is None or self._has_left_stalled or self.first_token_at is not None:
+        if part is None or self._has_left_stalled or self._demand.only or self.first_token_at is not None:
             return
         excluded = {name, *self._failures.decodes}
         others = self._cluster.registry.find_standalone(self._demand.model, self._demand.engine)

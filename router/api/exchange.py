@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from aiohttp import HttpVersion11, web
+from aiohttp import HttpVersion11, WSCloseCode, web
 from pydantic_core import to_json
 
 from kvferry.config import RouterConfig
@@ -43,6 +43,7 @@ _DEFAULT_REQUESTS_PER_DECODE = 256
 # Extra time after the deadline, so that the state machine's more specific timeout error reaches the client.
 _GRACE_SECONDS = 2.0
 _ERROR_WRITE_SECONDS = 0.5
+_PING_SECONDS = 30.0
 _SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8", "cache-control": "no-cache", "x-accel-buffering": "no"}
 _ADMISSION = Where(stage=Stage.ADMISSION)
 
@@ -54,15 +55,16 @@ def get_idle_seconds(config: RouterConfig) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A POST route of a backend. ``handle`` takes the exchange and the body, and responds or raises KvferryError."""
+    """A route of a backend. ``handle`` takes the exchange and the body, and responds or raises KvferryError."""
 
     path: str
     handle: Callable[[Exchange, bytes], Awaitable[None]]
+    method: str = "POST"
 
     @property
     def name(self) -> str:
         """The label for metrics and logs, such as ``chat_completions``."""
-        return self.path.removeprefix("/v1").strip("/").replace("/", "_")
+        return self.path.removeprefix("/v1").strip("/").replace("/", "_").replace("{id}", "id")
 
 
 class Admission:
@@ -118,7 +120,7 @@ class Exchange:
         self.log_fields: dict[str, object] = {}
         self._admission = admission
         self._endpoint = endpoint
-        self._request = request
+        self.request = request
         self._run: Run[Any] | None = None
         self._timeout = asyncio.timeout(min(admission.total_seconds, self.idle_seconds))
         self._is_serving = self._is_aborted = False
@@ -131,6 +133,9 @@ class Exchange:
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
         self._run = run
+        self._end_idle_timeout()
+
+    def _end_idle_timeout(self) -> None:
         if not self._is_aborted and not self._timeout.expired():
             seconds = self.deadline + _GRACE_SECONDS - self._admission.cluster.clock.now()
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds if seconds < math.inf else None)
@@ -170,13 +175,22 @@ class Exchange:
 
     async def start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
         self.response.headers.update({**headers, "x-request-id": self.id})
-        if self._request.version < HttpVersion11:  # Without chunks, only closing the connection ends the body.
+        if self.request.version < HttpVersion11:  # Without chunks, only closing the connection ends the body.
             self.response.force_close()
-        await self.response.prepare(self._request)
+        await self.response.prepare(self.request)
+
+    async def start_websocket(self) -> web.WebSocketResponse:
+        """Accept the client's WebSocket handshake. Pings replace the idle timeout, because a session may be silent."""
+        self._end_idle_timeout()
+        self.response = socket = web.WebSocketResponse(heartbeat=_PING_SECONDS, max_msg_size=self._admission.max_body_bytes)
+        socket.headers["x-request-id"] = self.id
+        await socket.prepare(self.request)
+        self.outcome = "ok"  # Disconnecting is the normal end of a session.
+        return socket
 
     def get_chunk_transport(self) -> asyncio.Transport | None:
         """Return the client's connection if the started response is chunked, which it is not for HTTP/1.0."""
-        return self._request.transport if self.response.headers.get("transfer-encoding") == "chunked" else None
+        return self.request.transport if self.response.headers.get("transfer-encoding") == "chunked" else None
 
     async def send_event(self, value: dict[str, Any]) -> None:
         await self.response.write(b"data: %b\n\n" % to_json(value))
@@ -189,10 +203,13 @@ class Exchange:
             return
         with contextlib.suppress(ConnectionError, TimeoutError):
             async with asyncio.timeout(_ERROR_WRITE_SECONDS):
-                await self.response.write(b"data: %b\n\n%b" % (to_json(error_event(error)), DONE))
+                if isinstance(self.response, web.WebSocketResponse):
+                    await self.response.close(code=WSCloseCode.GOING_AWAY)
+                else:
+                    await self.response.write(b"data: %b\n\n%b" % (to_json(error_event(error)), DONE))
                 return
-        if self._request.transport is not None:  # The client has stopped reading.
-            self._request.transport.abort()
+        if self.request.transport is not None:  # The client has stopped reading.
+            self.request.transport.abort()
 
     def record(self) -> None:
         """Update the metrics and write the access log line."""
@@ -217,8 +234,8 @@ class Exchange:
 
     async def _read_body(self) -> bytes:
         limit, body = self._admission.max_body_bytes, bytearray()
-        while (size := max(len(body), self._request.content_length or 0)) <= limit:
-            if not (part := await self._request.content.readany()):
+        while (size := max(len(body), self.request.content_length or 0)) <= limit:
+            if not (part := await self.request.content.readany()):
                 return bytes(body)
             body += part
         raise web.HTTPRequestEntityTooLarge(limit, size)

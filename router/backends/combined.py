@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -35,7 +36,7 @@ class CombinedBackend:
         self.vllm = VllmBackend(cluster, config, open_session())
         shared = {each.path: each for each in reference_endpoints.create(self.reference, tokenizers)}
         self.endpoints = [
-            Endpoint(each.path, partial(self._handle, shared.get(each.path), each)) for each in vllm_endpoints.create(self.vllm)
+            replace(each, handle=partial(self._handle, shared.get(each.path), each)) for each in vllm_endpoints.create(self.vllm)
         ]
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:

@@ -32,6 +32,7 @@ class Demand:
         hit_ratios: The fraction of the prompt that each instance caches, by instance name.
         hit_weight: The number of in-flight requests that a full hit on the prefill instance outweighs.
         aggregated: The request cannot be split.
+        only: The one instance that can serve the request, if it depends on state there.
     """
 
     model: str
@@ -40,6 +41,7 @@ class Demand:
     hit_weight: float = 1.0
     aggregated: bool = False
     engine: str = REFERENCE
+    only: str | None = None
 
 
 @dataclass(slots=True)
@@ -59,6 +61,9 @@ def choose_pair(registry: Registry, demand: Demand, failures: Failures, now: flo
     """
     if len(failures.decodes) >= _MAX_FAILURES:
         return None
+    if demand.only:
+        record = None if failures.decodes else registry.records.get(demand.only)
+        return Pair(record.instance, record.instance) if record else None
     hits = {name: ratio for name, ratio in demand.hit_ratios.items() if ratio >= _MIN_HIT_RATIO}
     if not demand.aggregated and len(failures.prefills) < _MAX_FAILURES:
         for avoided in (failures.pairs, ()):

@@ -46,6 +46,7 @@ class FakeVllm:
         paused: What /is_paused reports, or None if the development routes are off.
         connector: HOST:PORT that prefill responses name, as kvferry's connector does.
         loses: Every hand-off to this server fails, and it recomputes the prompt.
+        unreachable: Every hand-off from this server fails.
         steps: Engine steps so far, which the metrics reflect.
     """
 
@@ -60,6 +61,8 @@ class FakeVllm:
     api_key: str = ""
     block_size: int = 32
     loses: bool = False
+    unreachable: bool = False
+    responses: dict[str, str] = field(default_factory=dict)
     events_endpoint: str = ""
     token_seconds: float = 0.0
     asked: list[Asked] = field(default_factory=list)
@@ -84,6 +87,11 @@ class FakeVllm:
             return web.json_response({"0": {"endpoint": self.events_endpoint}} if self.events_endpoint else {})
         if request.path == "/tokenize" and "prompt" in (body := await request.json()):
             return web.json_response({"tokens": list(body["prompt"].encode())})
+        if request.path == "/v1/realtime" and self.status == 200:
+            return await self._echo(request)
+        if request.path.startswith("/v1/responses/"):
+            text = self.responses.get(request.path.split("/")[3])
+            return web.json_response({"text": text, "call": f"{request.method} {request.path_qs}"}, status=200 if text else 404)
         if request.method == "GET":
             return web.json_response({"object": "list", "data": [{"id": name} for name in self.models]}, status=self.status)
         self.running += 1
@@ -95,6 +103,19 @@ class FakeVllm:
         finally:
             self.running -= 1
 
+    async def _echo(self, request: web.Request) -> web.StreamResponse:
+        """Send the server's URL, echo binary messages, and close with the code in the first text message."""
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        self.running += 1
+        try:
+            await socket.send_str(self.url)
+            async for each in socket:
+                await (socket.send_bytes(each.data) if isinstance(each.data, bytes) else socket.close(code=int(each.data)))
+        finally:
+            self.running -= 1
+        return socket
+
     async def _generate(self, request: web.Request) -> web.StreamResponse:
         body = dict(await request.post()) if request.content_type == "multipart/form-data" else await request.json()
         is_canary = "x-request-id" not in request.headers and body.get("prompt") == [0]
@@ -104,12 +125,17 @@ class FakeVllm:
             await self.hold.wait()
         status = self.status if body.get("model") in (None, *self.models) else 404
         self.steps += is_canary and status == 200
+        if body.get("previous_response_id") not in (None, *self.responses):
+            status = 404
         if status != 200 or is_canary:
             return web.json_response({"error": {"message": self.message or f"says {self.url}", "code": status}}, status=status)
         params = body.get("kv_transfer_params") or {}
         if params.get("do_remote_prefill") and "transfer_id" in params:
             await eventually(lambda: params["transfer_id"] in self.kept, "the prompt is prefilled")
         answer = self._complete(body)
+        if request.path == "/v1/responses" and body.get("store", True):
+            answer["id"] = body.get("request_id", f"resp_{id(self)}{next(self._numbers)}")
+            self.responses[answer["id"]] = answer["text"]
         kind, parts = "application/json", [json.dumps(answer)]
         if body.get("stream"):
             events = [{"text": word} for word in answer["text"].split(" ")]
@@ -138,7 +164,7 @@ class FakeVllm:
         common = max((len(commonprefix([text, str(prompt)])) for text in earlier), default=0)  # noqa: RUF071
         cached = params.get("remote_prefill_cached_tokens", common - common % self.block_size)  # A character is a token.
         self._cache.append((body.get("cache_salt"), str(prompt)))
-        if params.get("do_remote_prefill") and not self.loses:
+        if params.get("do_remote_prefill") and not self.loses and not params.get("unreachable"):
             prompt = self.kept.pop(params["remote_request_id"])
             self.fetched += 1
         else:
@@ -150,6 +176,8 @@ class FakeVllm:
             self.kept[name] = prompt
             transfer = {"do_remote_prefill": True, "do_remote_decode": False, "remote_request_id": name}
             transfer["remote_prefill_cached_tokens"] = cached
+            if self.unreachable:
+                transfer["unreachable"] = True
             if self.connector:
                 host, _, port = self.connector.rpartition(":")
                 transfer |= {"remote_host": host, "remote_port": int(port), "remote_other_ranks": [], "shares_prompts": True}

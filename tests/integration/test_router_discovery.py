@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from dataclasses import replace
 
 import pytest
@@ -120,6 +121,14 @@ async def test_requests_wait_out_a_directory_restart(fleet):
     await fleet.announce("p")
     await fleet.announce("d")
     assert await waiting == {"p"}
+
+
+async def test_departed_instances_are_forgotten_without_further_announcements(fleet):
+    await fleet.add("d")
+    await fleet.cluster.directory.withdraw(fleet.nodes["d"].address)
+    await fleet.until(lambda body: not body["instances"])
+    fleet.cluster.router.cluster.clock.now = lambda: time.monotonic() + 200
+    await eventually(lambda: not fleet.cluster.router.backend.vllm.monitors, "the monitor is released")
 
 
 async def test_one_router_serves_both_engines(fleet):

@@ -471,9 +471,6 @@ async def test_inference_endpoints_are_proxied_and_admin_routes_are_not():
         error_of(await router.http.post("/cohere/v2/chat", json=REQUEST, headers=tenant), 400, "invalid_request")
         for path in ("/reset_prefix_cache", "/sleep", "/collective_rpc", "/v1/load_lora_adapter", "/invocations"):
             error_of(await router.http.post(path, json={}), 404, "not_found")
-        sampling = {"max_tokens": 2, "extra_args": {"kv_transfer_params": {"do_remote_prefill": True}, "a": 1}}
-        await router.http.post("/inference/v1/generate", json={"sampling_params": sampling})
-        assert decode.asked[-1].body["sampling_params"] == {"max_tokens": 2, "extra_args": {"a": 1}}
 
 
 @pytest.mark.parametrize("api_key", ["", "secret"])
@@ -572,3 +569,21 @@ async def test_prompt_logprobs_go_to_one_instance(fields):
         await router.ask(**fields)
         assert [len(server.asked) for server in router.prefill + router.decode] == [0, 0, 1, 0]
         assert await router.counted('undivided_requests_total{why="prompt_logprobs"}') == 1
+
+
+async def test_one_failing_prefill_instance_among_working_ones_is_degraded(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.backend._SUSPENSION_SECONDS", (60.0,))
+    node = NodeAddress("n", "1" * 16)
+
+    async def get_handoff(name, _):
+        return HandoffReport(name, node, node, Path.TCP, 7, 4096, 2, 0.5, 0.1)
+
+    async with (
+        fake_connector([], (api.GET_HANDOFF, get_handoff)) as address,
+        vllm_cluster([{"connector": address}, {"unreachable": True}], [{}]) as router,
+    ):
+        for _ in range(20):
+            await router.ask()
+        [pair] = (await router.until(lambda body: not body["whole"]))["pairs"]
+        assert pair["prefill"] == router.prefill[1].url
+        assert {(await router.ask()).json()["kvferry"]["prefill"] for _ in range(4)} == {router.prefill[0].url}

@@ -124,11 +124,13 @@ class VllmBackend:
         self._exact.pop(pair.decode.name, None)
         if self.history is not None and monitor.instance.role.prefills and (monitor.store or monitor.mirror):
             self._exact[pair.decode.name] = monitor
-        for source in filter(self.monitors.__contains__, monitor.take_failing_sources()):
+        for source, num_suspensions in monitor.handoffs.take_failing().items():
+            if source not in self.monitors:
+                continue
             failing = Pair(self.monitors[source].instance, monitor.instance)
             hint = "The decode instance's log names the cause."
             error = PeerUnavailableError("all recent hand-offs failed", where=Where(Stage.HANDOFF, str(failing)), hint=hint)
-            self._degraded[failing.key] = self.cluster.clock.now() + _SUSPENSION_SECONDS[: monitor.num_suspensions][-1], error
+            self._degraded[failing.key] = self.cluster.clock.now() + _SUSPENSION_SECONDS[:num_suspensions][-1], error
             self.cluster.report_failure(failing, error)
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
@@ -149,6 +151,12 @@ class VllmBackend:
         """Return ``name``, or the first decode instance's base model if the request names none."""
         decodes = () if name else self.cluster.registry.find_standalone(ANY_MODEL, VLLM)
         return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
+
+    def find_response_owner(self, response_id: object) -> str | None:
+        """Return the name of the instance that stores a response, or None if the ID names no known instance."""
+        if not isinstance(response_id, str):
+            return None
+        return next((name for name, each in self.monitors.items() if response_id.endswith(each.client.tag)), None)
 
     async def refresh_models(self, model: str, headers: Mapping[str, str]) -> None:
         """List models with a request's credentials: on key-protected instances, or everywhere if ``model`` is unknown.
@@ -204,6 +212,8 @@ class VllmBackend:
     def _forget(self, name: str) -> None:
         self.monitors.pop(name).close()
         self.predictor.failed(name)
+        for monitor in self.monitors.values():
+            monitor.handoffs.forget(name)
         self._names = {url: each for url, each in self._names.items() if each != name}
         self._degraded = {key: value for key, value in self._degraded.items() if name not in key}
         self._drained.discard(name)

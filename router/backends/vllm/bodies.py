@@ -11,6 +11,7 @@ from kvferry.errors import InvalidRequestError
 from kvferry.types import RequestId
 
 __all__ = [
+    "drop_transfer_params",
     "find_aggregation_reason",
     "for_decode",
     "for_prefill",
@@ -29,6 +30,7 @@ _PREFILL_PARAMS = {
     "remote_host": None,
     "remote_port": None,
 }
+_PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids")
 # Parameters that both instances receive under concurrent dispatch.
 _COMMON = ("transfer_id", "may_share")
 # These only affect the prefill instance's one token, which is discarded. response_format is not among them, because some chat
@@ -50,6 +52,13 @@ def read(raw: bytes) -> dict[str, Any]:
     return body
 
 
+def drop_transfer_params(body: dict[str, Any]) -> None:
+    """Remove ``kv_transfer_params`` from every place where vLLM reads it, because a client's could name another request's KV."""
+    for fields in (body, body.get("vllm_xargs"), _get_sampling(body).get("extra_args")):
+        if isinstance(fields, dict):
+            fields.pop("kv_transfer_params", None)
+
+
 def has_several_prompts(body: Mapping[str, Any]) -> bool:
     """Return whether the request runs several sequences. A prefill response names one hand-off, which is consumed once."""
     prompt = body.get("prompt")
@@ -60,6 +69,8 @@ def has_several_prompts(body: Mapping[str, Any]) -> bool:
 
 def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
     """Return why a single instance must serve the request, as a metric label, or None if the request can be split."""
+    if (sampling := _get_sampling(body)) and (reason := find_aggregation_reason(sampling)):
+        return reason
     if has_several_prompts(body):
         return "several_prompts"
     # vLLM ignores cached KV when it computes prompt logprobs. echo implies them, in a chat even without logprobs.
@@ -70,7 +81,7 @@ def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
 
 def serialize_prompt(body: Mapping[str, Any]) -> bytes:
     """Serialize the fields that form the prompt, such that prompts with a common prefix have a common byte prefix."""
-    return to_json([body[name] for name in ("tools", "system", "instructions", "messages", "input", "prompt") if name in body])
+    return to_json([body[name] for name in _PROMPT_FIELDS if name in body])
 
 
 def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None) -> bytes:
@@ -79,6 +90,9 @@ def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None)
     limits = {"max_tokens": 1, "max_completion_tokens": 1} if "messages" in body else {"max_tokens": 1}
     if "input" in body:  # The Responses API.
         limits |= {"max_output_tokens": 1, "store": False}
+    if isinstance(sampling := body.get("sampling_params"), dict):
+        rest["sampling_params"] = {name: value for name, value in sampling.items() if name not in _OUTPUT_ONLY}
+        rest["sampling_params"]["max_tokens"] = 1
     common = {name: early[name] for name in _COMMON if name in early} if early else {}
     return to_json({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common}})
 
@@ -100,9 +114,11 @@ def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:
 
 
 def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> bytes:
-    """Build the decode request. The client's own transfer parameters are dropped, because they could name another's KV."""
+    """Build the decode request, with ``params`` as its only transfer parameters."""
     rest = {name: value for name, value in body.items() if name != "kv_transfer_params"}
-    sampling = rest.get("sampling_params")  # /inference/v1/generate accepts them here too.
-    if isinstance(sampling, dict) and isinstance(sampling.get("extra_args"), dict):
-        sampling["extra_args"].pop("kv_transfer_params", None)
     return to_json({**rest, "kv_transfer_params": params} if params else rest)
+
+
+def _get_sampling(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the nested sampling parameters of ``/inference/v1/generate``, or an empty dictionary."""
+    return sampling if isinstance(sampling := body.get("sampling_params"), dict) else {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
 from collections.abc import AsyncIterator, Mapping
 
@@ -48,10 +49,11 @@ def filter_headers(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 class Client:
-    """Sends requests to one server. ``name`` is its URL without credentials."""
+    """Sends requests to one server. ``name`` is its URL without credentials, and ``tag`` a short hash of that."""
 
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self.name = redact(url)
+        self.tag = hashlib.blake2b(self.name.encode(), digest_size=6).hexdigest()
         self._session = session
         self._url = url
 
@@ -81,6 +83,15 @@ class Client:
         if _ENGINE_DEAD in why:
             raise EngineCrashedError(why)
         raise PeerUnavailableError("the vLLM instance failed", where=Where(peer=self.name), why=why)
+
+    async def open_websocket(self, path: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
+        """Open a WebSocket. Raises WSServerHandshakeError for a 4xx response, and PeerUnavailableError for other failures."""
+        try:
+            return await self._session.ws_connect(self._url + path, headers=headers)
+        except aiohttp.ClientError as error:
+            if isinstance(error, aiohttp.WSServerHandshakeError) and 400 <= error.status < 500:
+                raise
+            raise PeerUnavailableError("the vLLM instance failed", where=Where(peer=self.name), why=redact(str(error))) from None
 
     async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: bytes | None = None) -> tuple[int, bytes]:
         """Return the status and body of one of the router's own requests. Raises PeerUnavailableError."""

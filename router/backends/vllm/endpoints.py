@@ -13,7 +13,7 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.exchange import DONE, Endpoint, Exchange
-from kvferry.router.backends.vllm import bodies
+from kvferry.router.backends.vllm import bodies, realtime
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.client import filter_headers
 from kvferry.router.backends.vllm.request import COMPLETION_PATHS, FINAL_EVENT, SPLIT_PATHS, Call, VllmRequest
@@ -23,26 +23,30 @@ __all__ = ["create"]
 
 _SALTED_PATHS = (
     *SPLIT_PATHS,
-    *("/v1/chat/completions/batch", "/inference/v1/generate", "/generative_scoring", "/v1/systemone", "/v1/embeddings"),
+    *("/v1/chat/completions/batch", "/generative_scoring", "/v1/systemone", "/v1/embeddings"),
     *("/pooling", "/classify", "/score", "/v1/score", "/rerank", "/v1/rerank", "/v2/rerank"),
 )
 _TOKENIZER_PATHS = ("/tokenize", "/detokenize", "/v1/messages/count_tokens")
 _FORM_PATHS = ("/v1/audio/transcriptions", "/v1/audio/translations")
 # These use the prefix cache but have no cache_salt field, so they cannot isolate tenants.
 _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
+_STORED_RESPONSE_METHODS = {"/v1/responses/{id}": "GET", "/v1/responses/{id}/cancel": "POST"}
 
+_RESPONSE_ID = re.compile(r"\w[\w.:-]*", re.ASCII)  # It becomes part of a URL, where it must not select another route.
 _LOGGABLE = re.compile(r"[!-~]{1,128}")
 _FORM_MODEL = re.compile(rb'; name="?model"?\r\n(?:[^\r]{1,256}\r\n){0,4}\r\n([^\r]{1,512})')
 
 
 def create(backend: VllmBackend) -> list[Endpoint]:
-    return [Endpoint(path, partial(_proxy, backend, path)) for path in (*_SALTED_PATHS, *_TOKENIZER_PATHS, *_UNSALTED_PATHS)]
+    methods = dict.fromkeys((*_SALTED_PATHS, *_TOKENIZER_PATHS, *_UNSALTED_PATHS), "POST") | _STORED_RESPONSE_METHODS
+    proxied = [Endpoint(path, partial(_proxy, backend, path), method) for path, method in methods.items()]
+    return [*proxied, Endpoint(realtime.PATH, partial(realtime.relay, backend), "GET")]
 
 
 async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> None:
     if _LOGGABLE.fullmatch(given := exchange.headers.get("x-request-id", "")):
         exchange.id = given
-    call = _parse(path, exchange, raw)
+    call = _parse_stored(backend, path, exchange) if path in _STORED_RESPONSE_METHODS else _parse(backend, path, exchange, raw)
     request = VllmRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
     exchange.attach(request.run)
     try:
@@ -54,14 +58,25 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     finally:
         if pair := request.run.pair:
             exchange.log_fields |= {"prefill": None if pair.is_aggregated else pair.prefill.name, "decode": pair.decode.name}
-        if request.aggregation_reason and request.refusal is None and path not in _TOKENIZER_PATHS:
+        if request.aggregation_reason and request.refusal is None and path not in (*_TOKENIZER_PATHS, *_STORED_RESPONSE_METHODS):
             exchange.log_fields["undivided"] = request.aggregation_reason
             backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()
 
 
-def _parse(path: str, exchange: Exchange, raw: bytes) -> Call:
+def _parse_stored(backend: VllmBackend, path: str, exchange: Exchange) -> Call:
+    request = exchange.request
+    if not _RESPONSE_ID.fullmatch(response_id := request.match_info["id"]):
+        raise InvalidRequestError("response_id: is not a valid response ID", field="response_id")
+    target = f"{path.format(id=response_id)}?{request.rel_url.raw_query_string}"
+    return Call(target, _build_headers(exchange), {}, 0, owner=backend.find_response_owner(response_id), method=request.method)
+
+
+def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> Call:
     if path not in _FORM_PATHS:
         body = bodies.read(raw)
+        bodies.drop_transfer_params(body)
+    elif b'"kv_transfer_params"' in raw:  # A form is forwarded unchanged.
+        raise InvalidRequestError("kv_transfer_params: is reserved for the router", field="kv_transfer_params")
     else:
         body = {"model": found[1].decode(errors="replace")} if (found := _FORM_MODEL.search(raw)) else {}
     salt = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt")).vllm_salt
@@ -71,14 +86,13 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> Call:
         body["cache_salt"] = salt
     if _LOGGABLE.fullmatch(model := str(body.get("model", ""))):
         exchange.log_fields["model"] = model
+    owner = backend.find_response_owner(body.get("previous_response_id"))
+    return Call(path, _build_headers(exchange), body, len(raw), raw if path in _FORM_PATHS else None, owner)
+
+
+def _build_headers(exchange: Exchange) -> dict[str, str]:
     trace = f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"  # W3C Trace Context, so that both instances share a trace.
-    headers = {
-        "traceparent": trace,
-        **filter_headers(exchange.headers),
-        "x-request-id": exchange.id,
-        "accept-encoding": "identity",
-    }
-    return Call(path, headers, body, len(raw), raw if path in _FORM_PATHS else None)
+    return {"traceparent": trace, **filter_headers(exchange.headers), "x-request-id": exchange.id, "accept-encoding": "identity"}
 
 
 async def _relay(request: VllmRequest, exchange: Exchange) -> None:

@@ -22,6 +22,7 @@ from pydantic_core import from_json, to_json
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.vllm.client import Client
+from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.backends.vllm.kv_events import CacheMirror
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import ANY_MODEL, VLLM, Instance, KvFormat
@@ -36,7 +37,6 @@ _FINGERPRINT_REFRESH_SECONDS = 5.0
 _IDLE_SCRAPE_SECONDS = 30.0
 # An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
 _EJECTION_SECONDS = 30.0
-_MAX_CONSECUTIVE_LOSSES = 8
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
 _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
@@ -49,7 +49,6 @@ class Monitor:
     Attributes:
         store: The KV store of its first rank.
         mirror: Its prefix cache, if it publishes KV events.
-        num_suspensions: How often its pairs were suspended since its last successful hand-off.
         requires_key: The instance lists its models only to authenticated clients.
         progressed_at: When a check last saw the engine make progress.
     """
@@ -60,7 +59,7 @@ class Monitor:
         self.adapters: list[str] = []
         self.store: NodeInfo | None = None
         self.mirror: CacheMirror | None = None
-        self.num_suspensions = 0
+        self.handoffs = HandoffHealth()
         self.requires_key = False
         self.reports_paused_until = -math.inf
         self.progressed_at = -math.inf
@@ -70,8 +69,6 @@ class Monitor:
         self._next_scrape = -math.inf
         self._can_pause, self._is_paused = True, False
         self._progress: list[bytes] = []
-        self._num_received, self._num_lost, self._num_lost_before = math.nan, 0.0, 0.0
-        self._sources: dict[str, None] = {}  # The prefill instances used since the last successful hand-off.
 
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
         """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
@@ -89,15 +86,7 @@ class Monitor:
         """Record that a request is being sent, whose KV comes from the prefill instance ``source``."""
         self._pending_since = min(self._pending_since, self._cluster.clock.now())
         if source is not None:
-            self._sources[source] = None
-
-    def take_failing_sources(self) -> list[str]:
-        """Return the prefill instances involved if all recent hand-offs to this instance failed, and start counting again."""
-        if self._num_lost - self._num_lost_before < (1 if self.num_suspensions else _MAX_CONSECUTIVE_LOSSES):
-            return []
-        sources, self._sources, self._num_lost_before = list(self._sources), {}, self._num_lost
-        self.num_suspensions += bool(sources)
-        return sources
+            self.handoffs.note_start(source)
 
     async def check(self, *, follows_events: bool) -> None:
         """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
@@ -184,9 +173,7 @@ class Monitor:
         settings = (("block_size", block_size[1].decode()),) if handoffs and block_size else ()
         self._update(kv_format=replace(self.instance.kv_format, settings=settings))
         received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
-        if received != self._num_received or lost < self._num_lost:
-            self._sources, self._num_lost_before, self.num_suspensions = {}, lost, 0
-        self._num_received, self._num_lost = received, lost
+        self.handoffs.set_totals(received, lost)
 
     def _note_progress(self) -> None:
         self.progressed_at = self._cluster.clock.now()

@@ -31,7 +31,7 @@ from kvferry.router.steps import Part
 __all__ = ["COMPLETION_PATHS", "FINAL_EVENT", "SPLIT_PATHS", "Call", "VllmRequest"]
 
 COMPLETION_PATHS = ("/v1/completions", "/v1/chat/completions")
-SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages")
+SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages", "/inference/v1/generate")
 # Quotes inside JSON strings are escaped, so generated text cannot match.
 FINAL_EVENT = re.compile(rb'"(?:finish_reason": ?"|usage": ?\{)')
 
@@ -45,13 +45,20 @@ _REPORT_WAIT_SECONDS = 0.25
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A client request of ``size`` bytes. If ``form`` is set, that multipart body is sent, and ``body`` only names the model."""
+    """A client request of ``size`` bytes.
+
+    Attributes:
+        form: A multipart body to send, in which case ``body`` only names the model.
+        owner: The instance that must serve the request, because it stores the response that the request refers to.
+    """
 
     path: str
     headers: Mapping[str, str]
     body: Mapping[str, Any]
     size: int
     form: bytes | None = None
+    owner: str | None = None
+    method: str = "POST"
 
 
 class VllmRequest:
@@ -85,9 +92,8 @@ class VllmRequest:
         hits = self._backend.history.match(self._prefixes) if self._backend.history else {}
         if self._unsplittable is None and self.call.path in COMPLETION_PATHS:
             await self._backend.refine_hits(hits, self._model, self.call.body, self.call.headers)
-        return Demand(
-            self._model, hit_ratios=hits, hit_weight=_HIT_WEIGHT, aggregated=self._unsplittable is not None, engine=VLLM
-        )
+        aggregated, owner = self._unsplittable is not None, self.call.owner
+        return Demand(self._model, hit_ratios=hits, hit_weight=_HIT_WEIGHT, aggregated=aggregated, engine=VLLM, only=owner)
 
     def start(self, pair: Pair) -> _Attempt:
         if self._backend.history:
@@ -137,8 +143,7 @@ class _Attempt:
     async def decode(self) -> None:
         request, output, self._is_decoding = self._request, b"", True
         self._monitors[self._decode].note_request(self._prefill if self._params else None)
-        body = self._call.form or bodies.for_decode(self._call.body, self._params)
-        async with self._report_crash(Part.DECODE), self._open(self._decode, body) as response:
+        async with self._report_crash(Part.DECODE), self._open(self._decode, self._build_decode_body()) as response:
             request.status, request.headers = response.status, filter_headers(response.headers)
             request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
             if request.is_stream:
@@ -158,6 +163,13 @@ class _Attempt:
         """A non-streaming response has no output until it is complete, so the engine's progress counts instead."""
         is_silent = self._is_decoding and not self._call.body.get("stream")
         return self._monitors[self._decode].progressed_at if is_silent else -math.inf
+
+    def _build_decode_body(self) -> bytes | None:
+        call, body = self._call, self._call.body
+        if call.path == "/v1/responses":
+            # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
+            body = {"request_id": f"resp_{secrets.token_hex(16)}{self._monitors[self._decode].client.tag}", **body}
+        return None if call.method == "GET" else call.form or bodies.for_decode(body, self._params)
 
     def _plan_concurrent_dispatch(self) -> tuple[dict[str, Any] | None, float]:
         """Return the predicted transfer parameters and the delay of the decode request, or None to wait for prefill.
@@ -189,9 +201,17 @@ class _Attempt:
     def _forward(self, chunk: bytes) -> bool:
         return self._run.bypass(self._request.forward, chunk)
 
+    def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
+        is_confirmed = report is not None and not report.cancelled() and report.result() is not None
+        self._monitors[self._decode].handoffs.note_end(self._prefill, is_confirmed=is_confirmed)
+
     async def _emit(self, output: bytes, *, last: bool) -> None:
         if self._run.first_token_at is None and self._params:
             self._report = self._backend.fetch_report(self._monitors[self._prefill], self._params)
+            if self._report:
+                self._report.add_done_callback(self._note_handoff)
+            else:
+                self._note_handoff(None)
         if self._report and (last or FINAL_EVENT.search(output)):
             report, self._report = self._report, None
             await asyncio.wait({report}, timeout=_REPORT_WAIT_SECONDS)
@@ -207,7 +227,7 @@ class _Attempt:
         await self._run.emit(steps.Decoded(last), output)
 
     @contextlib.asynccontextmanager
-    async def _open(self, name: str, body: bytes) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def _open(self, name: str, body: bytes | None) -> AsyncIterator[aiohttp.ClientResponse]:
         async with self._monitors[name].client.open(self._call.path, self._call.headers, body) as response:
             if response.status >= 400:
                 request, refusal = self._request, await response.read()
