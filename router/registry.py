@@ -8,24 +8,22 @@ A standalone instance is paired with itself instead, and that probe repeats as i
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from enum import Enum
 from itertools import product
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
-from kvferry.router.instances import ANY_MODEL, REFERENCE, Instance, KvFormat, Pair
+from kvferry.router.instances import REFERENCE, Instance, Pair
+from kvferry.router.records import Incompatible, PairState, PairStatus, Record, RecordIndex
+from kvferry.router.scheduling.probes import take_probes
 from kvferry.types import NodeId, Role
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]
 
 _NUM_PROBE_PARTNERS = 4
 _HEALTH_CHECK_SECONDS = 2.0
-# Checking a large fleet all at once would overload the router, so that the checks of healthy instances time out.
-_MAX_HEALTH_CHECKS = 128
 _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 0.5, 5.0
 # The first cooldown is short, because the request may have caused the failure.
 _MIN_COOLDOWN_SECONDS, _MAX_COOLDOWN_SECONDS = 0.25, 8.0
@@ -34,13 +32,6 @@ _STARTUP_SECONDS = 60.0
 # How long unlisted instances and models are remembered. Longer than a restart of a worker or of the directory.
 _RETENTION_SECONDS = 120.0
 _PREFILL, _DECODE = _SIDES = (0, 1)
-
-
-class PairState(Enum):
-    NEW = "new"
-    READY = "ready"
-    FAILED = "failed"
-    SUSPECT = "suspect"
 
 
 class _Event(Enum):
@@ -65,88 +56,6 @@ _TRANSITIONS: dict[tuple[PairState, _Event], PairState] = {
 }
 
 
-@dataclass(slots=True)
-class PairStatus:
-    """A tracked pair. ``report`` comes from its last successful probe, and ``error`` says why it is not ready."""
-
-    pair: Pair
-    state: PairState = PairState.NEW
-    report: HandoffReport | None = None
-    error: KvferryError | None = None
-    is_probing: bool = False
-    retry_seconds: float = 0.0
-    next_probe: float = -math.inf
-
-
-@dataclass(frozen=True, slots=True)
-class Incompatible:
-    """Two instances of one model whose KV formats differ."""
-
-    prefill: Instance
-    decode: Instance
-    error: KvferryError
-
-
-@dataclass(slots=True, eq=False)
-class Record:
-    """The mutable state of one instance.
-
-    Attributes:
-        load: Requests that this router has in flight there.
-        last_chosen: Sequence number of the last request that was routed there. Negative, in listing order, before the first.
-        pairs: Its tracked pairs as the prefill side and as the decode side, by partner name.
-    """
-
-    instance: Instance
-    is_ready: bool = False
-    was_probed: bool = False
-    load: int = 0
-    last_chosen: int = 0
-    cooldown_seconds: float = 0.0
-    cooldown_until: float = -math.inf
-    pairs: tuple[dict[str, PairStatus], dict[str, PairStatus]] = field(default_factory=lambda: ({}, {}))
-
-    @property
-    def is_paused(self) -> bool:
-        return self.cooldown_until == math.inf
-
-
-class _Index:
-    """Records grouped by engine, model, side and KV format."""
-
-    def __init__(self) -> None:
-        self.groups: dict[tuple[str, str, int], dict[KvFormat, dict[str, Record]]] = {}
-
-    def update(self, record: Record, side: int, *, include: bool) -> None:
-        instance = record.instance
-        for model in instance.models:
-            formats = self.groups.setdefault((instance.kv_format.engine, model, side), {})
-            group = formats.setdefault(instance.kv_format, {})
-            if include:
-                group[instance.name] = record
-            else:
-                group.pop(instance.name, None)
-            if not group:
-                del formats[instance.kv_format]
-            if not formats:
-                del self.groups[instance.kv_format.engine, model, side]
-
-    def find(self, engine: str, model: str, side: int) -> list[tuple[KvFormat, dict[str, Record]]]:
-        return [item for name in dict.fromkeys((model, ANY_MODEL)) for item in self.groups.get((engine, name, side), {}).items()]
-
-    def find_partners(self, instance: Instance, side: int) -> list[Record]:
-        groups = self.find(instance.kv_format.engine, instance.models[0], 1 - side)
-        return [each for other, group in groups if not instance.kv_format.find_mismatch(other) for each in group.values()]
-
-
-def _take_health_checks(due: Sequence[PairStatus]) -> list[Pair]:
-    waiting = [status for status in due if not status.is_probing]
-    taken = waiting[: max(0, _MAX_HEALTH_CHECKS - (len(due) - len(waiting)))]
-    for status in taken:
-        status.is_probing = True
-    return [status.pair for status in taken]
-
-
 class Registry:
     """The router's view of the cluster, updated from listings, probe results and failed calls."""
 
@@ -154,7 +63,7 @@ class Registry:
         self.records: dict[str, Record] = {}
         self._unlisted: dict[str, tuple[Record, float]] = {}
         self._draining: dict[str, Record] = {}  # Removed instances that still have requests in flight.
-        self._listed, self._ready = _Index(), _Index()
+        self._listed, self._ready = RecordIndex(), RecordIndex()
         self._pairs: dict[tuple[str, str], PairStatus] = {}
         self._nodes: tuple[NodeInfo, ...] = ()
         self._incarnations: dict[tuple[str, str], int] = {}  # The listing in which each first appeared.
@@ -221,28 +130,9 @@ class Registry:
         self._check_started(now)
 
     def take_due(self, now: float, limit: int) -> list[Pair]:
-        """Return the pairs to probe now. Report each result to :meth:`record_probe`.
-
-        At most ``limit`` hand-off probes run at once, and no instance is in all of them, so a hung one cannot block the rest.
-        Instances that were never probed go first. Health checks of standalone instances have their own limit.
-        """
+        """Return the pairs to probe now. Report each result to :meth:`record_probe`."""
         pending = [each for each in self._pairs.values() if each.next_probe <= now and self._is_listed(each)]
-        pending.sort(key=lambda each: each.next_probe)
-        checks = _take_health_checks([each for each in pending if each.pair.decode.standalone])
-        pending = [each for each in pending if not each.pair.decode.standalone]
-        running = [each for each in pending if each.is_probing]
-        busy = Counter(name for each in running for name in set(each.pair.key))
-        taken: list[Pair] = []
-        for max_covered, status in product((0, 1, 2), pending):
-            pair = status.pair
-            if status.is_probing or len(running) + len(taken) >= limit:
-                continue
-            num_covered = sum(name in busy or self.records[name].was_probed for name in pair.key)
-            if num_covered <= max_covered and all(busy[name] < max(1, limit - 1) for name in pair.key):
-                status.is_probing = True
-                busy.update(set(pair.key))
-                taken.append(pair)
-        return checks + taken
+        return take_probes(pending, self.records, limit)
 
     def record_probe(self, pair: Pair, result: HandoffReport | KvferryError | None, now: float) -> bool:
         """Apply a probe's result and return whether it differs from the previous one. Outdated probes are ignored."""

@@ -1,0 +1,94 @@
+"""The entries of the instance registry, and their index by model and KV format. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from enum import Enum
+
+from kvferry.errors import KvferryError
+from kvferry.handoff import HandoffReport
+from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
+
+__all__ = ["Incompatible", "PairState", "PairStatus", "Record", "RecordIndex"]
+
+
+class PairState(Enum):
+    NEW = "new"
+    READY = "ready"
+    FAILED = "failed"
+    SUSPECT = "suspect"
+
+
+@dataclass(slots=True)
+class PairStatus:
+    """A tracked pair. ``report`` comes from its last successful probe, and ``error`` says why it is not ready."""
+
+    pair: Pair
+    state: PairState = PairState.NEW
+    report: HandoffReport | None = None
+    error: KvferryError | None = None
+    is_probing: bool = False
+    retry_seconds: float = 0.0
+    next_probe: float = -math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class Incompatible:
+    """Two instances of one model whose KV formats differ."""
+
+    prefill: Instance
+    decode: Instance
+    error: KvferryError
+
+
+@dataclass(slots=True, eq=False)
+class Record:
+    """The mutable state of one instance.
+
+    Attributes:
+        load: Requests that this router has in flight there.
+        last_chosen: Sequence number of the last request that was routed there. Negative, in listing order, before the first.
+        pairs: Its tracked pairs as the prefill side and as the decode side, by partner name.
+    """
+
+    instance: Instance
+    is_ready: bool = False
+    was_probed: bool = False
+    load: int = 0
+    last_chosen: int = 0
+    cooldown_seconds: float = 0.0
+    cooldown_until: float = -math.inf
+    pairs: tuple[dict[str, PairStatus], dict[str, PairStatus]] = field(default_factory=lambda: ({}, {}))
+
+    @property
+    def is_paused(self) -> bool:
+        return self.cooldown_until == math.inf
+
+
+class RecordIndex:
+    """Records grouped by engine, model, side (0 for prefill, 1 for decode) and KV format."""
+
+    def __init__(self) -> None:
+        self.groups: dict[tuple[str, str, int], dict[KvFormat, dict[str, Record]]] = {}
+
+    def update(self, record: Record, side: int, *, include: bool) -> None:
+        instance = record.instance
+        for model in instance.models:
+            formats = self.groups.setdefault((instance.kv_format.engine, model, side), {})
+            group = formats.setdefault(instance.kv_format, {})
+            if include:
+                group[instance.name] = record
+            else:
+                group.pop(instance.name, None)
+            if not group:
+                del formats[instance.kv_format]
+            if not formats:
+                del self.groups[instance.kv_format.engine, model, side]
+
+    def find(self, engine: str, model: str, side: int) -> list[tuple[KvFormat, dict[str, Record]]]:
+        return [item for name in dict.fromkeys((model, ANY_MODEL)) for item in self.groups.get((engine, name, side), {}).items()]
+
+    def find_partners(self, instance: Instance, side: int) -> list[Record]:
+        groups = self.find(instance.kv_format.engine, instance.models[0], 1 - side)
+        return [each for other, group in groups if not instance.kv_format.find_mismatch(other) for each in group.values()]
