@@ -105,11 +105,13 @@ MOVED_MODULES: dict[str, str] = {
     # kvferry.router
     "kvferry.router.attempt": "kvferry.router.lifecycle",
     "kvferry.router.chat_template": "kvferry.router.backends.reference.chat_template",
+    "kvferry.router.exchange": "kvferry.router.api.exchange",
     "kvferry.router.fronting.ahead": "kvferry.router.backends.vllm.prediction",
     "kvferry.router.fronting.bodies": "kvferry.router.backends.vllm.bodies",
     "kvferry.router.http_errors": "kvferry.router.api.errors",
     "kvferry.router.index": "kvferry.router.scheduling.index",
     "kvferry.router.jobs": "kvferry.router.backends.reference.jobs",
+    "kvferry.router.policy": "kvferry.router.scheduling.policy",
     "kvferry.router.replies": "kvferry.router.backends.reference.replies",
     "kvferry.router.schema": "kvferry.router.backends.reference.schema",
     "kvferry.router.text": "kvferry.router.backends.reference.text",

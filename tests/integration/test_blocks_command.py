@@ -45,7 +45,7 @@ async def scene(folder: Path) -> AsyncIterator[Scene]:
                 held = await worker.acquire(OwnerId("r1/prefill"), 3)
                 ticket = await daemon.open_grant("r2", 8, seconds=100)
                 await cluster.directory.announce(daemon.node.describe(), 60)
-                await cluster.router._cluster._poll()  # at once, and not within half a second
+                cluster.router.cluster.apply_listing(await cluster.directory.nodes(), cluster.router.backend)
                 yield Scene(daemon, ticket, held.blocks, cluster)
         finally:
             await daemon.close()
