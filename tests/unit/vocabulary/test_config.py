@@ -9,7 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.config import Bandwidth, DaemonConfig, DrainConfig, PathPolicy, Quota, RouterConfig, UpConfig, require_reachable
+from kvferry.config import (
+    Bandwidth,
+    DaemonConfig,
+    DrainConfig,
+    PathPolicy,
+    Quota,
+    RouterConfig,
+    UpConfig,
+    WorkerConfig,
+    require_reachable,
+)
 from kvferry.errors import ConfigError
 from kvferry.options import environment_of_children, parse, parse_size, to_arguments
 from kvferry.types import Path as DataPath
@@ -161,8 +171,8 @@ def test_a_weight_is_a_number_above_0(wrong: str) -> None:
 
 
 def test_a_required_option_is_asked_for() -> None:
-    with pytest.raises(ConfigError, match="--node"):
-        parse(DaemonConfig, [], {}, prog="kvferry daemon")
+    with pytest.raises(ConfigError, match="--role"):
+        parse(WorkerConfig, [], {}, prog="kvferry worker")
 
 
 def test_what_is_on_or_off_leaves_the_next_word_to_the_command() -> None:
