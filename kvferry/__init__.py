@@ -5,11 +5,11 @@ The top-level modules define the types, errors and configuration that the subpac
 
 import sys
 
-from kvferry.aliases import MOVED_MODULES, MOVED_NAMES, AliasFinder
+from kvferry.aliases import MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, AliasFinder
 
 __all__ = ["__version__"]
 
 __version__ = "0.1.0"
 
 # The hook goes first. Otherwise the path finder would load a second copy of a moved package's submodules under their old names.
-sys.meta_path.insert(0, AliasFinder(MOVED_MODULES, MOVED_NAMES))
+sys.meta_path.insert(0, AliasFinder(MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS))

@@ -1,18 +1,20 @@
 """Keeps released import paths working after a module or name has moved.
 
-Importing ``kvferry`` installs the import hook that serves the two tables below. A target is imported only when its old path
+Importing ``kvferry`` installs the import hook that serves the tables below. A target is imported only when its old path
 is used. Code in this project always uses the new paths.
 """
 
+import functools
 import importlib
 import importlib.util
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
 from types import CodeType, ModuleType
 
-__all__ = ["MOVED_MODULES", "MOVED_NAMES", "AliasFinder"]
+__all__ = ["MOVED_MODULES", "MOVED_NAMES", "RENAMED_MEMBERS", "AliasFinder"]
 
 # "old.module": "new.module". An entry for a package also covers each submodule that has no entry of its own.
 MOVED_MODULES: dict[str, str] = {
@@ -344,16 +346,79 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "kvferry.workers.vllm.worker_side": {"model_directory": "kvferry.workers.vllm.identity.checkpoints:model_directory"},
 }
 
+_Members = dict[str, dict[str, str]]
+
+# "new.module": {"NewClass": {"old_member": "new_member", "method(old_parameter)": "new_parameter"}}. A new member may be a
+# dotted path. The old spellings exist under every import path, because callers also get instances from other modules.
+RENAMED_MEMBERS: dict[str, _Members] = {
+    "kvferry.kvstore.daemon.pools.node": {
+        "Node": {
+            "__init__(new_life)": "new_generation",
+            "__init__(pace)": "costs",
+            "__init__(run_bells)": "start_reader",
+            "await_grant": "incoming.await_grant",
+            "bells": "doorbell_reader",
+            "detach(attendance)": "session",
+            "last_life": "last_generation",
+            "layers": "incoming.follow_layers",
+            "life": "generation",
+            "new_life": "new_generation",
+            "pace": "costs",
+            "received": "incoming.await_quiescence",
+            "require_giver": "require_allocator",
+            "run_bells": "start_reader",
+        },
+    },
+    "kvferry.workers.vllm.agent": {
+        "TransferAgent": {
+            "__init__(parts)": "shards",
+            "ask": "query_split_points",
+            "begin(orders)": "plan",
+            "beginning": "prefix",
+            "take_ended": "take_finished",
+            "take_told": "take_split_points",
+            "tie": "connection",
+            "wait_for_prompts": "wait_for_loads",
+        },
+        "FinishedTransfers": {"__init__(came)": "num_loaded", "came": "num_loaded"},
+    },
+    "kvferry.workers.vllm.scheduler_side": {
+        "SchedulerSide": {
+            "finished": "finish_request",
+            "forget_end": "evict_failed_split",
+            "is_new": "add_request",
+            "late": "defer_failed_loads",
+            "orders": "build_plan",
+            "placed": "plan_load",
+            "prefixes": "store",
+            "sent": "release_sent",
+            "shares": "splits",
+            "tokens_elsewhere": "count_external_tokens",
+            "told": "events",
+            "use": "bind_pool",
+        },
+    },
+    "kvferry.workers.vllm.connection": {
+        "SidecarConnection": {"daemon": "select_session", "keep": "stay_attached", "untouched": "await_quiescence"}
+    },
+    "kvferry.workers.vllm.worker_side": {
+        "WorkerSide": {"begin(orders)": "plan", "carrier": "agent", "end(orders)": "plan", "take_ended": "take_finished"},
+    },
+}
+
 
 class AliasFinder(MetaPathFinder):
-    """Import hook that resolves old paths, given tables in the format of ``MOVED_MODULES`` and ``MOVED_NAMES``.
+    """Import hook that resolves old paths, given tables in the format of the three above.
 
     An old path yields the same module object as the new path. The exception is a moved package whose submodules have entries
     of their own, which yields a proxy: Python binds each imported submodule to an attribute of its parent, and an old name
     could overwrite a different submodule of the new package.
     """
 
-    def __init__(self, modules: dict[str, str], names: dict[str, dict[str, str]]) -> None:
+    def __init__(
+        self, modules: dict[str, str], names: dict[str, dict[str, str]], members: dict[str, _Members] | None = None
+    ) -> None:
+        self._members = members or {}
         self._modules = modules
         self._names = names
         self._parents = {parent for old in (*modules, *names) for parent in _list_parents(old)}
@@ -361,6 +426,7 @@ class AliasFinder(MetaPathFinder):
     def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return the spec for a path that the tables affect, or None to leave it to the standard finders."""
         names = self._names.get(fullname, {})
+        members = self._members.get(fullname, {})
         is_parent = fullname in self._parents
         new_name = self._resolve(fullname)
         if new_name is not None:
@@ -369,11 +435,11 @@ class AliasFinder(MetaPathFinder):
                 loader = _AliasLoader(new_name, children | names, proxy=is_parent)
                 is_package = is_parent or moved.submodule_search_locations is not None
                 return ModuleSpec(fullname, loader, origin=moved.origin, is_package=is_package)
-        elif (names or is_parent) and (existing := PathFinder.find_spec(fullname, path)) is not None:
-            if not names:
+        elif (names or members or is_parent) and (existing := PathFinder.find_spec(fullname, path)) is not None:
+            if not (names or members):
                 return None
             if existing.origin is not None:  # A directory that holds only a stale __pycache__ has no origin.
-                existing.loader = _ExtendingLoader(fullname, existing.origin, names)
+                existing.loader = _ExtendingLoader(fullname, existing.origin, names, members)
                 return existing
         if names or is_parent:
             return ModuleSpec(fullname, _AliasLoader(None, names, proxy=True), is_package=is_parent)
@@ -419,15 +485,39 @@ class _AliasLoader(Loader):
 
 
 class _ExtendingLoader(SourceFileLoader):
-    """Loads a module from source and adds the names that have moved out of it."""
+    """Loads a module from source and adds the names that have moved out of it and the old members of its classes."""
 
-    def __init__(self, fullname: str, path: str, names: dict[str, str]) -> None:
+    def __init__(self, fullname: str, path: str, names: dict[str, str], members: _Members) -> None:
         super().__init__(fullname, path)
+        self._members = members
         self._names = names
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         _forward_names(module, self._names)
+        for name, members in self._members.items():
+            cls = getattr(module, name)
+            for old, new in members.items():
+                member, _, parameter = old.removesuffix(")").partition("(")
+                setattr(cls, member, _accept_keyword(getattr(cls, member), parameter, new) if parameter else _forward_member(new))
+
+
+def _forward_member(path: str) -> property:
+    """Return a property that reads and writes the attribute at the dotted ``path``."""
+    *owners, name = path.split(".")
+    return property(attrgetter(path), lambda self, value: setattr(functools.reduce(getattr, owners, self), name, value))
+
+
+def _accept_keyword(method: Callable[..., object], old: str, new: str) -> Callable[..., object]:
+    """Wrap a method so that its parameter ``new`` can also be passed as ``old``."""
+
+    @functools.wraps(method)
+    def call(*args: object, **kwargs: object) -> object:
+        if old in kwargs and new not in kwargs:
+            kwargs[new] = kwargs.pop(old)
+        return method(*args, **kwargs)
+
+    return call
 
 
 def _forward_names(module: ModuleType, names: dict[str, str]) -> None:

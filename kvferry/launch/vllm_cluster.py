@@ -7,7 +7,7 @@ import math
 import os
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -18,21 +18,34 @@ from kvferry.options import to_arguments
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 
-__all__ = ["HOST", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
+__all__ = ["HOST", "Stores", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
 
 HOST = "127.0.0.1"
 
 
-def vllm_processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
+@dataclass(frozen=True, slots=True)
+class Stores:
+    """A KV store of ``nbytes`` for each prefill instance. ``port`` is ignored: the cluster's one router serves the directory."""
+
+    nbytes: int
+    port: int
+
+
+def vllm_processes(
+    config: UpConfig, run_dir: Path, model_dir: Path, port: int, stores: Stores | None = None
+) -> list[ProcessSpec]:
     """Return one router, and a sidecar and vLLM for each instance. The instances join by announcement.
+
+    ``stores`` overrides ``--store-bytes``.
 
     Raises:
         ConfigError: vLLM is not installed, or a store option is set without a store.
     """
     require_vllm("--engine vllm")
     options = config if isinstance(config, UpCommandConfig) else UpCommandConfig()
+    store_bytes = stores.nbytes if stores else options.store_bytes
     store_options = {"--disk-dir": config.disk_dir, "--object-url": config.object_url, "--quota": config.quota}
-    if not options.store_bytes and any(store_options.values()):
+    if not store_bytes and any(store_options.values()):
         raise ConfigError(
             f"--engine vllm cannot use {', '.join(flag for flag, value in store_options.items() if value)}",
             why="these options configure the KV store, which is disabled",
@@ -47,7 +60,7 @@ def vllm_processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) 
             sidecar = replace(configure_daemon(config, node, role, run_dir), role=role, engine_url=f"http://{HOST}:{engine_port}")
             if role.prefills:
                 disk_dir = config.disk_dir and config.disk_dir / f"store-{number}"
-                sidecar = replace(sidecar, store_bytes=options.store_bytes, disk_dir=disk_dir)
+                sidecar = replace(sidecar, store_bytes=store_bytes, disk_dir=disk_dir)
             else:
                 sidecar = replace(sidecar, quota=())
             connector = _connector(socket_dir=str(sidecar.socket_dir), **sharding)

@@ -9,7 +9,9 @@ import enum
 import functools
 import importlib
 import inspect
+import re
 import sys
+import typing
 from pathlib import Path
 
 
@@ -36,8 +38,22 @@ def describe(value):
         members |= {name: f"= {member.value!r}" for name, member in value.__members__.items()}
     elif not getattr(value, "_is_protocol", False) and (constructor := members.get("__init__") or members.get("__new__")):
         members["()"] = constructor
+    _resolve_renames(value, members)
     protocols = ("__call__", "__len__", "__iter__", "__contains__", "__getitem__", "__enter__", "__aenter__")
     return {name: text for name, text in members.items() if not name.startswith("_") or name in protocols}
+
+
+def _resolve_renames(cls, members):
+    """Describe each member alias by its target, and give renamed parameters their released names."""
+    table = getattr(sys.modules.get("kvferry.aliases"), "RENAMED_MEMBERS", {})  # Version 0.1 has no aliases.
+    for old, new in table.get(cls.__module__, {}).get(cls.__name__, {}).items():
+        member, _, parameter = old.removesuffix(")").partition("(")
+        if parameter:
+            key = "()" if member == "__init__" else member
+            members[key] = re.sub(rf"\b{new}\b", parameter, members[key])
+        elif member in members:
+            owner, _, name = new.rpartition(".")
+            members[member] = (describe(typing.get_type_hints(cls)[owner]) if owner else members).get(name, "missing")
 
 
 def format_signature(value):
@@ -68,6 +84,7 @@ def is_compatible(old, new):
 def _parse(signature):
     """Return the positional parameter names, and for every parameter whether it is required."""
     text = signature.partition("(")[2].removesuffix(")").replace(",", "")
+    text = re.sub(r"( _\w+=)+$", "", text)  # private dataclass fields
     required = {word.rstrip("="): word[0] != "*" and word[-1] != "=" for word in text.split() if word != "*"}
     return text.partition("*")[0].replace("=", "").split(), required
 

@@ -19,10 +19,12 @@ NAMES = {
     "app.dissolved": {"Old": "app.new:New"},
     "app.flat.dissolved": {"Old": "app.new:New"},
 }
+MEMBERS = {"app.box": {"Box": {"__init__(n)": "size", "n": "size", "put": "items.append"}}}
 MAIN = "import sys\nif __name__ == '__main__': print('ran', sys.argv[1:])\n"
 FILES = {
-    "__init__.py": f"import sys, kvferry.aliases as a\nsys.meta_path.insert(0, a.AliasFinder({MODULES}, {NAMES}))",
+    "__init__.py": f"import sys, kvferry.aliases as a\nsys.meta_path.insert(0, a.AliasFinder({MODULES}, {NAMES}, {MEMBERS}))",
     "new.py": MAIN + "class New: pass",
+    "box.py": "class Box:\n def __init__(self, size): self.size, self.items = size, []",
     "kept.py": MAIN + "def __getattr__(name):\n if name == 'lazy': return 1\n raise AttributeError(name)",
     "tools/__init__.py": "VALUE = 1",
     "tools/__main__.py": MAIN,
@@ -40,6 +42,9 @@ CASES = {
     "own_getattr": "import app.kept as k; assert k.lazy == 1 and not hasattr(k, 'other')",
     "moved_and_renamed": "from app.old import Renamed, New; assert Renamed is New",
     "dissolved": "from app.dissolved import *; from app.flat.dissolved import Old as Other; assert Old is Other",
+    "renamed_parameter": "from app.box import Box; assert Box(n=2).size == Box(size=2).size == Box(2).size == 2",
+    "renamed_attribute": "from app.box import Box; box = Box(1); box.n += 1; assert box.size == 2",
+    "moved_method": "from app.box import Box; box = Box(1); box.put(3); assert box.items == [3]",
     "unknown": "from importlib.util import find_spec as f; assert f('app.old_tools.other') is f('app.other') is None",
 }
 

@@ -46,6 +46,11 @@ def test_python_names(observed):
     assert_none(f"{name}: {why}" for name, why in broken if not any(covers(entry, name) for entry in dissolved))
 
 
+def test_every_exemption_is_needed(observed):
+    broken = [name for name, _ in find_broken_names(observed["python"])]
+    assert_none(entry for entry in snapshots.load_dissolved() if not any(covers(entry, name) for name in broken))
+
+
 def test_only_released_wiring_is_dissolved():
     released = [f"{name}.{member}" for name, members in snapshots.load("python").items() for member in members or [""]]
     for entry in snapshots.load_dissolved():

@@ -68,7 +68,9 @@ class SidecarConnection:
 
     # --- the event loop -----------------------------------------------------------------------------------------------
 
-    async def stay_attached(self, socket_dir: Path, worker: WorkerInfo, locate: Callable[[Path], Awaitable[Path]]) -> None:
+    async def stay_attached(
+        self, socket_dir: Path, worker: WorkerInfo, locate: Callable[[Path], Awaitable[Path]] | None = None
+    ) -> None:
         """Stay attached to the sidecar until cancelled or rejected."""
         try:
             await keep_attached(socket_dir, worker, self._on_attached, self._on_lost, locate)
