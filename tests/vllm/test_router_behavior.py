@@ -16,7 +16,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from tests.fakes.cluster import stream_events
+from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.vllm import free_port, router_process
 from tests.integration.daemons import Daemon
 from tests.tiny_models import tiny_llama
@@ -382,7 +382,11 @@ async def test_seeded_sampling_with_a_chunked_prompt(fleet, router):
 
 
 async def test_announced_instances_are_shown_and_drained(fleet):
-    prompts = make_prompts(15, 8)
+    prompts = make_prompts(15, 8, 1000)
+
+    async def is_prefilling():
+        return 'num_requests_running{engine="0",model_name="tiny"} 1' in (await fleet.p2.http.get("/metrics")).text
+
     async with start_router([], [], f"--directory-listen={fleet.directory}") as router, fleet.d.counts(received=8, lost=0):
         await router.until(lambda state: state["whole"] and len(state["instances"]) == 3)
         reports = [(await router.complete(prompt))["kvferry"] for prompt in prompts[:2]]
@@ -390,9 +394,9 @@ async def test_announced_instances_are_shown_and_drained(fleet):
         state = await router.get("/admin/state.json")
         assert {node["node"] for node in state["nodes"] if node["state"] == "ready"} == {"p1", "p2", "d"}
         assert (state["handoffs"][0]["outcome"], state["handoffs"][0]["path"]) == ("complete", "shm")
-        async with fleet.p2.slowed(8):
+        async with fleet.p2.slowed(3):
             running = asyncio.gather(*map(router.complete, prompts[2:4]))
-            await router.until(lambda state: any(each["node"] == "p2" and each["requests"] for each in state["instances"]))
+            await eventually(is_prefilling, "p2 has computed the first of four chunks", 30)
             command = (sys.executable, "-m", "kvferry.cli", "drain", "p2", f"--router={router.http.base_url}")
             assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
             assert list(map(tokens_in, await running)) == expected_tokens(fleet.model, prompts[2:4])
