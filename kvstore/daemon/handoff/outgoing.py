@@ -57,14 +57,14 @@ class _Ended:
 
 @dataclass(slots=True, eq=False)
 class _Transfer:
-    """A transfer in flight. ``opening`` resolves to its hand-off, and ``giving_up`` is the task that aborts it."""
+    """A transfer in flight. ``opening`` resolves to its hand-off, and ``abort_task`` is the task that aborts it."""
 
     owner: OwnerId
-    life: PoolGeneration
+    generation: PoolGeneration
     ticket: Ticket
     namespace: Namespace
     opening: asyncio.Future[Handoff]
-    giving_up: asyncio.Task[None] | None = None
+    abort_task: asyncio.Task[None] | None = None
 
 
 @dataclass(slots=True)
@@ -79,7 +79,7 @@ class OutgoingTransfers:
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
     _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
     _ended: deque[_Ended] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
-    _turns: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
+    _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
     """Serializes connection attempts per peer."""
     _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "kvferry-push"))
 
@@ -128,13 +128,13 @@ class OutgoingTransfers:
             life.store.release(owner)
             return
         why = CancelledByCallerError(f"the blocks of {owner} were released", where=Where(stage=Stage.HANDOFF))
-        transfer.life.store.quarantine(owner, why)
+        transfer.generation.store.quarantine(owner, why)
         self._abort(transfer, why)
 
     def worker_left(self, error: KvferryError) -> None:
         """Abort all transfers, and quarantine their blocks until they have quiesced."""
         for transfer in list(self._live.values()):
-            transfer.life.store.quarantine(transfer.owner, error)
+            transfer.generation.store.quarantine(transfer.owner, error)
             self._abort(transfer, error)
 
     def owners(self) -> Collection[OwnerId]:
@@ -143,7 +143,7 @@ class OutgoingTransfers:
 
     async def quiet(self) -> None:
         """Wait for all aborted transfers to quiesce."""
-        ending = [transfer.giving_up for transfer in self._live.values() if transfer.giving_up is not None]
+        ending = [transfer.abort_task for transfer in self._live.values() if transfer.abort_task is not None]
         await asyncio.gather(*ending, return_exceptions=True)
 
     def placed(self, holding: Holding) -> Holding:
@@ -225,7 +225,7 @@ class OutgoingTransfers:
 
         Attempts run one at a time on a dedicated thread, so that an unresponsive peer cannot exhaust the shared thread pool.
         """
-        async with self._turns.setdefault(target, asyncio.Lock()):
+        async with self._connect_locks.setdefault(target, asyncio.Lock()):
             if not engine.is_linked(target):
                 return await in_own_thread(begin)
         return await self._begin(begin)
@@ -255,13 +255,13 @@ class OutgoingTransfers:
             await asyncio.gather(ended, feeding, return_exceptions=True)
 
     def _abort(self, transfer: _Transfer, error: KvferryError) -> None:
-        transfer.giving_up = self._ensure_abort_task(transfer, error)
+        transfer.abort_task = self._ensure_abort_task(transfer, error)
 
     def _ensure_abort_task(self, transfer: _Transfer, error: KvferryError) -> asyncio.Task[None]:
         """Return the task that aborts the transfer, starting it if needed. The first error wins."""
-        if transfer.giving_up is None:
-            transfer.giving_up = asyncio.create_task(self._run_abort(transfer, error))
-        return transfer.giving_up
+        if transfer.abort_task is None:
+            transfer.abort_task = asyncio.create_task(self._run_abort(transfer, error))
+        return transfer.abort_task
 
     async def _run_abort(self, transfer: _Transfer, error: KvferryError) -> None:
         try:
@@ -285,7 +285,7 @@ class OutgoingTransfers:
         while first < tokens:
             end = await written.get()
             if end > first:
-                await thread(_submit, handoff, _span(transfer.life, first, end))
+                await thread(_submit, handoff, _span(transfer.generation, first, end))
                 first = end
         await thread(handoff.finish)
 
@@ -294,7 +294,7 @@ class OutgoingTransfers:
         if self._live.get(transfer.owner) is not transfer:
             return
         del self._live[transfer.owner]
-        transfer.life.store.release_quarantine(transfer.owner)
+        transfer.generation.store.release_quarantine(transfer.owner)
         self._ended.append(_Ended(report, error, self.clock.now()))
         self.sent(report.request, transfer.namespace, report.bytes)
         fields = logs.shown(
