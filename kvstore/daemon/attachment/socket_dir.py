@@ -37,7 +37,8 @@ class SocketDir:
             self.path.mkdir(mode=_PRIVATE, parents=True, exist_ok=True)
             self._lock = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
-            raise ConfigError(f"--socket-dir {path} cannot be used", why=error.strerror or str(error)) from error
+            hint = "Choose another --socket-dir that the daemon's user owns or can create."
+            raise ConfigError(f"--socket-dir {path} cannot be used", why=error.strerror or str(error), hint=hint) from error
         try:
             self._require_private()
             self._take_lock()
@@ -66,7 +67,7 @@ class SocketDir:
             raise ConfigError(
                 f"--socket-dir {self.path} is accessible to other users",
                 why=f"its mode is {stat.S_IMODE(status.st_mode):04o} and its owner is user {status.st_uid}",
-                hint=f"Make the daemon's user its owner and run: chmod 700 {self.path}",
+                hint=f"Choose another --socket-dir, or make the daemon's user its owner and run: chmod 700 {self.path}",
             )
 
     def _take_lock(self) -> None:

@@ -1,0 +1,38 @@
+"""The default socket directory is under /tmp, where another user can create it first."""
+
+import os
+from unittest import mock
+
+import pytest
+
+from kvferry.control import OpenRank
+from kvferry.errors import ConfigError, PeerUnavailableError
+from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
+from kvferry.workers.vllm import endpoint
+from kvferry.workers.vllm.settings import Settings
+
+
+def as_other_user():
+    return mock.patch("os.getuid", return_value=os.getuid() + 1)
+
+
+def test_sidecar_rejects_another_users_directory(tmp_path):
+    tmp_path.chmod(0o700)
+    with as_other_user(), pytest.raises(ConfigError, match=r"its owner is user.*Choose another --socket-dir"):
+        SocketDir(tmp_path)
+
+
+def test_unreadable_directory_error_has_a_hint(tmp_path):
+    with mock.patch("os.open", side_effect=PermissionError), pytest.raises(ConfigError, match="Choose another --socket-dir"):
+        SocketDir(tmp_path)
+
+
+async def test_engine_retries_a_missing_default_directory_and_rejects_a_foreign_one(tmp_path, monkeypatch):
+    directory = tmp_path / "default"
+    monkeypatch.setattr(endpoint, "DEFAULT_SOCKET_DIR", directory)
+    engine = endpoint.ConnectorEndpoint(Settings(directory), OpenRank("vllm", 0, 0, 1, 1, False), [])
+    with pytest.raises(PeerUnavailableError, match="cannot use"):
+        await engine.open_pools(directory)
+    directory.mkdir()
+    with as_other_user(), pytest.raises(ConfigError, match="belongs to user"):
+        await engine.open_pools(directory)
