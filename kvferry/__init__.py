@@ -9,7 +9,7 @@ from kvferry.aliases import MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, AliasFi
 
 __all__ = ["__version__"]
 
-__version__ = "0.1.0"
+__version__ = "0.2.0.dev0"
 
 # The hook goes first. Otherwise the path finder would load a second copy of a moved package's submodules under their old names.
 sys.meta_path.insert(0, AliasFinder(MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS))
