@@ -42,6 +42,6 @@ def _print_banner(console: Console, running: RunningCluster) -> None:
         "",
         f"curl {running.url}/v1/chat/completions -H 'content-type: application/json' -d '{body}'",
         "",
-        "Ctrl-C ends it.",
+        "Press Ctrl-C to stop.",
     ]
     console.print("\n".join(lines), highlight=False, markup=False, soft_wrap=True)

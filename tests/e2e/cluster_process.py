@@ -42,7 +42,7 @@ class ClusterProcess:
         while time.monotonic() < deadline:
             self.read_output(0.2)
             found = re.search(r"OpenAI base URL\s+(http://\S+)/v1", self.output)
-            if found and "Ctrl-C ends it" in self.output:
+            if found and "Press Ctrl-C to stop" in self.output:
                 self.url = found.group(1)
                 return
             if self.process.poll() is not None:
