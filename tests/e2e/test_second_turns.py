@@ -31,7 +31,7 @@ Prompt = tuple[list[int], int]
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])
 def test_another_prefill_worker_reads_the_first_turn(path: str, tmp_path: Path) -> None:
-    """Chance takes one of two workers for each turn: chats go on until one was read by another worker, and one had stayed."""
+    """Chats run until one second turn has moved to the other prefill worker and one has stayed on the same worker."""
     model_dir, rng = tiny_llama(tmp_path / "model", seed=7), random.Random(7)
     asked: list[Prompt] = []
     got: list[list[int]] = []
@@ -49,12 +49,14 @@ def test_another_prefill_worker_reads_the_first_turn(path: str, tmp_path: Path) 
     ) as cluster:
         cluster.wait_whole(3)
         moved = set()
-        for _ in range(MOST_CHATS):
+        for chat in range(MOST_CHATS):
             first = [rng.randrange(256) for _ in range(rng.randint(100, 300))]
             assert ask(cluster, first, 24) == 0
             said = [*first, *got[-1]]
             stored = (len(said) - 1) // BLOCK_TOKENS  # nobody has computed what follows the last token
             asyncio.run(_known(cluster, said[: stored * BLOCK_TOKENS]))
+            if chat % 2:  # Idle workers alternate, so a request in between brings the chat back to its first worker.
+                ask(cluster, [1], 1)
             before = asyncio.run(_blocks_read(cluster))[("complete", path)]
             cached = ask(cluster, [*said, *(rng.randrange(256) for _ in range(9))], 8) // BLOCK_TOKENS
             if cached < len(first) // BLOCK_TOKENS:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from kvferry.config import PathPolicy, Placement
-from kvferry.kvstore.daemon.replication import peer_reader as neighbours
+from kvferry.kvstore.daemon.replication import peer_reader
 from kvferry.kvstore.daemon.replication.stripes import Stripe, plan_stripes
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
@@ -63,7 +63,7 @@ def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.Mon
         divided.append(len(found) > 1)
         return found
 
-    monkeypatch.setattr(neighbours, "shares", spied)
+    monkeypatch.setattr(peer_reader, "plan_stripes", spied)
     shape = layout(2).sized(40 * layout(2).block_bytes)
     for seed in range(200):
         if seed >= 12 and any(divided):
