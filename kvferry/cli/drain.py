@@ -66,7 +66,7 @@ async def _drain(node: str, control: str, seconds: float, show: Callable[[str], 
     last: DrainProgress | None = None
     try:
         async for progress in rpc.stream(channel, api.DRAIN, Drain(seconds), seconds + _GRACE_SECONDS, node):
-            if progress != last:
+            if last is None or _format_progress(progress) != _format_progress(last):
                 show(f"{node} {_format_progress(progress)}")
             last = progress
         if last is None or not last.done:
@@ -90,7 +90,7 @@ def _format_progress(progress: DrainProgress) -> str:
     """Describe drain progress in one line."""
     running = f"{progress.holders} request{'' if progress.holders == 1 else 's'}"
     stored = f"{progress.handed_over} cached blocks migrated" + (f" to {progress.successor}" if progress.successor else "")
-    if progress.why:
+    if progress.why and progress.done:
         stored += f" ({progress.why})"
     if not progress.done:
         return f"is draining: {running} in flight, {stored}"

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import socket
 import threading
 from dataclasses import replace
@@ -9,9 +10,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.cli import blocks
+from kvferry.config import Common, DaemonConfig, PathPolicy
 from kvferry.control import Drain, Empty, FindBlocks
-from kvferry.errors import PeerUnavailableError, StaleGrantError
+from kvferry.errors import InvalidRequestError, PeerUnavailableError, StaleGrantError
 from kvferry.keys import block_keys
 from kvferry.kvstore.daemon import sidecar as sidecar_module
 from kvferry.kvstore.daemon.main import serve
@@ -216,6 +218,7 @@ async def test_drain_waits_for_the_engine_and_migrates_every_store(tmp_path, mon
         async with rpc.connect(leaving.control) as channel:
             waits = 0
             async for progress in rpc.stream(channel, api.DRAIN, Drain(60), 90, "a"):
+                assert waits >= 3 or progress.holders == 2
                 waits += (progress.handed_over, progress.holders) == (6, 2)
                 if waits == 3:
                     engine[0][0].num_requests = 0
@@ -223,6 +226,38 @@ async def test_drain_waits_for_the_engine_and_migrates_every_store(tmp_path, mon
         assert (progress.done, progress.holders) == (True, 0)
         for rank, keys in enumerate(stored):
             assert await call(f"{staying.control}#store{rank}", api.FIND_BLOCKS, FindBlocks(keys)) == 3
+
+
+async def test_blocks_command_accepts_sidecar_names_and_vllm_response_ids(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
+    async with cluster_in(tmp_path) as cluster:
+        node, other = [await cluster.sidecar(name, store_bytes=POOL_BYTES) for name in ("p", "p.example")]
+        recorded = {"cmpl-c5": "cmpl-c5-0-83222783", "chatcmpl-d6": "chatcmpl-d6-9a0b1c2d", "e7": "1_cmpl-e7-0-9a0b1c2d"}
+        for rank, (agent, _) in enumerate(await cluster.engine("p", 2)):
+            store, keys = await cluster.store(agent, rank)
+            for name in recorded.values():
+                await store.acquire(f"{name}/prefill", 3, keys)
+                await store.release(f"{name}/prefill")
+            await store.seal("r/prefill", (await store.acquire("r/prefill", 3)).blocks, keys)
+            await store.release("r/prefill")
+        targets = ",".join([other.control, *(node.control + pool for pool in ("", "#rank1", "#store0", "#store1"))])
+
+        async def run(*arguments, name="p"):
+            assert await asyncio.to_thread(blocks.run, [*arguments, "--daemon", targets, "--node", name, "--json"]) == 0
+            return json.loads(capsys.readouterr().out)
+
+        assert [each["node"] for each in await run()] == ["p", "p.rank1", "p.store0", "p.store1"]
+        assert [each["total"] for each in await run("list")] == [0, 0, 1, 1]
+        assert [each["node"] for each in await run("list", name="p.store1")] == ["p.store1"]
+        for given, name in [*recorded.items(), ("cmpl-c5-0-ffffffff", recorded["cmpl-c5"])]:
+            explained = await run("explain", given)
+            assert [each["request"] for each in explained] == [name, name]
+            assert "reference engine" in explained[0]["not_compared"]
+        for partial in ("cmpl-c", "cmpl", "5"):
+            with pytest.raises(InvalidRequestError, match="no node has a record"):
+                await run("explain", partial)
+        for action in ("pin", "unpin", "evict"):
+            assert [each["blocks"] for each in await run(action, keys[-1].hex())] == [0, 0, 0, 3]
 
 
 async def test_bad_handshakes_do_not_block_the_shared_data_port(tmp_path):

@@ -22,7 +22,7 @@ from kvferry.launch.status import EXIT_FAILED
 from kvferry.node import NodeStatus, WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.stored import Lookup, LookupPart, MissReason
-from kvferry.types import RequestId
+from kvferry.types import RequestId, Role
 
 __all__ = ["run"]
 
@@ -44,7 +44,7 @@ def run(config: ExplainConfig) -> int:
         unreachable = ", ".join(each.place.node for each in responses if isinstance(each.answer, KvferryError))
         raise InvalidRequestError(
             f"no node has a record of request {config.request!r}",
-            why="each daemon keeps only the latest 1,024 requests since it started"
+            why="each daemon keeps its latest 1,024 lookups; prompts below one block and vLLM without a store make none"
             + (f"; {unreachable} did not respond" if unreachable else ""),
             hint="Use the `id` field of the response, or the `request=` value in the router's log.",
         )
@@ -85,12 +85,11 @@ async def _refine_misses(each: Explained, answers: dict[Place, NodeStatus], sinc
         return each
     namespaces = {use.namespace for status in answers.values() for use in status.namespaces}
     workers = [status.info.worker for status in answers.values() if status.info.worker is not None]
+    alternatives = guesses(lookup.namespace, worker, namespaces, workers)
+    if alternatives and worker.role is Role.STORE:
+        return replace(each, search_error="only the reference engine keeps recent prompts")
     try:
-        seen = [
-            sighting
-            for guess in guesses(lookup.namespace, worker, namespaces, workers)
-            for sighting in await _search(lookup, worker, guess, tuple(answers), since)
-        ]
+        seen = [sighting for guess in alternatives for sighting in await _search(lookup, worker, guess, tuple(answers), since)]
     except KvferryError as error:
         return replace(each, search_error=str(error))
     parts = refined(lookup.parts, worker.layout.block_tokens, seen)

@@ -49,10 +49,11 @@ def find(config: FindConfig) -> int:
             text = each.answer
             table.add_row(escape(each.place.node), str(text.stored), str(len(text.keys)), str(text.stored * text.block_tokens))
     console.print(table)
-    if any(isinstance(each.answer, StoredText) and not each.answer.keys for each in found):
+    if sizes := [each.answer.block_tokens for each in found if isinstance(each.answer, StoredText) and not each.answer.keys]:
+        chat_hint = "" if config.chat else "add --chat for a chat message, "
         console.print(
-            "The text is shorter than one block, and only full blocks are cached. "
-            "Give more text, add --chat for a chat message, or give at least 8 hex digits of a key."
+            f"The text is shorter than one block ({min(sizes)} tokens), and only full blocks are cached. "
+            f"Give more text, {chat_hint}or give at least 8 hex digits of a key."
         )
     show_silent(console, found)
     return _get_exit_status(found)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -17,9 +18,10 @@ from kvferry.launch.http import ask_nodes
 from kvferry.node import NodeStatus
 from kvferry.proto.codec import api, rpc
 
-__all__ = ["Asked", "Place", "ask", "ask_all", "places", "show_silent", "statuses"]
+__all__ = ["Asked", "Place", "ask", "ask_all", "is_selected", "places", "show_silent", "statuses"]
 
 _RPC_SECONDS = 5.0
+_POOL_SUFFIX = re.compile(r"\.(rank|store)\d+$")
 
 A = TypeVar("A")
 
@@ -40,6 +42,11 @@ class Asked(Generic[A]):
     answer: A | KvferryError
 
 
+def is_selected(node: str, selector: str) -> bool:
+    """Return whether the --node value ``selector`` is empty, names ``node``, or names the sidecar that hosts it."""
+    return selector in ("", node, _POOL_SUFFIX.sub("", node))
+
+
 async def places(config: NodesConfig) -> list[Place]:
     """Return the nodes that --router or --daemon provides, filtered by --node.
 
@@ -54,7 +61,7 @@ async def places(config: NodesConfig) -> list[Place]:
         ]
     else:
         known = await asyncio.to_thread(ask_nodes, config.router, lambda node: Place(str(node["node"]), str(node["control"])))
-    found = [place for place in known if config.node in ("", place.node)]
+    found = [place for place in known if is_selected(place.node, config.node)]
     if not found:
         names = ", ".join(place.node for place in known) or "none"
         raise ConfigError(f"unknown node {config.node!r}" if config.node else "no nodes found", why=f"known nodes: {names}")

@@ -29,6 +29,12 @@ _OWNERS = "block owners"
 _TEXT = "prompt text"
 
 
+def _parse_daemon(text: str) -> str:
+    """Parse a control address, which may end with the name of one of a sidecar's pools, as in ``HOST:PORT#store0``."""
+    routed = re.fullmatch(r"(.*)(#(?:rank|store)\d+)", text.strip())
+    return parse_target(routed[1]) + routed[2] if routed else parse_target(text)
+
+
 def _parse_prompt(text: str) -> str:
     """Normalize a block key to lowercase hex. Prompt text is returned unchanged, because whitespace affects its tokens."""
     key = re.fullmatch(r"(?:0x)?([0-9a-f]{8,32})", text.strip().lower())
@@ -42,12 +48,12 @@ class NodesConfig(Common):
     router: str = option("http://127.0.0.1:8000", "Router that lists the nodes and tokenizes text.", parse_url, group=_NODES)
     daemon: tuple[str, ...] = option(
         (),
-        "Control addresses of the daemons to query, instead of those that the router lists.",
-        list_of(parse_target),
+        "Control addresses of the daemons to query, instead of those that the router lists. Append #store0 for a store pool.",
+        list_of(_parse_daemon),
         group=_NODES,
         metavar="HOST:PORT",
     )
-    node: str = option("", "Select only the node with this name.", parse_name, variable="BLOCKS_NODE", group=_NODES)
+    node: str = option("", "Select one node, or all pools of a sidecar.", parse_name, variable="BLOCKS_NODE", group=_NODES)
     json: bool = option(False, "Print the result as JSON.")
 
 

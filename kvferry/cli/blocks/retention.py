@@ -49,7 +49,7 @@ def _change(config: PromptConfig, method: rpc.Rpc[Any, int], request: _Request, 
         raise InvalidRequestError(
             f"no blocks were {done}",
             why="the prefix is not cached on any selected node, or is in use or pinned",
-            hint="Run `kvferry blocks list` to see the cached prefixes.",
+            hint="Run `kvferry blocks list` to see the cached prefixes. If vLLM has named or streamed weights, give a key.",
         )
     if config.json:
         print(json.dumps([_to_json(each) for each in changed], indent=2))

@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 from rich.markup import escape
 
-from kvferry.cli.blocks.nodes import statuses
+from kvferry.cli.blocks.nodes import is_selected, statuses
 from kvferry.cli.blocks.options import StatesConfig
 from kvferry.cli.blocks.tables import new_console, new_table
 from kvferry.errors import ConfigError, KvferryError
@@ -67,7 +67,7 @@ def run(config: StatesConfig) -> int:
 
 def select(nodes: Sequence[NodeBlocks], node: str, request: str, block: int | None) -> list[NodeBlocks]:
     """Filter by node name, request ID substring and block ID, each if given. Raises ConfigError for an unknown node."""
-    if node and node not in {each.node for each in nodes}:
+    if node and not any(is_selected(each.node, node) for each in nodes):
         names = ", ".join(each.node for each in nodes) or "none"
         raise ConfigError(f"unknown node {node!r}", why=f"known nodes: {names}")
 
@@ -78,7 +78,7 @@ def select(nodes: Sequence[NodeBlocks], node: str, request: str, block: int | No
     return [
         NodeBlocks(each.node, each.pool, tuple(held for held in each.held if matches(held)), each.error)
         for each in nodes
-        if not node or each.node == node
+        if is_selected(each.node, node)
     ]
 
 

@@ -51,6 +51,7 @@ class Drain:
             node.lifecycle.drain(self._clock.now() + seconds)
             node.changed()
         self._requested.set()
+        await self._refresh_requests()
         while not self._node.drained.is_set():
             yield self._report_progress()
             with contextlib.suppress(TimeoutError):
@@ -70,9 +71,12 @@ class Drain:
         log.info("drained: %s", logs.shown(holders=self._count_holders()))
         self._node.drained.set()
 
-    async def _poll(self) -> NodeState:
+    async def _refresh_requests(self) -> None:
         if self._count_requests is not None:
             self._num_requests = await self._count_requests()
+
+    async def _poll(self) -> NodeState:
+        await self._refresh_requests()
         busy = any(migration.moving for _, migration in self._pools) or self._count_holders() > 0
         return self._node.lifecycle.look(busy=busy, now=self._clock.now())
 

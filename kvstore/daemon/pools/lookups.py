@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -22,6 +23,10 @@ _MAX_LOOKUPS = 1024
 # Clients choose namespaces freely, so the counters are an LRU cache. An evicted namespace restarts from 0.
 _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
+# vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
+_VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
+_VLLM_SUFFIX = re.compile(r"([-_]\d+)?(-[0-9a-f]{8})?")
+_VLLM_INTERNAL_ID = re.compile(r"([^-_]+[-_].+)-[0-9a-f]{8}(#\d+)?")
 
 
 @dataclass(slots=True)
@@ -76,9 +81,7 @@ class Lookups:
         """Return the lookups of one attempt, or of all attempts of a request, oldest first."""
         now = self._clock.now()
         return tuple(
-            replace(lookup, age_seconds=now - when)
-            for when, lookup in self._recent
-            if lookup.request == request or lookup.request.rpartition("-")[0] == request
+            replace(lookup, age_seconds=now - when) for when, lookup in self._recent if _belongs_to(lookup.request, request)
         )
 
     def uses(self) -> tuple[NamespaceUse, ...]:
@@ -112,6 +115,20 @@ class Lookups:
         changes = store.changes(self._position)
         self._position = changes.position
         self.misses.follow(changes, self._clock.now())
+
+
+def _belongs_to(recorded: str, request: str) -> bool:
+    """Return whether the ID ``recorded`` is ``request``, one of its attempts, or vLLM's internal ID for it."""
+    if request in (recorded, recorded.rpartition("-")[0]):
+        return True
+    # /admin may show the decode instance's ID, whose random part differs from the prefill instance's.
+    ours, theirs = _VLLM_INTERNAL_ID.fullmatch(recorded), _VLLM_INTERNAL_ID.fullmatch(request)
+    if ours and theirs and ours[1] == theirs[1]:
+        return True
+    start = recorded.find(request)
+    return start >= 0 and bool(
+        _VLLM_PREFIX.fullmatch(recorded[:start]) and _VLLM_SUFFIX.fullmatch(recorded[start + len(request) :])
+    )
 
 
 def _difference(before: Layout, now: Layout) -> str:
