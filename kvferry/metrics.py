@@ -73,7 +73,8 @@ TABLE: tuple[Metric, ...] = (
         "namespace_sent_bytes",
         Kind.COUNTER,
         ("node", "namespace"),
-        "KV bytes that a node sent for a namespace, in hand-offs, reads by peers and drains.",
+        "KV bytes that a node sent for a namespace, in hand-offs, reads by peers and drains. "
+        "vLLM hand-offs count under the default namespace.",
     ),
     Metric("refusals", Kind.COUNTER, ("node", "port", "reason"), "Messages that a node rejected on its data or control port."),
     Metric(

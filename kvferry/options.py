@@ -312,6 +312,8 @@ def _format_default(value: Any, metavar: str) -> str:
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Exit with a one-line error. argparse quotes the arguments, so credentials are redacted."""
+        if missing := re.fullmatch(r"argument (--[\w-]+)\S*: expected one argument", message):
+            message += f" (write {missing[1]}=VALUE if the value starts with a dash)"
         self.exit(2, f"kvferry: {redact(message)}. See `{self.prog} --help`.\n")
 
 

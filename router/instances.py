@@ -33,7 +33,8 @@ class KvFormat:
         if self == other:
             return None
         if self.fingerprint and other.fingerprint and (found := fingerprint_differences(self.fingerprint, other.fingerprint)):
-            return FingerprintMismatchError(what, why=render_differences(found), hint="Serve the same model files with both.")
+            hint = "Give both the same model files, weight updates and weight version."
+            return FingerprintMismatchError(what, why=render_differences(found), hint=hint)
         found = differences(self.layout, other.layout) if self.layout and other.layout else []
         theirs = dict(other.settings)
         found += [FieldDifference(name, ours, theirs[name]) for name, ours in self.settings if theirs.get(name, ours) != ours]

@@ -89,7 +89,7 @@ class Sidecar:
             await server.start()
             self._servers.push_async_callback(server.stop, _STOP_SECONDS)
             fields = logs.shown(address=node.address, control=node.control, data=node.endpoint.tcp, unix=primary.sockets.path)
-            log.info("%s", fields)
+            log.info("ready for an engine to attach: %s", fields)
             async with self._group:
                 self._spawn(primary.run())
                 self._spawn(self._drain.run())

@@ -129,3 +129,9 @@ def test_a_missing_extra_is_named(absent: str, named: bool) -> None:
 def test_status_by_kind_of_error() -> None:
     assert exit_status(ConfigError("x")) == exit_status(MemoryUnavailableError("x")) == 2
     assert exit_status(InternalError("x")) == 1
+
+
+def test_value_that_looks_like_a_flag_gets_a_hint(capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main(["up", "--vllm-args", "--enforce-eager"])
+    assert "--vllm-args=VALUE" in capsys.readouterr().err
