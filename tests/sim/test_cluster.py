@@ -32,10 +32,10 @@ NUM_SEEDS = 300
 NUM_SHARDS = 20
 MOST_SEEDS = 500
 TRIED_FIRST = {
-    "fifo_expiry": 129,
+    "fifo_expiry": 154,
     "source_freed_while_read": 56,
     "blocks_for_who_let_go": 50,
-    "epoch_not_compared": 50,
+    "epoch_not_compared": 14,
     "double_free": 40,
     "layout_not_checked": 19,
     "checksums_not_compared": 16,
