@@ -187,7 +187,10 @@ $(VLLM_READY): tests/vllm/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
 $(VENV)/pyvenv.cfg: | $(READY) ;
 
 # Has the effect of an editable install without compiling the native core again.
-$(VLLM_VENV)/bin/kvferry: $(VLLM_READY)
+# vLLM finds the connector through the entry point in the copied metadata.
+$(VLLM_VENV)/bin/kvferry: $(VLLM_READY) $(READY)
+	@site=$(call site-packages,$(VLLM_VENV)); rm -rf "$${site:?}"/kvferry-*.dist-info; \
+	cp -r "$(call site-packages,$(VENV))"/kvferry-*.dist-info "$$site"
 	@echo '$(CURDIR)' >"$(call site-packages,$(VLLM_VENV))/kvferry.pth"
 	@printf '#!/bin/sh\nexec "%s" -P -m kvferry.cli "$$@"\n' '$(abspath $(VLLM_VENV))/bin/python' >$@
 	@chmod +x $@

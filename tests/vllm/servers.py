@@ -4,13 +4,11 @@ import asyncio
 import contextlib
 import json
 import os
-import tomllib
 
 import httpx
 
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port
-from tests.integration.daemons import ROOT
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT, START_SECONDS
 
@@ -42,23 +40,12 @@ def minimal_config(daemon):
     }
 
 
-def write_entry_points(site):
-    """Declare pyproject.toml's vLLM plugins in ``site``, because kvferry is not installed in vLLM's test environment."""
-    group, info = "vllm.general_plugins", site / "kvferry-0.dist-info"
-    plugins = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"][group]
-    info.mkdir(parents=True, exist_ok=True)
-    (info / "METADATA").write_text("Name: kvferry\nVersion: 0\n")
-    (info / "entry_points.txt").write_text("\n".join([f"[{group}]", *map(" = ".join, plugins.items())]))
-    return site
-
-
 @contextlib.asynccontextmanager
 async def serving(model, log, transfer, *extra_flags, within=()):
     """Start a ``vllm serve`` and yield its URL without waiting for it."""
     port = free_port()
     flags = (*_FLAGS, f"--port={port}", f"--kv-transfer-config={json.dumps(transfer)}", *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
-    environment["PYTHONPATH"] = f"{write_entry_points(log.with_suffix('.site'))}:{ROOT}"
     command = (*within, PYTHON, "-m", "vllm.entrypoints.cli.main", "serve", str(model), *flags)
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output, env=environment)
