@@ -82,8 +82,8 @@ class Server:
     sidecar: Daemon | None = None
 
     async def store_status(self):
-        channel = self.sidecar.channel(rpc.with_route(self.sidecar.info.control, "store0"))
-        return await rpc.call(channel, api.GET_STATUS, Empty(), 30, "store")
+        async with rpc.connect(rpc.with_route(self.sidecar.info.control, "store0")) as channel:
+            return await rpc.call(channel, api.GET_STATUS, Empty(), 30, "store")
 
     async def post(self, path, headers=None, **body):
         response = await self.http.post(path, json=body, headers=headers)

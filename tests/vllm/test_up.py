@@ -15,7 +15,12 @@ from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT, START_SECONDS
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.vllm_ci,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+]
 
 
 async def query(target, method):
