@@ -8,6 +8,8 @@ import pytest
 SLOW_PATHS = (
     "tests/bench/test_bench_reuse.py",
     "tests/conformance/test_native_leaks.py",
+    "tests/conformance/test_redis_in_trouble.py",
+    "tests/conformance/test_redis_repaired.py",
     "tests/e2e/chaos/",
     "tests/e2e/test_admin_page.py",
     "tests/e2e/test_deaths.py",
@@ -18,6 +20,8 @@ SLOW_PATHS = (
     "tests/e2e/test_stored_blocks.py",
     "tests/e2e/test_storm.py",
     "tests/e2e/test_up.py",
+    "tests/integration/test_hostile_calls.py",
+    "tests/integration/test_stopped_daemon.py",
     "tests/rdma/",
     "tests/sim/test_cluster.py",
     "tests/vllm/",
