@@ -1,0 +1,137 @@
+"""Options of ``kvferry daemon``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from kvferry import values
+from kvferry.config.choices import Bandwidth, PathPolicy, Quota
+from kvferry.config.common import (
+    DEFAULT_SOCKET_DIR,
+    Common,
+    advertise_option,
+    arena_dir_option,
+    bandwidth_option,
+    cluster_option,
+    disk_bytes_option,
+    disk_write_option,
+    memory_option,
+    network_option,
+    object_url_option,
+    path_option,
+    pool_bytes_option,
+    quota_option,
+    storage_option,
+    tenant_warnings,
+    transfer_option,
+    verify_option,
+)
+from kvferry.types import DiskWrite, Eviction, Role, Verify
+from kvferry.values import name_list, parse_duration, parse_size
+
+
+def _parse_engine_url(text: str) -> str:
+    port = text.strip().removeprefix(":")
+    return port if port.isdecimal() and values.parse_port(port) else values.parse_url(text)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class DaemonConfig(Common):
+    """Run the sidecar daemon for one engine. It owns the KV memory, caches blocks and transfers them to other daemons."""
+
+    node: str = cluster_option(
+        "",
+        "Unique name of this daemon and its engine in the cluster. By default, the host name, followed by the last component of "
+        "--socket-dir if that is set.",
+        values.parse_name,
+    )
+    socket_dir: Path = cluster_option(
+        DEFAULT_SOCKET_DIR,
+        "Directory for the Unix sockets used by the engine and by local peers.",
+        metavar="DIR",
+        default_text=str(DEFAULT_SOCKET_DIR.with_name("kvferry-UID")),
+    )
+    directory: str = cluster_option(
+        "",
+        "Cluster directory to register with: a router's --directory-listen address (HOST:PORT or unix:PATH), or a Redis URL. "
+        "Without it, routers do not discover the engine and the store is not shared.",
+        values.parse_directory,
+    )
+    role: Role | None = cluster_option(
+        None,
+        "Role under which a vLLM is announced to routers. By default, that of its kv_role. A vLLM is announced only if this "
+        "option or --engine-url is set.",
+        partial(values.parse_enum, members=(Role.PREFILL, Role.DECODE, Role.BOTH)),
+        variable="ENGINE_ROLE",
+        metavar="{prefill,decode,both}",
+    )
+    engine_url: str = cluster_option(
+        "",
+        "URL at which routers reach the vLLM, or its port on the daemon's advertised host. With --role, the default is 8000.",
+        _parse_engine_url,
+    )
+    store_bytes: int = memory_option(
+        0,
+        "Size of the KV store (shared prefix cache) for each rank of a vLLM. 0 disables it. The disk and object tiers and quotas "
+        "then apply to each rank's store.",
+        parse_size,
+    )
+    listen: str = network_option(
+        "127.0.0.1:0", "Address of the gRPC control API. Port 0 selects a free port.", values.parse_target
+    )
+    advertise: str = advertise_option()
+    data_listen: str = network_option(
+        "127.0.0.1:0", "Address on which peers open data connections. Port 0 selects a free port.", values.parse_address
+    )
+    data_advertise: str = network_option(
+        "", "Address announced in place of --data-listen. The port defaults to the bound port.", values.parse_advertised
+    )
+    pool_bytes: int = pool_bytes_option()
+    arena_dir: Path | None = arena_dir_option()
+    disk_dir: Path | None = storage_option(
+        None, "Directory on a local disk for the disk tier, which keeps blocks across evictions and restarts.", metavar="DIR"
+    )
+    disk_bytes: int = disk_bytes_option()
+    object_url: str = object_url_option()
+    disk_write: DiskWrite = disk_write_option()
+    path: PathPolicy = path_option()
+    eviction: Eviction = memory_option(
+        Eviction.S3FIFO,
+        "Which cached blocks are evicted first. s3fifo: blocks used only once. lru: least recently used. ttl: as lru, and blocks "
+        "also expire after --ttl. gdsf: lowest recomputation cost, weighted by hit count.",
+    )
+    ttl: float = memory_option(
+        600.0,
+        "Idle time after which a cached block expires. Requires --eviction ttl.",
+        partial(parse_duration, allow_infinite=True),
+        metavar="DURATION",
+    )
+    quota: tuple[Quota, ...] = quota_option()
+    bandwidth: tuple[Bandwidth, ...] = bandwidth_option()
+    streams: int = transfer_option(2, "Number of TCP connections or RDMA queue pairs to each peer.", positive=True)
+    verify: Verify = verify_option()
+    data_from: str = transfer_option(
+        "",
+        "Local source addresses for TCP data connections, used round-robin. Give one per NIC.",
+        lambda text: ",".join(map(values.parse_host, name_list(text))),
+        metavar="IP",
+        repeatable=True,
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from tenant_warnings(self.quota, self.bandwidth)
+        if self.disk_dir is None:
+            yield from self._ignored("without --disk-dir", "disk_bytes", "disk_write")
+        if not self.directory:
+            yield from self._ignored("without --directory", "role", "engine_url")
+        if self.eviction is not Eviction.TTL:
+            yield from self._ignored("without --eviction ttl", "ttl")
+        elif not self.ttl:
+            yield "--ttl 0 expires cached blocks immediately; use --ttl never to disable expiry"
+        if self.path == PathPolicy.SHM:
+            yield from self._ignored("with --path shm", "streams", "data_from")
+        if self.listen.startswith("unix:"):
+            yield from self._ignored("when --listen is a Unix socket", "advertise")

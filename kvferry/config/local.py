@@ -1,0 +1,139 @@
+"""Options of the commands that run a cluster on one host."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvferry import values
+from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota
+from kvferry.config.common import (
+    Common,
+    arena_dir_option,
+    bandwidth_option,
+    chunk_tokens_option,
+    cluster_option,
+    context_option,
+    disk_bytes_option,
+    disk_write_option,
+    dtype_option,
+    host_option,
+    memory_option,
+    model_name_option,
+    model_option,
+    object_url_option,
+    path_option,
+    placement_option,
+    pool_bytes_option,
+    port_option,
+    quota_option,
+    request_timeout_option,
+    storage_option,
+    tenant_warnings,
+    verify_option,
+)
+from kvferry.options import option
+from kvferry.types import DiskWrite, Verify
+from kvferry.values import parse_size
+
+
+def _parse_engine(text: str) -> Engine:
+    return Engine[values.parse_choice(text, map(str.lower, Engine.__members__)).upper()]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class UpConfig(Common):
+    """Options of a local cluster, shared by ``up``, ``demo`` and the serving benchmarks."""
+
+    model: str = model_name_option()
+    prefill: int = cluster_option(1, "Number of prefill instances, each with its own daemon.", positive=True)
+    decode: int = cluster_option(1, "Number of decode instances, each with its own daemon.", positive=True)
+    host: str = host_option()
+    port: int = port_option(8000)
+    path: PathPolicy = path_option()
+    verify: Verify = verify_option()
+    pool_bytes: int = pool_bytes_option()
+    arena_dir: Path | None = arena_dir_option()
+    quota: tuple[Quota, ...] = quota_option()
+    bandwidth: tuple[Bandwidth, ...] = bandwidth_option()
+    disk_dir: Path | None = storage_option(
+        None,
+        "Directory for the disk tier, which keeps blocks across evictions and restarts. Each prefill daemon gets a subdirectory.",
+        metavar="DIR",
+    )
+    disk_bytes: int = disk_bytes_option()
+    object_url: str = object_url_option()
+    disk_write: DiskWrite = disk_write_option()
+    prefill_block_tokens: int = model_option(
+        16, "Tokens per KV block on prefill instances of the reference engine.", positive=True
+    )
+    decode_block_tokens: int = model_option(16, "Tokens per KV block on decode instances of the reference engine.", positive=True)
+    chunk_tokens: int = chunk_tokens_option()
+    dtype: str = dtype_option()
+    context: int = context_option()
+    request_timeout: float | None = request_timeout_option()
+    placement: Placement = placement_option()
+    run_dir: Path | None = cluster_option(
+        None, "Directory for sockets and logs. By default, a temporary directory that is removed on exit.", metavar="DIR"
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from tenant_warnings(self.quota, self.bandwidth)
+        if self.disk_dir is None:
+            yield from self._ignored("without --disk-dir", "disk_bytes", "disk_write")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class _EngineClusterConfig(UpConfig):
+    """Options of a local cluster whose engine the user selects."""
+
+    engine: Engine = cluster_option(
+        Engine.REFERENCE,
+        "Inference engine. reference (or torch): the built-in PyTorch engine. vllm: vLLM, installed in the same environment.",
+        _parse_engine,
+        metavar="{reference,vllm}",
+        default_text="reference",
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from UpConfig.warnings(self)  # super() without arguments fails in a dataclass with slots.
+        if self.engine is Engine.VLLM:
+            yield from self._ignored("with --engine vllm", "prefill_block_tokens", "decode_block_tokens", "chunk_tokens")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class UpCommandConfig(_EngineClusterConfig):
+    """Run a router, daemons and engines on this host until interrupted. Processes that exit are restarted."""
+
+    store_bytes: int = memory_option(
+        0,
+        "Size of the KV store (shared prefix cache) for each prefill rank. 0 disables it. Requires --engine vllm. "
+        "Sliding-window models do not use the store.",
+        parse_size,
+    )
+    prefill_tp_size: int = model_option(
+        1, "Tensor-parallel size of each prefill instance. Requires --engine vllm.", positive=True, metavar="N"
+    )
+    decode_tp_size: int = model_option(
+        1, "Tensor-parallel size of each decode instance. Requires --engine vllm.", positive=True, metavar="N"
+    )
+    vllm_args: str = model_option(
+        "",
+        "Extra arguments for every vllm serve, quoted as for a shell: --vllm-args='--enforce-eager --max-num-seqs 8'.",
+        lambda text: shlex.join(shlex.split(text)),
+    )
+
+    def warnings(self) -> Iterator[str]:
+        yield from _EngineClusterConfig.warnings(self)
+        if self.engine is not Engine.VLLM:
+            yield from self._ignored("without --engine vllm", "prefill_tp_size", "decode_tp_size", "vllm_args")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class DemoConfig(_EngineClusterConfig):
+    """Start a local cluster, send it two requests, and check that the tokens equal those of a single engine."""
+
+    port: int = port_option(0)
+    json: bool = option(False, "Print the results as JSON.")

@@ -1,0 +1,101 @@
+"""Options of ``kvferry router``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from kvferry import values
+from kvferry.config.choices import Placement, SharePrompts
+from kvferry.config.common import (
+    NO_TIMEOUT_SECONDS,
+    Common,
+    cluster_option,
+    host_option,
+    http_option,
+    parse_timeout,
+    placement_option,
+    port_option,
+    request_timeout_option,
+    routing_option,
+)
+from kvferry.values import parse_duration, parse_size
+
+
+def _parse_router_directory(text: str) -> str:
+    if text.strip().lower() in ("", "embedded"):
+        return "embedded"
+    # A daemon's HOST:PORT must parse: a router with --prefill may inherit it from KVFERRY_DIRECTORY. Other routers refuse it.
+    try:
+        return values.parse_directory(text)
+    except ValueError:
+        raise ValueError("expected embedded or a Redis URL such as redis://HOST:PORT") from None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class RouterConfig(Common):
+    """Serve the OpenAI-compatible API and route each request to a prefill and a decode instance."""
+
+    host: str = host_option()
+    port: int = port_option(8000)
+    directory: str = cluster_option(
+        "embedded",
+        "Where cluster state is kept: embedded in this router, or at a Redis URL that several routers share.",
+        _parse_router_directory,
+        metavar="{embedded,URL}",
+    )
+    directory_listen: str = cluster_option(
+        "127.0.0.1:0", "Address on which daemons register with the embedded directory. May be unix:PATH.", values.parse_target
+    )
+    request_timeout: float | None = request_timeout_option()
+    idle_timeout: float | None = http_option(
+        None,
+        "Longest wait for a request's first token, and between its tokens. 0 or none lifts the limit.",
+        lambda text: parse_timeout(text) or NO_TIMEOUT_SECONDS,
+        metavar="DURATION",
+        default_text="--request-timeout if set, else 120s",
+    )
+    max_body_bytes: int = http_option(8 << 20, "Maximum size of a request body.", parse_size, positive=True)
+    max_requests: int | None = http_option(
+        None,
+        "Maximum number of concurrent requests. Further requests get HTTP 429.",
+        positive=True,
+        default_text="256 per decode instance",
+    )
+    stop_seconds: float = http_option(
+        25, "Grace period for requests in flight after SIGTERM. A second signal aborts them.", parse_duration
+    )
+    placement: Placement = placement_option()
+    prefill: tuple[str, ...] = routing_option(
+        (),
+        "URLs of running vLLM prefill instances. Requires --decode.",
+        values.list_of(values.parse_url),
+        variable="PREFILL_URLS",
+        metavar="URL",
+    )
+    decode: tuple[str, ...] = routing_option(
+        (),
+        "URLs of running vLLM decode instances. Requires --prefill.",
+        values.list_of(values.parse_url),
+        variable="DECODE_URLS",
+        metavar="URL",
+    )
+    share_prompts: SharePrompts = routing_option(
+        SharePrompts.NEVER,
+        "Split long prefills between the prefill and decode instances. idle: split when the decode instance has no requests in "
+        "flight. never: disable splitting. Applies to vLLM only.",
+        aliases=("--split-prefill",),
+    )
+    stall_timeout: float = routing_option(
+        20.0,
+        "Eject a vLLM instance that has requests but makes no progress for this long. Must exceed its longest engine step. "
+        "0 or none disables ejection.",
+        lambda text: parse_timeout(text) or NO_TIMEOUT_SECONDS,
+        metavar="DURATION",
+    )
+
+    def warnings(self) -> Iterator[str]:
+        if "://" in self.directory:
+            yield from self._ignored("with a Redis directory", "directory_listen")
+        elif self.prefill:
+            yield from self._ignored("unless it is a Redis URL", "directory")

@@ -1,0 +1,84 @@
+"""Options of ``kvferry doctor`` and ``kvferry drain``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import MISSING, dataclass
+
+from kvferry import values
+from kvferry.config.choices import PathPolicy
+from kvferry.config.common import (
+    Common,
+    parse_timeout,
+)
+from kvferry.options import option, some_of
+from kvferry.types import Path as DataPath
+from kvferry.values import parse_size
+
+
+def _parse_node(text: str) -> str:
+    """Parse a node name, or the HOST:PORT of a daemon's control API."""
+    return values.parse_target(text) if text.rstrip("/").rpartition(":")[2].isdecimal() and ":" in text else text
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class DoctorConfig(Common):
+    """Check this host's memory, network, RDMA devices and packages, and suggest a fix for each problem."""
+
+    host: str = option("127.0.0.1", "Address on which the HTTP API will listen.", values.parse_host, group="checks")
+    port: int = option(8000, "Port that must be free for the HTTP API. 0 accepts any.", values.parse_port, group="checks")
+    pool_bytes: int = option(1 << 30, "Arena size that must fit in memory.", parse_size, group="checks")
+    directory: str = option(
+        "",
+        "Cluster directory that must respond: a router's --directory-listen address (HOST:PORT or unix:PATH), or a Redis URL.",
+        values.parse_directory,
+        group="checks",
+    )
+    require: tuple[DataPath, ...] = option((), "Data paths that must work.", some_of(*PathPolicy.AUTO.paths), group="checks")
+    listen: str = option(
+        "",
+        "Wait on this address for kvferry doctor --peer on another host, then test the link between the hosts.",
+        values.parse_address,
+        variable="DOCTOR_LISTEN",
+        group="two-host check",
+    )
+    peer: str = option(
+        "",
+        "Address of kvferry doctor --listen on the other host.",
+        values.parse_address,
+        variable="DOCTOR_PEER",
+        group="two-host check",
+    )
+    wait: float = option(
+        60.0,
+        "How long to wait for the other host.",
+        parse_timeout,
+        variable="DOCTOR_WAIT",
+        metavar="DURATION",
+        group="two-host check",
+    )
+    json: bool = option(False, "Print the results as JSON.")
+
+    def warnings(self) -> Iterator[str]:
+        if not self.listen and not self.peer:
+            yield from self._ignored("without --listen or --peer", "wait")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class DrainConfig(Common):
+    """Take nodes out of service. Each finishes its requests, migrates its cached blocks to a peer, and exits."""
+
+    nodes: tuple[str, ...] = option(
+        MISSING,
+        "Node name, or the HOST:PORT of a daemon's control API. Several nodes drain concurrently.",
+        values.list_of(_parse_node),
+        operand="NODE",
+    )
+    router: str = option("http://127.0.0.1:8000", "Router that resolves node names.", values.parse_url)
+    timeout: float = option(
+        60.0,
+        "Time after which a node exits even if requests are still in flight. 0 exits immediately.",
+        parse_timeout,
+        metavar="DURATION",
+    )
+    json: bool = option(False, "Print only the final results, as JSON.")
