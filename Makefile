@@ -23,6 +23,9 @@ VLLM := 0.32.0
 # Tests start hundreds of interpreters, and without the bytecode cache each would recompile its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
+# scripts/install-tool links programs here.
+export PATH := $(CURDIR)/.tools/bin:$(PATH)
+
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -144,8 +147,10 @@ proto: $(PROTO_READY) ## regenerate the Python modules from proto/*.proto
 proto-check: $(PROTO_READY) ## check that the generated protobuf modules are up to date
 	$(PROTO_VENV)/bin/python proto/generate.py --check
 
+include $(wildcard make/*.mk)
+
 clean: ## remove the virtual environments, build output and caches
-	rm -rf $(VENV) $(PROTO_VENV) .venv-vllm-* transfer/native/_core.*.so build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .venv-* .tools transfer/native/_core.*.so build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 $(READY): pyproject.toml constraints.txt Makefile | system-packages

@@ -28,7 +28,14 @@ SLOW_PATHS = (
 )
 # RDMA tests reconfigure shared devices and network namespaces, and vLLM instances need several GB of memory each.
 _SERIAL_DIRECTORIES = ("rdma", "vllm")
+# These suites need tools that only their own make targets install, so they are collected only when named on the command line.
+_SEPARATE_SUITES = ("deploy", "net", "sglang", "ui", "wheel")
 _MAX_WORKERS = 8
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Leave out the separate suites. pytest does not call this hook for the paths that it is given, or for their parents."""
+    return (collection_path.parent == config.rootpath / "tests" and collection_path.name in _SEPARATE_SUITES) or None
 
 
 @pytest.hookimpl(optionalhook=True)
