@@ -184,7 +184,7 @@ def _check(data: bytes, fds: list[int], arena_bytes: int, attachment: int, where
         raise PeerUnavailableError(
             "the daemon closed the memory socket",
             where=where,
-            why="it shares memory with processes of its own user only, and only while a worker is attached",
+            why="it shares memory with processes of root and its own user only, and only while a worker is attached",
         )
     if len(data) != _MESSAGE.size or len(fds) != _DESCRIPTORS:
         why = f"received {len(data)} bytes and {len(fds)} file descriptors"
@@ -230,9 +230,10 @@ def _create_file(size: int, directory: Path) -> Arena:
         hint = "Set --arena-dir to an existing directory on tmpfs or hugetlbfs."
         raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
     free = stats.f_bavail * stats.f_frsize
-    if size > free:
+    if stats.f_blocks and size > free:  # A mount without size= reports no blocks and has no limit of its own.
         raise _mount_too_small(size, directory, f"{_format_size(free)} are free on that mount")
-    if directory.resolve().is_relative_to(_SHM):
+    is_unlimited_tmpfs = not stats.f_blocks and stats.f_bsize == mmap.PAGESIZE
+    if is_unlimited_tmpfs or directory.resolve().is_relative_to(_SHM):
         _require_memory(size)
     try:
         fd = _create_unnamed_file(directory)
@@ -241,7 +242,9 @@ def _create_file(size: int, directory: Path) -> Arena:
         raise ConfigError(f"cannot create the arena in {directory}", why=str(error), hint=hint) from error
     try:
         return _reserve(fd, size, ArenaKind.FILE)
-    except MemoryUnavailableError as error:  # Another process took the space after the check above.
+    except MemoryUnavailableError as error:
+        if stats.f_bsize > mmap.PAGESIZE and not stats.f_blocks:
+            raise _out_of_huge_pages(size, directory, stats.f_bsize, error.why) from error
         raise _mount_too_small(size, directory, error.why) from error
 
 
@@ -301,6 +304,15 @@ def _mount_too_small(size: int, directory: Path, why: str) -> MemoryUnavailableE
         where=Where(stage=Stage.START),
         why=why,
         hint=f"{_HINT}, or enlarge the mount (for example: mount -o remount,size=… {directory}).",
+    )
+
+
+def _out_of_huge_pages(size: int, directory: Path, page_bytes: int, why: str) -> MemoryUnavailableError:
+    return MemoryUnavailableError(
+        f"the arena needs {size // page_bytes} huge pages of {_format_size(page_bytes)} in {directory}",
+        where=Where(stage=Stage.START),
+        why=why,
+        hint=f"{_HINT}, or raise vm.nr_hugepages and the container's hugepages limit.",
     )
 
 

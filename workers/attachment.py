@@ -31,6 +31,7 @@ from kvferry.errors import (
 from kvferry.handoff import HandoffReport
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.arena import Arena, attach_arena
+from kvferry.kvstore.socket_paths import explain_denied, resolve_socket_dir
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.native import Doorbell
@@ -169,7 +170,9 @@ async def keep_attached(
     Raises:
         KvferryError: The daemon rejected the worker permanently, for example because its pool is too small.
     """
+    socket_dir = resolve_socket_dir(socket_dir)
     taken_since: float | None = None
+    reported: str | None = None
     loop = asyncio.get_running_loop()
     while True:
         try:
@@ -181,6 +184,9 @@ async def keep_attached(
         except PeerUnavailableError as error:
             taken_since = None
             log.debug("the daemon is unavailable: %s", error)
+            if (denied := explain_denied(socket_dir)) and denied != reported:
+                log.error("cannot attach to the daemon: %s", denied)
+            reported = denied
         else:
             taken_since = None
         await asyncio.sleep(_RETRY_SECONDS)

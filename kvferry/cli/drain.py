@@ -6,10 +6,12 @@ import asyncio
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from pathlib import Path
 
 from kvferry.config import DrainConfig
 from kvferry.control import Drain, DrainProgress
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
+from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.launch.http import ask_nodes
 from kvferry.launch.status import EXIT_FAILED
 from kvferry.proto.codec import api, rpc
@@ -45,7 +47,8 @@ def run(config: DrainConfig) -> int:
 
 def _resolve_nodes(nodes: Sequence[str], router: str) -> dict[str, str]:
     """Map each node to the address of its control API. The router is queried only for nodes given by name."""
-    named = [node for node in nodes if not node.rpartition(":")[2].isdecimal()]
+    local = {node: f"unix:{resolve_socket_dir(Path(node))}/control.sock" for node in nodes if node.startswith("/")}
+    named = [node for node in nodes if node not in local and not node.rpartition(":")[2].isdecimal()]
     known = dict(ask_nodes(router, lambda node: (str(node["node"]), str(node["control"])))) if named else {}
     unknown = [node for node in named if node not in known]
     if unknown:
@@ -54,7 +57,7 @@ def _resolve_nodes(nodes: Sequence[str], router: str) -> dict[str, str]:
             why=f"the router at {router} knows {', '.join(sorted(known)) or 'no nodes'}",
             hint="Check the name and --router, or give the HOST:PORT of the node's control API.",
         )
-    return {node: known.get(node, node) for node in nodes}
+    return {node: known.get(node, node) for node in nodes} | local
 
 
 async def _drain_all(targets: dict[str, str], seconds: float, show: Callable[[str], None]) -> list[Outcome]:

@@ -34,9 +34,10 @@ def run(config: DaemonConfig) -> int:
         die_with_parent()
     go_first()
     os.umask(0o077)
-    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # A sandbox may forbid this, which only limits the number of peers.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    for kind in (resource.RLIMIT_NOFILE, resource.RLIMIT_MEMLOCK):
+        _, limit = resource.getrlimit(kind)
+        with contextlib.suppress(OSError, ValueError):  # A sandbox may forbid this, which only limits peers and RDMA.
+            resource.setrlimit(kind, (limit, limit))
     asyncio.run(_serve_until_signalled(config))
     return 0
 

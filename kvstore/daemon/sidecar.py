@@ -33,6 +33,7 @@ from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
+from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -135,7 +136,7 @@ class Sidecar:
 
     async def _create_pool(self, name: str, config: DaemonConfig) -> Pool:
         async with contextlib.AsyncExitStack() as stack:
-            sockets = stack.enter_context(contextlib.closing(SocketDir(config.socket_dir / name)))
+            sockets = stack.enter_context(contextlib.closing(SocketDir(resolve_socket_dir(config.socket_dir) / name)))
             allocation = in_own_thread(lambda: PoolMemory(config, config.pool_bytes))
             try:
                 memory = stack.enter_context(contextlib.closing(await asyncio.shield(allocation)))
@@ -153,7 +154,8 @@ class Sidecar:
         handlers = pool.build_daemon_handlers(self._drain)
         self._handlers[name] = {method.method: handler for method, handler in handlers}
         attachment = [*pool.build_attachment_handlers(), (api.OPEN_RANK, self._open_rank)]
-        server = await rpc.new_server([attachment, self._connector.outbound_handlers()])
+        drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]  # For the engine container's preStop hook.
+        server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()])
         rpc.bind(server, f"unix:{pool.sockets.control}")
         await server.start()
         self._servers.push_async_callback(server.stop, _STOP_SECONDS)

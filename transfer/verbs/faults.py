@@ -111,7 +111,7 @@ _SET_UP: dict[int, _Cause] = {
     errno.ENOMEM: _Cause(
         MemoryUnavailableError,
         "the locked-memory limit is too low or the device is out of resources",
-        "Raise `ulimit -l` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker). "
+        "Raise `ulimit -l` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker, rdma.enabled for Helm). "
         "`rdma resource show` lists the resources in use.",
     ),
     errno.EPERM: _Cause(ConfigError, "the kernel denied the operation", "Grant the IPC_LOCK capability or raise `ulimit -l`."),

@@ -16,6 +16,7 @@ from kvferry.clock import SystemClock
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.control import OpenRank, RankPools
 from kvferry.errors import ConfigError, PeerUnavailableError, ProtocolError
+from kvferry.kvstore.socket_paths import allow_sidecar, resolve_socket_dir
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.workers.vllm.settings import Settings
@@ -51,7 +52,7 @@ class ConnectorEndpoint:
         self._services = services
         self._servers: dict[str, grpc.aio.Server] = {}
         self._peers = Channels(SystemClock(), _IDLE_SECONDS)
-        self._sidecar = f"unix:{settings.socket_dir}/control.sock"
+        self._sidecar = f"unix:{settings.socket_dir and resolve_socket_dir(settings.socket_dir)}/control.sock"
 
     async def start(self) -> None:
         """Open the TCP listener if the settings need one. Raises ConfigError if its address is unavailable."""
@@ -71,7 +72,9 @@ class ConnectorEndpoint:
                 raise ConfigError(f"the daemon at {socket_dir} serves only one rank", why=error.why, hint=hint) from error
             pools = RankPools("", "", "")
         else:
-            await self._listen(f"unix:{socket_dir / pools.transfer / 'engine.sock'}")
+            engine_socket = socket_dir / pools.transfer / "engine.sock"
+            await self._listen(f"unix:{engine_socket}")
+            allow_sidecar(engine_socket)
         self.store_dir = socket_dir / pools.store if pools.store else None
         if not self.is_direct:
             self.address = pools.connector

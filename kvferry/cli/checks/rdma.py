@@ -74,13 +74,13 @@ def _check_pyverbs() -> Row:
 def _check_locked_memory(pool_bytes: int, needed: bool, root: Path) -> Row:
     """Check that the locked-memory limit allows registering an arena, which pins all of its pages."""
     what = "locked memory"
-    limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    _, limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)  # The daemon raises its soft limit to the hard one.
     if limit == resource.RLIM_INFINITY or _has_ipc_lock(root):
         return Row(what, State.OK, "unlimited")
     why = f"limited to {shown_bytes(limit)}; one arena needs {shown_bytes(pool_bytes)}"
     if pool_bytes <= limit:
         return Row(what, State.OK, why)
-    hint = "Run `ulimit -l unlimited` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker)."
+    hint = "Run `ulimit -l unlimited` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker, rdma.enabled for Helm)."
     return Row(what, State.MISSING, why, hint, needed)
 
 

@@ -1,4 +1,4 @@
-"""Serves memory.sock, which passes the arena and doorbell descriptors to processes of the daemon's own user."""
+"""Serves memory.sock, which passes the arena and doorbell descriptors to processes of the daemon's own user and of root."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ class MemorySocket:
     def _respond(self, client: socket.socket, doorbell: AttachedDoorbell) -> None:
         credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
         pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
-        if uid != os.getuid():
-            log.warning("refused the arena to process %d of user %d", pid, uid)
+        if uid not in (os.getuid(), 0):  # Engine images run as root.
+            log.warning("refused the arena to process %d of user %d; run the engine as this user or as root", pid, uid)
             return
         attached = doorbell()
         if attached is None:

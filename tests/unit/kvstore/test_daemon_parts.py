@@ -9,6 +9,7 @@ import socket
 import threading
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -152,8 +153,8 @@ async def test_memory_goes_to_our_own_user_only(tmp_path: Path, monkeypatch: pyt
     theirs.array[5] = 9
     assert arena.array[5] == 9
     theirs.close()
-    own = os.getuid()
-    monkeypatch.setattr(os, "getuid", lambda: own + 1)
+    stranger = mock.Mock(size=12, unpack=lambda _: (1, os.getuid() + 1, 0))
+    monkeypatch.setattr(memory_socket, "_PEER_CREDENTIALS", stranger)
     with pytest.raises(PeerUnavailableError, match="own user only"):
         await asyncio.to_thread(attach_arena, path, arena.size, 7, 30)
     for fd in (*doorbell, memory.ring_fd, memory.event_fd):
