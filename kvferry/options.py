@@ -1,7 +1,7 @@
-"""Builds a command's configuration from flags, environment variables and defaults.
+"""Builds a command's configuration from flags, environment variables, a TOML file and defaults.
 
 Each command has a frozen dataclass whose fields are declared with :func:`option`. ``--pool-bytes`` overrides
-``KVFERRY_POOL_BYTES``, which overrides the default. This is the only module that reads the environment.
+``KVFERRY_POOL_BYTES``, which overrides ``pool-bytes`` in the file. This is the only module that reads the environment.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from kvferry import values
 from kvferry.errors import ConfigError
+from kvferry.option_file import read_option_file
 from kvferry.redact import redact
 from kvferry.values import file_path, format_size, name_list, parse_size, size_list
 
@@ -102,6 +103,7 @@ def option(
     positive: bool = False,
     repeatable: bool = False,
     default_text: str = "",
+    secret: bool = False,
 ) -> Any:
     """Declare a dataclass field that is set by a flag or an environment variable.
 
@@ -119,6 +121,7 @@ def option(
         positive: Refuse zero, as the value or as a list item.
         repeatable: Join the values of repeated flags with commas. Tuple fields always do.
         default_text: How the help shows the default, if not by its value.
+        secret: Hide the value when the configuration is printed.
     """
     metadata = {
         "help": help_text,
@@ -132,6 +135,7 @@ def option(
         "positive": positive,
         "repeatable": repeatable,
         "default_text": default_text,
+        "secret": secret,
     }
     return dataclasses.field(default=default, metadata=metadata)
 
@@ -176,6 +180,13 @@ class Option:
         return value
 
 
+@dataclass(frozen=True)
+class _FileOption:
+    """The option that :func:`parse` adds to every command. It is not a field, so child processes do not inherit it."""
+
+    config: Path | None = option(None, "TOML file of option values. Flags and environment variables override it.", metavar="FILE")
+
+
 def grouped_options(cls: type) -> dict[str, list[Option]]:
     """Return the options of a config class by group, in declaration order, with the general group last."""
     hints = typing.get_type_hints(cls)
@@ -193,7 +204,7 @@ def description_of(cls: type) -> str:
 
 
 def parse(cls: type[C], argv: Sequence[str], environ: Mapping[str, str] | None = None, *, prog: str, examples: str = "") -> C:
-    """Build the config class ``cls`` from flags, environment variables and defaults.
+    """Build the config class ``cls`` from flags, environment variables, the ``--config`` file and defaults.
 
     Prints a warning to standard error for each misspelled variable and each message from the config's ``warnings()`` method.
 
@@ -204,15 +215,15 @@ def parse(cls: type[C], argv: Sequence[str], environ: Mapping[str, str] | None =
     environ = os.environ if environ is None else environ
     groups = grouped_options(cls)
     options = [each for group in groups.values() for each in group]
-    given = _read_arguments(_build_parser(groups, prog, description_of(cls), examples), options, argv)
-    settings: dict[str, Any] = {}
+    (file_option,) = grouped_options(_FileOption)[_GENERAL]
+    groups.setdefault(_GENERAL, []).append(file_option)
+    given = _read_arguments(_build_parser(groups, prog, description_of(cls), examples), [*options, file_option], argv)
+    path = file_option.convert(*(_find_text(file_option, given, environ) or ("", "")))
+    settings = _read_file(path, prog, options) if path else {}
     for each in options:
-        variable = next((name for name in each.variables if _is_set(name, environ)), None)
-        if each.name in given:
-            settings[each.name] = each.convert(given[each.name], each.label)
-        elif variable:
-            settings[each.name] = each.convert(environ[variable], variable)
-        elif each.required:
+        if found := _find_text(each, given, environ):
+            settings[each.name] = each.convert(*found)
+        elif each.required and each.name not in settings:
             raise ConfigError(f"{prog} needs {each.label} (or {each.variables[0]})", hint=each.help)
     config = cls(**settings)
     for warning in (*_misspelled_variables(options, settings, environ), *getattr(config, "warnings", tuple)()):
@@ -398,6 +409,25 @@ def _normalize(argv: Sequence[str], options: Sequence[Option]) -> list[str]:
         else:
             words.append(word)
     return [*(f"{word}=true" if word in switches else word for word in words), *argv[end:]]
+
+
+def _find_text(each: Option, given: Mapping[str, str], environ: Mapping[str, str]) -> tuple[str, str] | None:
+    """Return an option's text and the flag or variable that supplied it, if there is one."""
+    if each.name in given:
+        return given[each.name], each.label
+    return next(((environ[name], name) for name in each.variables if _is_set(name, environ)), None)
+
+
+def _read_file(path: Path, prog: str, options: Sequence[Option]) -> dict[str, Any]:
+    """Return the values in a configuration file by field name. Paths are relative to the file's directory."""
+    fields = {flag[2:]: each.name for each in options for flag in (*each.flags, _flag(each.name))}
+    texts = read_option_file(path, prog.split()[1:], fields, [each.name for each in options if each.is_list])
+    settings = {}
+    for each in options:
+        if each.name in texts:
+            value = each.convert(texts[each.name], f"{_flag(each.name)[2:]} in {path}")
+            settings[each.name] = path.absolute().parent / value if isinstance(value, Path) else value
+    return settings
 
 
 def _is_set(variable: str, environ: Mapping[str, str]) -> bool:

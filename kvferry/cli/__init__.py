@@ -93,7 +93,8 @@ def _usage() -> str:
             *lines,
             "",
             "Run `kvferry COMMAND --help` for a command's options. Each option can also be",
-            "set in the environment, such as KVFERRY_POOL_BYTES for --pool-bytes.",
+            "set in the environment, such as KVFERRY_POOL_BYTES for --pool-bytes, or in a",
+            "TOML file passed with --config.",
         ]
     )
 

@@ -1,0 +1,86 @@
+"""Options from a TOML file."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from kvferry import cli
+from kvferry.config import DaemonConfig, DrainConfig, RouterConfig, SharePrompts, WorkerConfig
+from kvferry.errors import ConfigError
+from kvferry.option_file import COMMANDS
+from kvferry.options import parse
+
+CONFIGS = {"router": RouterConfig, "daemon": DaemonConfig, "drain": DrainConfig, "worker": WorkerConfig}
+
+
+@pytest.fixture
+def load(tmp_path):
+    def load(command, text, *flags, **environ):
+        path = tmp_path / "kvferry.toml"
+        path.write_bytes(text if isinstance(text, bytes) else text.encode())
+        return parse(CONFIGS[command], flags, {"KVFERRY_CONFIG": str(path), **environ}, prog=f"kvferry {command}")
+
+    return load
+
+
+def test_documented_example(load, tmp_path):
+    example = re.search(r"(?s)```toml\n(.*?)```", (Path(__file__).parents[3] / "docs/configuration.md").read_text())[1]
+    router, daemon = load("router", example), load("daemon", example)
+    assert (router.port, router.directory) == (9000, "redis://redis:6379")
+    assert (daemon.pool_bytes, daemon.disk_dir, daemon.directory) == (8 << 30, tmp_path / "cache", router.directory)
+    assert [(quota.namespace, quota.share) for quota in daemon.quota] == [("acme", 0.25)]
+
+
+def test_precedence(load):
+    text = "port = 1\n[router]\nport = 2"
+    assert load("router", "port = 1").port == 1
+    assert load("router", text).port == 2
+    assert load("router", text, KVFERRY_PORT="3").port == 3
+    assert load("router", text, "--port=4", KVFERRY_PORT="3").port == 4
+    assert load("router", text, "--config=").port == 8000
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_spellings(load, encoding):
+    text = '[Router]\r\nSPLIT_PREFILL = "Idle"\r\n--prefill = ["a:1", "b:2"]\r\ndie_with_parent = true\r\nstop-seconds = 1.5'
+    config = load("router", text.encode(encoding))
+    assert (config.share_prompts, config.die_with_parent, config.stop_seconds) == (SharePrompts.IDLE, True, 1.5)
+    assert config.prefill == ("http://a:1", "http://b:2")
+
+
+def test_required_options_and_a_table_named_like_an_option(load):
+    assert load("worker", 'role = "decode"\nsocket-dir = "/run/kv"').socket_dir == Path("/run/kv")
+    config = load("drain", '[router]\nport = 1\n[drain]\nrouter = "r:1"\nnodes = ["a", "b"]')
+    assert (config.router, config.nodes) == ("http://r:1", ("a", "b"))
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("max-request = 1", "did you mean 'max-requests'"),
+        ("[rooter]\nport = 1", "did you mean 'router'"),
+        ("[router.http]\nport = 1", "unknown table 'http'"),
+        ("eviction = 'hunter2'", r"such as \[daemon\]"),
+        ("port = 70000", r"port in .*kvferry.toml cannot be"),
+        ("host = ['a', 'b']", "has a list"),
+        ("log_level = 'info'\nlog-level = 'info'", "set twice"),
+        ("\ndirectory = redis://:hunter2@h", "line 2, column 13"),
+        (b"host = '\xe9'", "not UTF-8"),
+        pytest.param("a = " + "[" * 5000, "nested too deeply", id="deep"),
+    ],
+)
+def test_errors_name_the_cause(load, text, message):
+    with pytest.raises(ConfigError, match=message) as caught:
+        load("router", text)
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(("path", "message"), [("/no/such.toml", "No such file"), ("/dev/zero", "4 MiB"), ("/", "directory")])
+def test_unreadable_files(path, message, capsys):
+    assert cli.main(["router", "--config", path]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_every_command_has_a_table():
+    assert set(cli._COMMANDS) <= set(COMMANDS)
