@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum
 
 from kvferry.generation import SamplingParams, Token
 from kvferry.handoff import HandoffReport, Ticket
@@ -28,10 +29,14 @@ __all__ = [
     "FetchBlocks",
     "FindBlocks",
     "HandOver",
+    "Lease",
     "ListPrompts",
     "OpenGrant",
+    "OpenPool",
     "OpenRank",
+    "OpenedPool",
     "PinPrompt",
+    "PoolPurpose",
     "PrefillOutput",
     "PrefillWork",
     "PromptKeys",
@@ -233,6 +238,43 @@ class RankPools:
     transfer: str
     store: str
     connector: str
+
+
+class PoolPurpose(Enum):
+    """What a client keeps in a pool. The value is the pool's name without its rank."""
+
+    STORE = "store"
+    WEIGHTS = "weights"
+
+
+@dataclass(frozen=True, slots=True)
+class OpenPool:
+    """Asks a sidecar for one pool of a client. A weights pool grows to ``min_bytes``."""
+
+    purpose: PoolPurpose
+    local_rank: int
+    rank: int
+    min_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class OpenedPool:
+    """A pool's socket subdirectory and gRPC target, and the format of its blocks if it has any."""
+
+    name: str
+    control: str
+    layout: Layout | None = None
+    fingerprint: Fingerprint | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """Holds the longest available prefix of ``keys``. ``source`` is the gRPC target of a pool to read missing blocks from."""
+
+    owner: OwnerId
+    keys: tuple[BlockKey, ...]
+    namespace: Namespace = NO_NAMESPACE
+    source: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -90,6 +90,9 @@ class DaemonConfig(Common):
         "", "Address announced in place of --data-listen. The port defaults to the bound port.", values.parse_advertised
     )
     pool_bytes: int = pool_bytes_option()
+    grow_pool: bool = memory_option(
+        False, "Let transfer pools grow beyond an explicit --pool-bytes if an engine or client needs more."
+    )
     arena_dir: Path | None = arena_dir_option()
     disk_dir: Path | None = storage_option(
         None, "Directory on a local disk for the disk tier, which keeps blocks across evictions and restarts.", metavar="DIR"

@@ -30,6 +30,7 @@ from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Replicator
 from kvferry.kvstore.daemon.rpc.blocks import BlocksService
+from kvferry.kvstore.daemon.rpc.client import ClientService
 from kvferry.kvstore.daemon.rpc.services import AttachmentService, DrainService, PeerService, RouterService
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
@@ -122,7 +123,11 @@ class Pool:
         """Return the pool's AttachmentService."""
         peers = PeerReader(self.node, self._shared.directory, self._shared.channels, SystemClock(), SystemRandom())
         sources: list[Source] = [source for source in (self._disk, peers, self._objects) if source is not None]
-        return AttachmentService(self.node, Restorer(self.node, sources), EvictionFeed(self._get_contents)).handlers()
+        restorer = Restorer(self.node, sources)
+        return [
+            *AttachmentService(self.node, restorer, EvictionFeed(self._get_contents)).handlers(),
+            *ClientService(self.node, restorer, self._shared.channels).handlers(),
+        ]
 
     async def run(self) -> None:
         """Run the background tasks until cancelled."""

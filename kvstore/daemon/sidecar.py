@@ -3,6 +3,7 @@
 The primary pool exists from the start. It has the sidecar's node name and socket directory, and serves the reference worker or
 an engine's first local rank. OpenRank adds the transfer pools ``rankN`` and the store pools ``storeN``. Such a pool is announced
 as the node ``NODE.POOL`` with the control target ``HOST:PORT#POOL``, and has its sockets in the subdirectory ``POOL``.
+OpenPool adds a store pool alone, or a pool ``weightsN``, which is neither announced nor drained.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from typing import Any
 from kvferry import logs
 from kvferry.clock import SystemClock
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
-from kvferry.control import OpenRank, RankPools
-from kvferry.errors import PeerUnavailableError, Stage, Where
+from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
+from kvferry.errors import ConfigError, PeerUnavailableError, Stage, Where
 from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
@@ -31,13 +32,14 @@ from kvferry.kvstore.daemon.pool import Handlers, Pool, SharedResources
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
+from kvferry.kvstore.daemon.rpc.yielding import with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.types import Incarnation
+from kvferry.types import Eviction, Incarnation
 
 __all__ = ["Sidecar"]
 
@@ -106,21 +108,54 @@ class Sidecar:
         config, primary = self._config, self._pools[_PRIMARY].node
         transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
         store = f"store{request.local_rank}" if config.store_bytes and request.wants_store else ""
-        if not self._tasks or not primary.lifecycle.takes_work:
-            raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
+        self._require_serving()
         async with self._opening:
             nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes  # Attach grows the former.
             pool = await self._ensure_pool(transfer, replace(_without_tiers(config), pool_bytes=nbytes))
             pool.node.require_vacant()
             if store:
-                disk_dir = config.disk_dir and _choose_disk_dir(config.disk_dir, request)
-                await self._ensure_pool(store, replace(config, pool_bytes=config.store_bytes, disk_dir=disk_dir))
+                await self._ensure_store(store, request)
         if transfer == _PRIMARY:
             self._first_rank = request
             if not config.store_bytes and (config.disk_dir or config.object_url):
                 log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
         await self._connector.register(request, pool.node, pool.sockets.engine)
         return RankPools(transfer, store, "" if primary.control.startswith("unix:") else primary.control)
+
+    async def _open_pool(self, request: OpenPool, _: rpc.Call) -> OpenedPool:
+        """Serve OpenPool."""
+        config, name = self._config, f"{request.purpose.value}{request.local_rank}"
+        self._require_serving()
+        async with self._opening:
+            if request.purpose is PoolPurpose.WEIGHTS:
+                pool = await self._ensure_pool(
+                    name, replace(_without_tiers(config), pool_bytes=mmap.PAGESIZE, eviction=Eviction.LRU)
+                )
+                pool.allow_growth()
+                pool.node.min_bytes = request.min_bytes
+            elif config.store_bytes:
+                pool = await self._ensure_store(name, request)
+            else:
+                raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
+        pool.node.require_vacant()
+        store = pool.node.store_or_none
+        if store is None or not store.counts().cached:
+            return OpenedPool(name, pool.node.control)
+        return OpenedPool(name, pool.node.control, store.layout, store.fingerprint)
+
+    def _require_serving(self) -> None:
+        primary = self._pools[_PRIMARY].node
+        if not self._tasks or not primary.lifecycle.takes_work:
+            raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
+
+    def _is_moving_kv(self) -> bool:
+        nodes = [pool.node for name, pool in self._pools.items() if not _holds_weights(name)]
+        return any(node.pushes.owners() or node.incoming.is_busy for node in nodes)
+
+    async def _ensure_store(self, name: str, rank: OpenRank | OpenPool) -> Pool:
+        config = self._config
+        disk_dir = config.disk_dir and _choose_disk_dir(config.disk_dir, rank)
+        return await self._ensure_pool(name, replace(config, pool_bytes=config.store_bytes, disk_dir=disk_dir))
 
     async def _ensure_pool(self, name: str, config: DaemonConfig) -> Pool:
         if name not in self._pools:
@@ -130,7 +165,8 @@ class Sidecar:
             pool.node.control = rpc.with_route(self._pools[_PRIMARY].node.control, name)
             pool.node.annotate = lambda info: replace(info, sidecar=config.node)
             self._spawn(pool.run())
-            self._drain.add(pool.node, pool.migration)
+            if not _holds_weights(name):
+                self._drain.add(pool.node, pool.migration)
             await asyncio.shield(self._serve_pool(name, pool))
         return self._pools[name]
 
@@ -143,8 +179,9 @@ class Sidecar:
             except asyncio.CancelledError:
                 allocation.add_done_callback(_close_unused)
                 raise
-            pool = self._pools[name] = Pool(config, self._shared, sockets, memory, stack)
-            if self._config.pool_bytes == DEFAULT_POOL_BYTES:
+            shared = replace(self._shared, directory=EmbeddedDirectory(SystemClock())) if _holds_weights(name) else self._shared
+            pool = self._pools[name] = Pool(config, shared, sockets, memory, stack)
+            if self._config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES:
                 pool.allow_growth()
             self._stack.push_async_exit(stack.pop_all())
         return pool
@@ -152,8 +189,14 @@ class Sidecar:
     async def _serve_pool(self, name: str, pool: Pool) -> Handlers:
         """Serve a pool's Unix socket, make its DaemonService routable, and return that service's handlers."""
         handlers = pool.build_daemon_handlers(self._drain)
+        attachment: Handlers = [
+            *pool.build_attachment_handlers(),
+            (api.OPEN_RANK, self._open_rank),
+            (api.OPEN_POOL, self._open_pool),
+        ]
+        if _holds_weights(name):
+            handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
         self._handlers[name] = {method.method: handler for method, handler in handlers}
-        attachment = [*pool.build_attachment_handlers(), (api.OPEN_RANK, self._open_rank)]
         drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]  # For the engine container's preStop hook.
         server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()])
         rpc.bind(server, f"unix:{pool.sockets.control}")
@@ -187,11 +230,15 @@ def _close_unused(allocation: asyncio.Future[PoolMemory]) -> None:
         allocation.result().close()
 
 
+def _holds_weights(pool: str) -> bool:
+    return pool.startswith(PoolPurpose.WEIGHTS.value)
+
+
 def _without_tiers(config: DaemonConfig) -> DaemonConfig:
     return replace(config, disk_dir=None, object_url="", quota=())
 
 
-def _choose_disk_dir(base: Path, rank: OpenRank) -> Path:
+def _choose_disk_dir(base: Path, rank: OpenRank | OpenPool) -> Path:
     """Return a rank's disk directory: ``base`` with ``{rank}`` replaced, or else a subdirectory for all but the first rank."""
     if "{rank}" in str(base):
         return Path(str(base).replace("{rank}", str(rank.rank)))

@@ -24,8 +24,11 @@ from kvferry.control import (
     FetchBlocks,
     FindBlocks,
     HandOver,
+    Lease,
     ListPrompts,
+    OpenedPool,
     OpenGrant,
+    OpenPool,
     OpenRank,
     PinPrompt,
     PrefillOutput,
@@ -46,7 +49,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.placements import InventoryDigest, InventoryReport, Replica
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
-from kvferry.proto.codec import blocks, daemon, directory, shared, worker
+from kvferry.proto.codec import blocks, client, daemon, directory, shared, worker
 from kvferry.proto.codec.rpc import Rpc, Wire
 from kvferry.stored import Lookup, StoredPrompts
 from kvferry.types import BlockId, NodeAddress, OwnerId, RequestId
@@ -59,6 +62,7 @@ __all__ = [
     "AWAIT_GRANT",
     "AWAIT_LAYERS",
     "AWAIT_PROMPT",
+    "COMMIT",
     "COPY_PROMPT",
     "DECLINE",
     "DECODE",
@@ -73,10 +77,12 @@ __all__ = [
     "GET_PROMPT_KEYS",
     "GET_STATUS",
     "HAND_OVER",
+    "LEASE",
     "LIST_NODES",
     "LIST_PROMPTS",
     "LOCATE",
     "OPEN_GRANT",
+    "OPEN_POOL",
     "OPEN_RANK",
     "PIN_PROMPT",
     "PREFILL",
@@ -85,6 +91,7 @@ __all__ = [
     "RECEIVE",
     "RELEASE",
     "REPORT_INVENTORY",
+    "RESERVE",
     "REVOKE_GRANT",
     "SEAL",
     "TAKE_OVER",
@@ -327,6 +334,10 @@ AWAIT_EVICTIONS: Rpc[Empty, tuple[BlockKey, ...]] = Rpc(
     ),
     streams_out=True,
 )
+OPEN_POOL: Rpc[OpenPool, OpenedPool] = Rpc(_ATTACHMENT, "OpenPool", client.OPEN_POOL, client.OPENED_POOL, stage=Stage.ATTACH)
+LEASE: Rpc[Lease, tuple[BlockId, ...]] = Rpc(_ATTACHMENT, "Lease", client.LEASE, client.LEASED)
+RESERVE: Rpc[Acquire, Acquired] = Rpc(_ATTACHMENT, "Reserve", client.RESERVE, client.RESERVED)
+COMMIT: Rpc[Seal, Empty] = Rpc(_ATTACHMENT, "Commit", client.COMMIT, _empty(daemon_pb2.CommitResponse))
 HAND_OVER: Rpc[HandOver, HandoffReport] = Rpc(
     _CONNECTOR,
     "HandOver",

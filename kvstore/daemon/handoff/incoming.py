@@ -28,6 +28,11 @@ class IncomingTransfers:
         self._get_store = get_store
         self._waiters: dict[GrantId, set[asyncio.Event]] = defaultdict(set)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a task is waiting for a grant."""
+        return bool(self._waiters)
+
     async def await_grant(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...]:
         """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails. Safe to cancel."""
         store = self._get_store()

@@ -62,6 +62,7 @@ class Node:
         disk: Returns the disk tier's usage.
         objects: Returns the object tier's usage.
         grow: Replaces the arena with one of at least the given size, and returns its size. None if the size is fixed.
+        min_bytes: The size to grow to for a worker that leaves allocation to the daemon.
         annotate: Adds the sidecar's fields to the directory entry.
         drained: Set when a drain has finished.
         replicas: Number of hot prefixes replicated to peers.
@@ -84,6 +85,7 @@ class Node:
     drained: asyncio.Event = field(default_factory=asyncio.Event)
     replicas: int = 0
     grow: Callable[[int], int] | None = None
+    min_bytes: int = 0
     annotate: Callable[[NodeInfo], NodeInfo] = lambda info: info
     incoming: IncomingTransfers = field(init=False)
     lookups: Lookups = field(init=False)
@@ -205,7 +207,7 @@ class Node:
             PeerUnavailableError: The node is draining, or the doorbell cannot be created.
         """
         self.require_vacant()
-        needed = worker.layout.pool_bytes if self.grow and worker.gives_blocks else 0
+        needed = worker.layout.pool_bytes if self.grow and worker.gives_blocks else self.min_bytes
         layout = fit_layout(worker, max(self.arena_bytes, needed), self.address)
         self._num_sessions += 1
         sized = replace(worker, layout=layout)

@@ -48,15 +48,23 @@ class Restorer:
         self._in_flight: dict[BlockKey, asyncio.Future[None]] = {}  # by the first key being restored
         self._numbers = count(1)
 
-    async def acquire(self, request: Acquire) -> Acquired:
-        """Restore as much of the prefix as possible, then acquire the request's blocks.
+    async def acquire(self, request: Acquire, *, hits_only: bool = False) -> Acquired:
+        """Restore as much of the prefix as possible, then acquire the request's blocks, or with ``hits_only`` that prefix.
 
         Raises:
             CancelledByCallerError: The owner was released or the worker detached in the meantime.
         """
         store, owner = self._node.generation.store, request.owner
-        if not self._sources or not request.keys or owner in self._leases or len(self._leases) >= _MAX_AT_ONCE:
-            return store.acquire(owner, request.keys, request.blocks, request.namespace)
+
+        def take() -> Acquired:
+            num_blocks = (*store.find(request.keys), None).index(None) if hits_only else request.blocks
+            if hits_only and not num_blocks:
+                return Acquired((), 0)
+            return store.acquire(owner, request.keys, num_blocks, request.namespace)
+
+        can_restore = self._sources and owner not in self._leases and len(self._leases) < _MAX_AT_ONCE
+        if not can_restore or None not in store.find(request.keys):
+            return take()
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
         try:
             with contextlib.suppress(TimeoutError):
@@ -64,7 +72,7 @@ class Restorer:
                     await self._restore(lease, request)
             if self._leases.get(owner) != lease:
                 raise CancelledByCallerError(f"{owner} was cancelled", where=Where(stage=Stage.PREFILL))
-            return store.acquire(owner, request.keys, request.blocks, request.namespace)
+            return take()
         finally:
             self._timeouts.pop(lease, None)
             store.release(lease)

@@ -38,6 +38,9 @@ _SPECIAL: dict[str, Any] = {
     "ReportInventoryRequest.removed": b"another, as long",
     "LocateRequest.keys": b"a key of 16 byte",
     "TakeOverRequest.keys": b"a key of 16 byte",
+    "LeaseRequest.keys": b"a key of 16 byte",
+    "ReserveRequest.keys": b"a key of 16 byte",
+    "CommitRequest.keys": b"a key of 16 byte",
     "FetchBlocksRequest.keys": b"a key of 16 byte",
 }
 _TYPES: dict[int, str] = {number: name.removeprefix("TYPE_").lower() for name, number in FieldDescriptorProto.Type.items()}

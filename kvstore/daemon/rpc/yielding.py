@@ -1,0 +1,36 @@
+"""Makes weight transfers yield to the KV transfers of the same sidecar.
+
+Traffic classes order the frames of one link. Each pool has its own links, so priority between pools is enforced at admission.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from kvferry.proto.codec import api, rpc
+
+__all__ = ["with_low_priority"]
+
+# The delay is bounded, because a loaded sidecar always has a hand-off open.
+_MAX_POLLS = 20
+_POLL_SECONDS = 0.005
+
+_Handlers = Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]
+
+
+def with_low_priority(handlers: _Handlers, is_busy: Callable[[], bool]) -> _Handlers:
+    """Return ``handlers`` with each call that starts a transfer delayed while ``is_busy()``, by about 0.1 s at most."""
+
+    async def run(handler: rpc.Handler, request: object, call: rpc.Call) -> object:
+        for _ in range(_MAX_POLLS):
+            if not is_busy():
+                break
+            await asyncio.sleep(_POLL_SECONDS)
+        return await handler(request, call)
+
+    return [
+        (method, partial(run, handler) if method in (api.LEASE, api.READ_BLOCKS) else handler) for method, handler in handlers
+    ]

@@ -1,0 +1,82 @@
+"""Encodes and decodes the AttachmentService messages that the Python client uses."""
+
+from __future__ import annotations
+
+from kvferry.control import Acquire, Acquired, Lease, OpenedPool, OpenPool, PoolPurpose, Seal
+from kvferry.keys import Namespace
+from kvferry.proto import daemon_pb2
+from kvferry.proto.codec.rpc import Wire
+from kvferry.proto.codec.shared import (
+    inverse,
+    read_blocks,
+    read_fingerprint,
+    read_keys,
+    read_layout,
+    read_name,
+    write_fingerprint,
+    write_layout,
+)
+from kvferry.types import BlockId, OwnerId
+
+__all__ = ["COMMIT", "LEASE", "LEASED", "OPENED_POOL", "OPEN_POOL", "RESERVE", "RESERVED"]
+
+_PURPOSES = {PoolPurpose.STORE: daemon_pb2.POOL_PURPOSE_STORE, PoolPurpose.WEIGHTS: daemon_pb2.POOL_PURPOSE_WEIGHTS}
+
+
+def _write_open_pool(value: OpenPool) -> daemon_pb2.OpenPoolRequest:
+    purpose = _PURPOSES[value.purpose]
+    return daemon_pb2.OpenPoolRequest(purpose=purpose, local_rank=value.local_rank, rank=value.rank, min_bytes=value.min_bytes)
+
+
+def _read_open_pool(message: daemon_pb2.OpenPoolRequest) -> OpenPool:
+    return OpenPool(inverse(_PURPOSES, message.purpose, "purpose"), message.local_rank, message.rank, message.min_bytes)
+
+
+def _write_opened_pool(value: OpenedPool) -> daemon_pb2.OpenPoolResponse:
+    return daemon_pb2.OpenPoolResponse(
+        name=value.name,
+        control=value.control,
+        layout=write_layout(value.layout) if value.layout else None,
+        fingerprint=write_fingerprint(value.fingerprint) if value.fingerprint else None,
+    )
+
+
+def _read_opened_pool(message: daemon_pb2.OpenPoolResponse) -> OpenedPool:
+    if not message.HasField("layout"):
+        return OpenedPool(message.name, message.control)
+    return OpenedPool(message.name, message.control, read_layout(message.layout), read_fingerprint(message.fingerprint))
+
+
+def _read_lease(message: daemon_pb2.LeaseRequest) -> Lease:
+    return Lease(OwnerId(read_name(message.owner)), read_keys(message.keys), Namespace(message.namespace), message.source)
+
+
+def _read_reserve(message: daemon_pb2.ReserveRequest) -> Acquire:
+    return Acquire(OwnerId(read_name(message.owner)), read_keys(message.keys), len(message.keys), Namespace(message.namespace))
+
+
+OPEN_POOL = Wire(daemon_pb2.OpenPoolRequest, _write_open_pool, _read_open_pool)
+OPENED_POOL = Wire(daemon_pb2.OpenPoolResponse, _write_opened_pool, _read_opened_pool)
+LEASE: Wire[Lease] = Wire(
+    daemon_pb2.LeaseRequest,
+    lambda value: daemon_pb2.LeaseRequest(owner=value.owner, keys=value.keys, namespace=value.namespace, source=value.source),
+    _read_lease,
+)
+LEASED: Wire[tuple[BlockId, ...]] = Wire(
+    daemon_pb2.LeaseResponse, lambda blocks: daemon_pb2.LeaseResponse(blocks=blocks), lambda message: read_blocks(message.blocks)
+)
+RESERVE: Wire[Acquire] = Wire(
+    daemon_pb2.ReserveRequest,
+    lambda value: daemon_pb2.ReserveRequest(owner=value.owner, keys=value.keys, namespace=value.namespace),
+    _read_reserve,
+)
+RESERVED: Wire[Acquired] = Wire(
+    daemon_pb2.ReserveResponse,
+    lambda value: daemon_pb2.ReserveResponse(blocks=value.blocks, cached_blocks=value.cached_blocks),
+    lambda message: Acquired(read_blocks(message.blocks), message.cached_blocks),
+)
+COMMIT: Wire[Seal] = Wire(
+    daemon_pb2.CommitRequest,
+    lambda value: daemon_pb2.CommitRequest(owner=value.owner, blocks=value.blocks, keys=value.keys),
+    lambda message: Seal(OwnerId(read_name(message.owner)), read_blocks(message.blocks), read_keys(message.keys)),
+)
