@@ -1,15 +1,20 @@
-"""Logging set-up: one line per event on standard error, with ``key=value`` fields."""
+"""Logging set-up: one line per event on standard error, as text with ``key=value`` fields or as JSON."""
 
 from __future__ import annotations
 
+import json
 import logging
+import math
 import sys
+from datetime import UTC, datetime
+from enum import Enum
 
+from kvferry import tracing
 from kvferry.errors import ConfigError
 from kvferry.redact import redact
 from kvferry.values import parse_choice
 
-__all__ = ["LEVELS", "parse_level", "set_up", "shown"]
+__all__ = ["LEVELS", "LogFormat", "parse_level", "set_up", "shown"]
 
 LEVELS = ("debug", "info", "warning", "error", "critical")
 
@@ -17,10 +22,54 @@ LEVELS = ("debug", "info", "warning", "error", "critical")
 _HTTP_CLIENTS = ("httpx", "httpx2", "httpcore", "httpcore2", "huggingface_hub", "urllib3")
 
 
+class LogFormat(Enum):
+    TEXT = "text"
+    JSON = "json"
+
+
+class _Fields(str):  # noqa: SLOT000 - it needs an attribute
+    """The text of :func:`shown`, which keeps its values for the JSON formatter."""
+
+    values: dict[str, object]
+
+
+class _JsonFormatter(logging.Formatter):
+    def __init__(self, process: str) -> None:
+        super().__init__()
+        self._process = process
+
+    def format(self, record: logging.LogRecord) -> str:
+        fields = {name: value for each in record.args or () if isinstance(each, _Fields) for name, value in each.values.items()}
+        entry = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "level": record.levelname.lower(),
+            "process": self._process,
+            "logger": record.name,
+            "message": record.getMessage(),
+            "request_id": fields.pop("request", None),
+            **tracing.get_ids(),
+            "exception": self.formatException(record.exc_info) if record.exc_info else None,
+            "fields": fields or None,
+        }
+        return json.dumps(_to_json(entry))
+
+
+def _to_json(value: object) -> object:
+    """Return ``value`` in JSON types, without None entries and credentials."""
+    if isinstance(value, dict):
+        return {str(name): _to_json(each) for name, each in value.items() if each is not None}
+    if isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
+        return value
+    return _redact_urls(str(value))
+
+
+def _redact_urls(text: str) -> str:
+    return redact(text) if "://" in text else text
+
+
 class _RedactingFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        line = super().format(record)
-        return redact(line) if "://" in line else line
+        return _redact_urls(super().format(record))
 
 
 def parse_level(text: str) -> str:
@@ -28,7 +77,7 @@ def parse_level(text: str) -> str:
     return "warning" if text.strip().lower() == "warn" else parse_choice(text, LEVELS)
 
 
-def set_up(process: str, level: str) -> None:
+def set_up(process: str, level: str, log_format: LogFormat = LogFormat.TEXT) -> None:
     """Send this process's log records to standard error, tagged with ``process``. Raises ConfigError for an unknown level."""
     root = logging.getLogger()
     try:
@@ -36,8 +85,12 @@ def set_up(process: str, level: str) -> None:
     except ValueError as error:
         raise ConfigError(f"log level {level!r} is unknown", why=str(error)) from None
     handler = logging.StreamHandler(sys.stderr)
-    line_format = "%(asctime)s %(levelname)-7s %(tag)s %(name)s %(message)s"
-    handler.setFormatter(_RedactingFormatter(line_format, defaults={"tag": process}))
+    if log_format is LogFormat.JSON:
+        handler.setFormatter(_JsonFormatter(process))
+        logging.captureWarnings(True)
+    else:
+        line_format = "%(asctime)s %(levelname)-7s %(tag)s %(name)s %(message)s"
+        handler.setFormatter(_RedactingFormatter(line_format, defaults={"tag": process}))
     root.handlers[:] = [handler]
     for name in _HTTP_CLIENTS:
         logging.getLogger(name).setLevel(max(root.level, logging.WARNING))
@@ -45,4 +98,6 @@ def set_up(process: str, level: str) -> None:
 
 def shown(**fields: object) -> str:
     """Format keyword arguments as ``request=r1 bytes=42``, omitting None values."""
-    return " ".join(f"{name}={value}" for name, value in fields.items() if value is not None)
+    text = _Fields(" ".join(f"{name}={value}" for name, value in fields.items() if value is not None))
+    text.values = fields
+    return text

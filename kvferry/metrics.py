@@ -1,13 +1,17 @@
-"""The router's Prometheus metrics. docs/generate.py builds docs/metrics.md from :data:`TABLE`."""
+"""The Prometheus metrics of the router and the sidecar. docs/generate.py builds docs/metrics.md from these tables."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-__all__ = ["TABLE", "Kind", "Metric", "Metrics"]
+from kvferry.keys import namespace_label
+from kvferry.node import NodeStatus
+
+__all__ = ["SIDECAR_PREFIX", "SIDECAR_TABLE", "TABLE", "Kind", "Metric", "Metrics"]
 
 
 class Kind(Enum):
@@ -18,7 +22,7 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """The definition of a metric. ``name`` omits the ``kvferry_`` prefix and a counter's ``_total`` suffix."""
+    """The definition of a metric. ``name`` omits the table's prefix and a counter's ``_total`` suffix."""
 
     name: str
     kind: Kind
@@ -54,7 +58,12 @@ TABLE: tuple[Metric, ...] = (
     Metric("handoff_seconds", Kind.HISTOGRAM, ("path",), "Time during which a hand-off had data in flight.", _SECONDS),
     Metric("checksum_mismatches", Kind.COUNTER, ("path",), "Hand-offs that failed checksum verification."),
     Metric("nodes", Kind.GAUGE, ("role", "state"), "Nodes known to the router, by role and readiness."),
-    Metric("pool_blocks", Kind.GAUGE, ("node", "state"), "Pool blocks by state: free, cached, owned, leased or quarantined."),
+    Metric(
+        "pool_blocks",
+        Kind.GAUGE,
+        ("node", "state"),
+        "Pool blocks by state: free, owned, leased or quarantined. Cached blocks also count as free.",
+    ),
     Metric(
         "prompt_blocks",
         Kind.COUNTER,
@@ -87,17 +96,61 @@ TABLE: tuple[Metric, ...] = (
     Metric("replicas", Kind.COUNTER, ("node",), "Replicas of a node's hot prefixes that peers have stored."),
 )
 
+_NODE_TABLE = tuple(row for row in TABLE if "node" in row.labels)
+# Kubernetes scrape configurations attach their own `node` and `namespace` labels.
+_SIDECAR_LABELS = {"node": "pool", "namespace": "tenant"}
+_TRANSFER_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 30)
+
+# A separate prefix keeps sums correct when Prometheus scrapes both the routers and the sidecars.
+SIDECAR_PREFIX = "kvferry_sidecar_"
+SIDECAR_TABLE: tuple[Metric, ...] = (
+    Metric("build_info", Kind.GAUGE, ("version",), "Always 1."),
+    Metric("state", Kind.GAUGE, ("state",), "1 for the current state: starting (no engine is attached), ready or draining."),
+    Metric(
+        "transfers",
+        Kind.COUNTER,
+        ("traffic", "path", "outcome"),
+        "Finished outgoing transfers, by outcome: complete or an error reason. A hand-off has one per KV head shard.",
+    ),
+    Metric("transfers_in_flight", Kind.GAUGE, (), "Outgoing transfers in flight."),
+    Metric("transfer_bytes", Kind.COUNTER, ("traffic", "path"), "KV bytes sent."),
+    Metric(
+        "transfer_seconds",
+        Kind.HISTOGRAM,
+        ("traffic", "path"),
+        "Time during which a complete transfer had data in flight.",
+        _TRANSFER_SECONDS,
+    ),
+    Metric(
+        "handoff_tail_seconds", Kind.HISTOGRAM, ("path",), "Time from a hand-off's last layer to its last ACK.", _TRANSFER_SECONDS
+    ),
+    Metric(
+        "path_fallbacks",
+        Kind.COUNTER,
+        ("path",),
+        "Outgoing transfers on a fallback or degraded path. The log gives the cause as slowed_by.",
+    ),
+    Metric(
+        "receives", Kind.COUNTER, ("outcome",), "Incoming transfers that were awaited, by outcome: complete or an error reason."
+    ),
+    Metric("pool_bytes", Kind.GAUGE, ("pool",), "Size of a pool's arena."),
+    Metric("pool_capacity_blocks", Kind.GAUGE, ("pool",), "Blocks in a pool. 0 until an engine has attached."),
+    Metric("disk_capacity_blocks", Kind.GAUGE, ("pool",), "Blocks that fit in a pool's disk tier. 0 without one."),
+    Metric("oldest_hold_seconds", Kind.GAUGE, ("pool",), "Age of the oldest hold on a pool's blocks."),
+    *(replace(row, labels=tuple(_SIDECAR_LABELS.get(label, label) for label in row.labels)) for row in _NODE_TABLE),
+)
+
 
 class Metrics:
-    """A Prometheus registry with one collector per entry of :data:`TABLE`, looked up by name: ``metrics.counter("requests")``."""
+    """A Prometheus registry with one collector per entry of ``table``, looked up by name: ``metrics.counter("requests")``."""
 
-    def __init__(self) -> None:
+    def __init__(self, table: Iterable[Metric] = TABLE, prefix: str = "kvferry_") -> None:
         self.registry = CollectorRegistry()
         self._counters: dict[str, Counter] = {}
         self._gauges: dict[str, Gauge] = {}
         self._histograms: dict[str, Histogram] = {}
-        for row in TABLE:
-            name = f"kvferry_{row.name}"
+        for row in table:
+            name = prefix + row.name
             match row.kind:
                 case Kind.COUNTER:
                     self._counters[row.name] = Counter(name, row.help, row.labels, registry=self.registry)
@@ -116,3 +169,40 @@ class Metrics:
 
     def histogram(self, name: str) -> Histogram:
         return self._histograms[name]
+
+    def set_node_statuses(self, statuses: Iterable[NodeStatus]) -> None:
+        """Replace the per-node metrics with the totals that the nodes reported."""
+        for row in _NODE_TABLE:
+            (self.gauge(row.name) if row.kind is Kind.GAUGE else self.counter(row.name)).clear()
+        for status in statuses:
+            self._add_storage(status.info.address.node, status)
+            self._add_traffic(status.info.address.node, status)
+
+    def _add_storage(self, node: str, status: NodeStatus) -> None:
+        for state in ("free", "cached", "owned", "leased", "quarantined"):
+            self.gauge("pool_blocks").labels(node, state).set(getattr(status.pool, state))
+        for use in status.namespaces:
+            label = namespace_label(use.namespace)
+            self.gauge("namespace_blocks").labels(node, label).set(use.blocks)
+            self.counter("namespace_sent_bytes").labels(node, label).inc(use.sent_bytes)
+            self.counter("prompt_blocks").labels(node, label, "found").inc(use.found)
+            for missed in use.missed:
+                self.counter("prompt_blocks").labels(node, label, missed.reason.value).inc(missed.blocks)
+        if status.disk is not None:
+            self.gauge("disk_blocks").labels(node).set(status.disk.blocks)
+        for tier, counts in (("disk", status.disk), ("objects", status.objects)):
+            for event in ("written", "restored", "damaged") if counts is not None else ():
+                self.counter("tier_blocks").labels(node, tier, event).inc(getattr(counts, event))
+
+    def _add_traffic(self, node: str, status: NodeStatus) -> None:
+        for refused in status.refusals:
+            self.counter("refusals").labels(node, refused.port.value, refused.reason).inc(refused.count)
+        for read in status.reads:
+            self.counter("block_reads").labels(node, read.outcome).inc(read.reads)
+            if read.path is not None:
+                self.counter("blocks_read").labels(node, read.path.value).inc(read.blocks)
+        for port in status.rails:
+            self.gauge("rails").labels(node, port.port).set(port.rails)
+            self.counter("rails_broken").labels(node, port.port).inc(port.broken)
+            self.counter("rail_sent_bytes").labels(node, port.port).inc(port.sent_bytes)
+        self.counter("replicas").labels(node).inc(status.replicas)

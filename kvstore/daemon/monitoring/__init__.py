@@ -1,0 +1,1 @@
+"""The sidecar's Prometheus metrics and HTTP probes."""

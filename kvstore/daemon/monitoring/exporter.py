@@ -1,0 +1,104 @@
+"""The sidecar's ``/metrics``, ``/health`` and ``/ready`` routes."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator
+from http import HTTPStatus
+from itertools import product
+
+from prometheus_client import CONTENT_TYPE_LATEST, ProcessCollector, generate_latest
+
+from kvferry import __version__, logs
+from kvferry.errors import KvferryError, Reason
+from kvferry.handoff import HandoffReport
+from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
+from kvferry.node import NodeState
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import Path
+
+__all__ = ["Exporter"]
+
+log = logging.getLogger(__name__)
+
+_COMPLETE = "complete"
+
+
+class Exporter:
+    """Counts transfers as they end, and reads everything else from the pools at each scrape. Event loop only."""
+
+    def __init__(self) -> None:
+        self._nodes: list[Node] = []
+        self._metrics = metrics = Metrics(SIDECAR_TABLE, SIDECAR_PREFIX)
+        ProcessCollector(registry=metrics.registry)
+        metrics.gauge("build_info").labels(__version__).set(1)
+        # increase() misses the first event of a series that does not start at 0.
+        for traffic, path in product(TrafficClass, Path):
+            for outcome in (_COMPLETE, Reason.CHECKSUM_MISMATCH.value):
+                metrics.counter("transfers").labels(traffic.name.lower(), path.value, outcome)
+            metrics.counter("path_fallbacks").labels(path.value)
+
+    def add_pool(self, node: Node) -> None:
+        """Export a pool. The first is the primary pool, whose engine decides readiness."""
+        self._nodes.append(node)
+        node.pushes.on_end = self._count_sent
+        node.incoming.on_end = self._count_received
+
+    @contextlib.asynccontextmanager
+    async def serving(self, address: str) -> AsyncIterator[None]:
+        routes = {"/metrics": self._get_metrics, "/health": self._get_health, "/ready": self._get_ready}
+        async with serve_http(address, routes) as port:
+            log.info("serving metrics and probes: %s", logs.shown(url=f"http://{address.rpartition(':')[0]}:{port}"))
+            yield
+
+    def _get_state(self) -> NodeState:
+        primary = self._nodes[0]
+        if not primary.lifecycle.takes_work:
+            return NodeState.DRAINING
+        return NodeState.READY if primary.worker_or_none else NodeState.STARTING
+
+    def _get_health(self) -> Response:
+        return json_response(HTTPStatus.OK, status="ok")
+
+    def _get_ready(self) -> Response:
+        state = self._get_state()
+        is_ready = state is NodeState.READY
+        return json_response(HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE, ready=is_ready, state=state.value)
+
+    def _get_metrics(self) -> Response:
+        metrics, statuses = self._metrics, [node.status() for node in self._nodes]
+        metrics.set_node_statuses(statuses)
+        for state in (NodeState.STARTING, NodeState.READY, NodeState.DRAINING):
+            metrics.gauge("state").labels(state.value).set(state is self._get_state())
+        metrics.gauge("transfers_in_flight").set(sum(len(node.pushes.owners()) for node in self._nodes))
+        for node, status in zip(self._nodes, statuses, strict=True):
+            values = {
+                "pool_bytes": node.arena_bytes,
+                "pool_capacity_blocks": status.pool.total,
+                "disk_capacity_blocks": status.disk.room if status.disk else 0,
+                "oldest_hold_seconds": max((holding.held_seconds for holding in status.holdings), default=0.0),
+            }
+            for name, value in values.items():
+                metrics.gauge(name).labels(node.address.node).set(value)
+        return Response(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(metrics.registry))
+
+    def _count_sent(self, traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:
+        metrics, labels = self._metrics, (traffic.name.lower(), report.path.value)
+        metrics.counter("transfers").labels(*labels, _name_outcome(error)).inc()
+        metrics.counter("transfer_bytes").labels(*labels).inc(report.bytes)
+        if report.detail:
+            metrics.counter("path_fallbacks").labels(report.path.value).inc()
+        if error is None:
+            metrics.histogram("transfer_seconds").labels(*labels).observe(report.transfer_seconds)
+            if traffic is TrafficClass.HANDOFF:
+                metrics.histogram("handoff_tail_seconds").labels(report.path.value).observe(report.tail_seconds)
+
+    def _count_received(self, error: KvferryError | None) -> None:
+        self._metrics.counter("receives").labels(_name_outcome(error)).inc()
+
+
+def _name_outcome(error: KvferryError | None) -> str:
+    return _COMPLETE if error is None else error.reason.value
