@@ -66,10 +66,11 @@ Surrounding whitespace is ignored. So is case, except in names, paths and the su
 | dtype | `bfloat16`, `bf16`, `fp16`, `half` | `float` is `float32`. |"""
 
 _METRICS = """\
-The router serves these metrics at `GET /metrics` in the Prometheus text format. It collects those with a `node` label from the
-daemons in its directory. The metrics that the connector adds to vLLM's own `/metrics` are in [vllm.md](vllm.md).
+The router and each [sidecar](observability.md) serve `GET /metrics` in the Prometheus text format. The router collects the metrics
+with a `node` label from the sidecars in its directory.
+The metrics that the connector adds to vLLM's own `/metrics` are in [vllm.md](vllm.md).
 
-A namespace is a secret salt, so the `namespace` label holds 8 hex digits of its hash, or `none` for requests without one."""
+A namespace is a secret salt, so the `namespace` and `tenant` labels hold 8 hex digits of its hash, or `none`."""
 
 
 def _commands() -> Iterator[tuple[str, type]]:
@@ -129,14 +130,19 @@ def configuration_page() -> Iterator[str]:
 
 def metrics_page() -> Iterator[str]:
     """Yield the paragraphs of metrics.md."""
-    rows = []
+    yield from ("# Metrics", _NOTICE, _METRICS)
     histograms: dict[tuple[float, ...], list[str]] = {}
-    for metric in metrics.TABLE:
-        name = f"kvferry_{metric.name}{'_total' if metric.kind is metrics.Kind.COUNTER else ''}"
-        rows.append((f"`{name}`", metric.kind.value, _code(metric.labels), metric.help))
-        if metric.buckets:
-            histograms.setdefault(metric.buckets, []).append(name)
-    yield from ("# Metrics", _NOTICE, _METRICS, _table(("Metric", "Type", "Labels", "Description"), rows))
+    for title, prefix, table in (
+        ("Router", "kvferry_", metrics.TABLE),
+        ("Sidecar", metrics.SIDECAR_PREFIX, metrics.SIDECAR_TABLE),
+    ):
+        rows = []
+        for metric in table:
+            name = f"{prefix}{metric.name}{'_total' if metric.kind is metrics.Kind.COUNTER else ''}"
+            rows.append((f"`{name}`", metric.kind.value, _code(metric.labels), metric.help))
+            if metric.buckets:
+                histograms.setdefault(metric.buckets, []).append(name)
+        yield from (f"## {title}", _table(("Metric", "Type", "Labels", "Description"), rows))
     yield "## Label values"
     labels = {"`path`": DataPath, "`stage`": Stage, "Error reasons": Reason, "Causes of a cache miss": MissReason}
     yield _table(("Label", "Values"), ((label, _code(member.value for member in enum)) for label, enum in labels.items()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import math
 from collections import deque
@@ -11,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
 
+from kvferry import tracing
 from kvferry.errors import InternalError, KvferryError, Stage
 from kvferry.handoff import HandoffReport
 from kvferry.logs import shown
@@ -70,6 +72,7 @@ class Run(Generic[T]):
         self._rules = rules
         self._idle_seconds = idle_seconds
         self._only = only
+        self._context = contextvars.copy_context()  # Steps start each other, but their spans are siblings.
         self._machine = Attempts(rules)
         self._tasks: dict[Part, asyncio.Task[None]] = {}
         self._outputs: deque[T] = deque()
@@ -197,11 +200,13 @@ class Run(Generic[T]):
                     assert_never(command)
 
     def _start(self, part: Part, work: Callable[[], Awaitable[None]], done: steps.Event | None = None) -> None:
-        self._tasks[part] = asyncio.create_task(self._run_step(part, work, done))
+        self._tasks[part] = asyncio.create_task(self._run_step(part, work, done), context=self._context.copy())
 
     async def _run_step(self, part: Part, work: Callable[[], Awaitable[None]], done: steps.Event | None) -> None:
         try:
-            await work()
+            with tracing.start_child(part.value, is_call=part is not Part.CHOICE):
+                tracing.annotate(attempt=self.attempts)
+                await work()
         except KvferryError as error:
             done = steps.Failed(part, self._locate(error, part))
         except Exception as error:

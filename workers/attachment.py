@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import grpc.aio
 
+from kvferry import tracing
 from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Seal
 from kvferry.errors import (
     DeadlineExceededError,
@@ -107,7 +108,8 @@ class DaemonBlocks:
 
     def acquire(self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int) -> Future[Acquired]:
         """Start an allocation and wait briefly for it. The future resolves later if blocks must be restored first."""
-        future = self._submit(self._attachment.ask(api.ACQUIRE, Acquire(owner, tuple(keys), blocks, namespace)))
+        with tracing.resume(owner):
+            future = self._submit(self._attachment.ask(api.ACQUIRE, Acquire(owner, tuple(keys), blocks, namespace)))
         wait((future,), _STEP_WAIT_SECONDS)
         return future
 

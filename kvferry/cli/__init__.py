@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from kvferry import __version__
+from kvferry import __version__, tracing
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
@@ -167,6 +167,7 @@ def _worker(arguments: Sequence[str]) -> int:
 
     status = run(config)
     # All resources are closed. Skip interpreter teardown, which takes about a second with torch loaded.
+    tracing.flush()
     logging.shutdown()
     sys.stdout.flush()
     os._exit(status)

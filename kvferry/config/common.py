@@ -157,12 +157,15 @@ class Common:
     """Options that every command has."""
 
     log_level: str = option("info", "Minimum severity of log messages.", logs.parse_level, choices=logs.LEVELS)
+    log_format: logs.LogFormat = option(
+        logs.LogFormat.TEXT, "Format of log lines. json: one object per line, with request and trace IDs."
+    )
     die_with_parent: bool = option(False, "Exit when the parent process exits. kvferry up sets this for its children.")
 
     def set_up_tool(self, name: str) -> None:
         """Apply these options in a short-lived command. At the default log level it prints only warnings and errors."""
-        if self.log_level != "info":
-            logs.set_up(name, self.log_level)
+        if self.log_level != "info" or self.log_format is logs.LogFormat.JSON:
+            logs.set_up(name, self.log_level, self.log_format)
         if self.die_with_parent:
             lifeline.die_with_parent()
 

@@ -89,6 +89,11 @@ class DaemonConfig(Common):
     data_advertise: str = network_option(
         "", "Address announced in place of --data-listen. The port defaults to the bound port.", values.parse_advertised
     )
+    metrics_listen: str = network_option(
+        "",
+        "Address that serves /metrics, /health and /ready over plain HTTP, such as :9410. Off by default.",
+        values.parse_address,
+    )
     pool_bytes: int = pool_bytes_option()
     grow_pool: bool = memory_option(
         False, "Let transfer pools grow beyond an explicit --pool-bytes if an engine or client needs more."

@@ -73,6 +73,7 @@ def processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> li
         placement=config.placement,
         stop_seconds=ROUTER_STOP_SECONDS,
         log_level=config.log_level,
+        log_format=config.log_format,
         die_with_parent=True,
     )
     specs = [ProcessSpec("router", ("router", *to_arguments(router)))]
@@ -109,6 +110,7 @@ def configure_daemon(config: UpConfig, node: str, role: Role, run_dir: Path) -> 
         path=config.path,
         verify=config.verify,
         log_level=config.log_level,
+        log_format=config.log_format,
         die_with_parent=True,
     )
     if role.prefills:  # A decode instance receives its blocks by hand-off and would use storage tiers only to recompute.
@@ -127,6 +129,7 @@ def _worker_of(config: UpConfig, node: str, role: Role, block_tokens: int, run_d
         block_tokens=block_tokens,
         context=config.context,
         log_level=config.log_level,
+        log_format=config.log_format,
         die_with_parent=True,
     )
     if role.prefills:  # On a decode worker, the chunk size would limit the batch size.

@@ -67,7 +67,7 @@ def with_cluster(
     Raises:
         UserError: The cluster cannot run as configured.
     """
-    logs.set_up("up", config.log_level)
+    logs.set_up("up", config.log_level, config.log_format)
     if config.die_with_parent:
         die_with_parent()
     port = free_port(config.host, config.port)

@@ -88,6 +88,7 @@ def router_over(config: UpConfig, port: int, prefill: Sequence[int], decode: Seq
         placement=config.placement,
         stop_seconds=ROUTER_STOP_SECONDS,
         log_level=config.log_level,
+        log_format=config.log_format,
         die_with_parent=True,
     )
     if directory:

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from urllib.parse import urlsplit
 
-from kvferry import logs
+from kvferry import logs, tracing
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.sidecar import Sidecar
@@ -29,7 +29,8 @@ log = logging.getLogger(__name__)
 def run(config: DaemonConfig) -> int:
     """Serve until SIGTERM or SIGINT, or until drained. Raises KvferryError if the sidecar cannot start."""
     config = _with_defaults(config)
-    logs.set_up(f"daemon[{config.node}]", config.log_level)
+    logs.set_up(f"daemon[{config.node}]", config.log_level, config.log_format)
+    tracing.set_up("kvferry-sidecar", config.node)
     if config.die_with_parent:
         die_with_parent()
     go_first()

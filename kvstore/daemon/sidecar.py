@@ -28,6 +28,7 @@ from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
 from kvferry.kvstore.daemon.membership.drain import Drain
+from kvferry.kvstore.daemon.monitoring.exporter import Exporter
 from kvferry.kvstore.daemon.pool import Handlers, Pool, SharedResources
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.daemon.pools.node import Node
@@ -75,6 +76,7 @@ class Sidecar:
         self._shared = SharedResources(Incarnation(secrets.token_hex(8)), self._data_port.advertised, directory, channels)
         self._connector = ConnectorService(channels)
         stack.push_async_callback(self._connector.close)
+        self._exporter = Exporter()
         self._drain: Drain
 
     @contextlib.asynccontextmanager
@@ -91,6 +93,8 @@ class Sidecar:
             node.control = rpc.bind(server, config.listen, config.advertise)
             await server.start()
             self._servers.push_async_callback(server.stop, _STOP_SECONDS)
+            if config.metrics_listen:
+                await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
             fields = logs.shown(address=node.address, control=node.control, data=node.endpoint.tcp, unix=primary.sockets.path)
             log.info("ready for an engine to attach: %s", fields)
             async with self._group:
@@ -183,6 +187,7 @@ class Sidecar:
             pool = self._pools[name] = Pool(config, shared, sockets, memory, stack)
             if self._config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES:
                 pool.allow_growth()
+            self._exporter.add_pool(pool.node)
             self._stack.push_async_exit(stack.pop_all())
         return pool
 

@@ -24,6 +24,7 @@ from kvferry.errors import ConfigError, InternalError, KvferryError, PeerUnavail
 from kvferry.node import Refusal
 from kvferry.proto.codec.errors import from_rpc_error, to_status
 from kvferry.proto.codec.places import Places
+from kvferry.proto.codec.spans import add_trace, continue_trace
 from kvferry.refusals import Refused
 
 __all__ = ["Call", "Handler", "Rpc", "Wire", "bind", "call", "connect", "new_server", "serve", "stream", "with_route"]
@@ -148,7 +149,7 @@ async def call(channel: grpc.aio.Channel, rpc: Rpc[Q, A], request: Q, timeout: f
     """
     multi: grpc.aio.UnaryUnaryMultiCallable[Message, bytes] = channel.unary_unary(rpc.path, _serialize)
     try:
-        response = await multi(rpc.request.write(request), timeout=timeout, **_call_options.get(channel, {}))
+        response = await multi(rpc.request.write(request), timeout=timeout, **add_trace(_call_options.get(channel, {})))
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:
         raise _failure(error, rpc, peer) from error
     return _read(rpc.response, response, rpc.method, peer)
@@ -161,7 +162,7 @@ async def stream(
     multi: grpc.aio.UnaryStreamMultiCallable[Message, bytes] = channel.unary_stream(rpc.path, _serialize)
     running = None
     try:
-        running = multi(rpc.request.write(request), timeout=timeout, **_call_options.get(channel, {}))
+        running = multi(rpc.request.write(request), timeout=timeout, **add_trace(_call_options.get(channel, {})))
         async for response in running:
             yield _read(rpc.response, response, rpc.method, peer)
     except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.CancelledError) as error:
@@ -257,7 +258,7 @@ def serve(rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted) -> gr
     async def unary(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
             value = await request(context)
-            with places.taken(str(context.peer())):
+            with continue_trace(rpc.service, rpc.method, context), places.taken(str(context.peer())):
                 return rpc.response.write(await handler(value, Call(context)))
         except Exception as error:  # noqa: BLE001 - converted to the call's status
             await _abort(context, rpc, error, refused)
@@ -265,7 +266,7 @@ def serve(rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted) -> gr
     async def streaming(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
         try:
             value = await request(context)
-            with places.taken(str(context.peer())):
+            with continue_trace(rpc.service, rpc.method, context), places.taken(str(context.peer())):
                 async with aclosing(handler(value, Call(context))) as responses:
                     async for response in responses:
                         yield rpc.response.write(response)

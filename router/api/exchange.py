@@ -14,6 +14,7 @@ from typing import Any
 from aiohttp import HttpVersion11, WSCloseCode, web
 from pydantic_core import to_json
 
+from kvferry import tracing
 from kvferry.config import RouterConfig
 from kvferry.errors import (
     DeadlineExceededError,
@@ -80,6 +81,11 @@ class Admission:
         cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
 
     async def serve(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
+        attributes = {"http.request.method": endpoint.method, "http.route": endpoint.path}
+        with tracing.start_server(f"{endpoint.method} {endpoint.path}", request.headers, attributes):
+            return await self._admit(endpoint, request)
+
+    async def _admit(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
         exchange = Exchange(self, endpoint, request)
         limit = self._max_requests or _DEFAULT_REQUESTS_PER_DECODE * max(1, self.cluster.num_decode_instances)
         try:
@@ -230,6 +236,9 @@ class Exchange:
                     metrics.histogram("tpot_seconds").observe(
                         (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
                     )
+        tracing.annotate(request=self.id, **fields, outcome=self.outcome)
+        if self.outcome not in ("ok", Reason.CANCELLED.value) and not 400 <= self.response.status < 500:
+            tracing.mark_failed(self.outcome)
         access.info("%s", shown(request=self.id, endpoint=name, **fields, seconds=f"{seconds:.3f}", outcome=self.outcome))
 
     async def _read_body(self) -> bytes:

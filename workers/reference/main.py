@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 
-from kvferry import logs
+from kvferry import logs, tracing
 from kvferry.config import WorkerConfig, require_reachable
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
@@ -38,7 +38,8 @@ _STEP_SECONDS = 10.0
 def run(config: WorkerConfig) -> int:
     """Serve until SIGTERM or SIGINT. Raises UserError if the model or an address is unusable."""
     require_reachable("--listen", config.listen, config.advertise)
-    logs.set_up(f"worker[{config.role.value}]", config.log_level)
+    logs.set_up(f"worker[{config.role.value}]", config.log_level, config.log_format)
+    tracing.set_up("kvferry-engine")
     if config.die_with_parent:
         die_with_parent()
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # The Hub client logs every file at INFO.

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from kvferry import tracing
 from kvferry.control import DecodeWork, Empty, PrefillOutput, PrefillWork, PromptKeys, PushOpen
 from kvferry.errors import CancelledByCallerError, KvferryError, OverloadedError, PeerUnavailableError, Stage, Where
 from kvferry.generation import Token, WorkerLoad
@@ -69,6 +70,7 @@ class WorkerService:
         if work.fingerprint is not None:  # The router's record of this address may describe a previous model.
             require_same_fingerprint(engine.fingerprint, work.fingerprint, "the router", Stage.PREFILL)
         self._prompts.remember(work.request, work.token_ids)
+        tracing.remember(prefill_owner(work.request), tracing.get_headers())
         notifier = push = None
         if work.ticket is not None:
             opening = PushOpen(attachment.new_push(), prefill_owner(work.request), work.ticket)

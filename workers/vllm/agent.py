@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, TypeVar
 
-from kvferry import logs
+from kvferry import logs, tracing
 from kvferry.clock import SystemClock
 from kvferry.control import Empty, HandOver, OpenRank, PushOpen, Receive
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError
@@ -186,7 +186,7 @@ class TransferAgent:
         for load in loads:
             if load.in_step:
                 self.prefix.begin(load)
-            self._spawn(self._load(load))
+            self._spawn(tracing.run_resumed("kv.load", load.request, self._load(load)))
         if self.connection.is_lost:  # The load would wait for the next step to move the KV, while this step waits for the load.
             self.prefix.give_up()
 
@@ -387,6 +387,7 @@ class TransferAgent:
             error: Exception | None = None
         except Exception as caught:  # The engine waits for a result, whatever the failure.
             error = caught
+            tracing.mark_failed(error)
             sources = {address for address, _ in self._shards.sources(load.source.addresses)}
             for source in sources:
                 self._track(asyncio.ensure_future(self._decline(load.source.name, source)))

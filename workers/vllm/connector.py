@@ -30,6 +30,7 @@ from vllm.v1.kv_cache_interface import (
     get_kv_cache_spec_kind,
 )
 
+from kvferry import tracing
 from kvferry.errors import ConfigError
 from kvferry.types import RequestId
 from kvferry.workers.vllm.events import Change, EvictedBlock
@@ -110,12 +111,14 @@ class StepMetadata(KVConnectorMetadata):
         plan: The step's transfers, or None in the common case that it has none.
         is_idle: Whether the step computes no tokens.
         num_requests: Number of unfinished requests in the engine.
+        traces: The trace headers of the requests that arrived since the last step.
     """
 
     plan: StepPlan | None
     is_idle: bool
     weights: WeightView = field(default_factory=WeightView)
     num_requests: int = 0
+    traces: dict[str, dict[str, str]] = field(default_factory=dict)
 
 
 @dataclass
@@ -164,6 +167,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         _use_vllm_log_handlers()
+        tracing.set_up("kvferry-engine")
+        self._traces: dict[str, dict[str, str]] = {}
         transfer, parallel = vllm_config.kv_transfer_config, vllm_config.parallel_config
         self._on_gpu = self.is_on_gpu(vllm_config)
         if vllm_config.scheduler_config.async_scheduling and not transfer.is_kv_consumer:
@@ -237,6 +242,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduler.bind_pool(gpu_block_pool)
 
     def on_new_request(self, request: Request) -> None:
+        if tracing.is_enabled() and request.trace_headers:
+            self._traces[request.request_id] = dict(request.trace_headers)
         self._scheduler.add_request(request)
 
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
@@ -248,8 +255,9 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         plan = self._scheduler.build_plan(scheduler_output)
         is_idle = not scheduler_output.total_num_scheduled_tokens
+        traces, self._traces = self._traces, {}
         return StepMetadata(
-            None if plan == EMPTY_PLAN else plan, is_idle, self._scheduler.weights.view, self._scheduler.num_requests
+            None if plan == EMPTY_PLAN else plan, is_idle, self._scheduler.weights.view, self._scheduler.num_requests, traces
         )
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
@@ -296,6 +304,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
+        for request, headers in connector_metadata.traces.items():
+            tracing.remember(request, headers)
         self._plan = self._worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
         self._worker.agent.num_requests = connector_metadata.num_requests
         self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from kvferry import logs
+from kvferry import logs, tracing
 from kvferry.control import Acquire, Empty, Seal
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint, block_keys
@@ -150,12 +150,12 @@ class StoreClient:
     def find(self, wanted: Iterable[StoreLookup]) -> None:
         """Start lookups. :meth:`take_found` returns the results."""
         for find in wanted:
-            self._call(find.request, self._find(find))
+            self._call(find.request, tracing.run_resumed("kv.store.lookup", find.request, self._find(find)))
 
     def fetch(self, parts: Iterable[BlockSpan]) -> None:
         """Start copying stored blocks into the engine's cache. :meth:`take_fetched` returns the results."""
         for part in parts:
-            self._call(part.request, self._fetch(part))
+            self._call(part.request, tracing.run_resumed("kv.store.read", part.request, self._fetch(part)))
 
     def keep(self, parts: Iterable[BlockSpan]) -> None:
         """Copy computed blocks into the store. The engine may reuse them when this returns."""

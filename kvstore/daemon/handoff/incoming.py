@@ -25,6 +25,7 @@ class IncomingTransfers:
     """The tasks that wait for one pool's grants. ``get_store`` returns its store, or raises if no worker is attached."""
 
     def __init__(self, get_store: Callable[[], Store]) -> None:
+        self.on_end: Callable[[KvferryError | None], None] = lambda error: None
         self._get_store = get_store
         self._waiters: dict[GrantId, set[asyncio.Event]] = defaultdict(set)
 
@@ -36,7 +37,13 @@ class IncomingTransfers:
     async def await_grant(self, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...]:
         """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails. Safe to cancel."""
         store = self._get_store()
-        return await self._wait_for(grant, lambda: store.adopt(grant, epoch))
+        try:
+            blocks = await self._wait_for(grant, lambda: store.adopt(grant, epoch))
+        except KvferryError as error:
+            self.on_end(error)
+            raise
+        self.on_end(None)
+        return blocks
 
     async def await_quiescence(self, grant: Grant) -> None:
         """Wait for a grant to complete. If it fails, raise its error only after no write can reach its blocks."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from weakref import WeakValueDictionary
 
-from kvferry import logs
+from kvferry import logs, tracing
 from kvferry.clock import Clock
 from kvferry.control import PushOpen
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, OverloadedError, ProtocolError, Stage, Where
@@ -63,6 +63,7 @@ class _Transfer:
     generation: PoolGeneration
     ticket: Ticket
     namespace: Namespace
+    traffic: TrafficClass
     opening: asyncio.Future[Handoff]
     abort_task: asyncio.Task[None] | None = None
 
@@ -71,12 +72,13 @@ class _Transfer:
 class OutgoingTransfers:
     """All outgoing transfers of one pool. Event loop only.
 
-    ``sent`` is called with the request, namespace and byte count of each transfer that ends.
+    ``sent`` is called with the request, namespace and byte count of each transfer that ends, and ``on_end`` with its outcome.
     """
 
     address: NodeAddress
     clock: Clock
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
+    on_end: Callable[[TrafficClass, HandoffReport, KvferryError | None], None] = lambda traffic, report, error: None
     _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
     _ended: deque[_Ended] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
     _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
@@ -214,7 +216,7 @@ class OutgoingTransfers:
 
         linked = engine.is_linked(ticket.target)
         opening = self._begin(begin) if linked else asyncio.ensure_future(self._connect(engine, ticket.target, begin))
-        transfer = self._live[owner] = _Transfer(owner, life, ticket, namespace, opening)
+        transfer = self._live[owner] = _Transfer(owner, life, ticket, namespace, traffic, opening)
         return transfer
 
     def _begin(self, begin: Callable[[], Handoff]) -> asyncio.Future[Handoff]:
@@ -297,6 +299,9 @@ class OutgoingTransfers:
         transfer.generation.store.release_quarantine(transfer.owner)
         self._ended.append(_Ended(report, error, self.clock.now()))
         self.sent(report.request, transfer.namespace, report.bytes)
+        self.on_end(transfer.traffic, report, error)
+        tracing.annotate(target=report.target, path=report.path.value, bytes=report.bytes, slowed_by=report.detail or None)
+        tracing.annotate(transfer_seconds=report.transfer_seconds, tail_seconds=report.tail_seconds)
         fields = logs.shown(
             request=report.request,
             target=report.target,

@@ -13,6 +13,7 @@ from typing import Any
 
 import aiohttp
 
+from kvferry import tracing
 from kvferry.errors import InternalError, InvalidRequestError, PeerUnavailableError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
@@ -228,7 +229,8 @@ class _Attempt:
 
     @contextlib.asynccontextmanager
     async def _open(self, name: str, body: bytes | None) -> AsyncIterator[aiohttp.ClientResponse]:
-        async with self._monitors[name].client.open(self._call.path, self._call.headers, body) as response:
+        headers = {**self._call.headers, **tracing.get_headers()}
+        async with self._monitors[name].client.open(self._call.path, headers, body) as response:
             if response.status >= 400:
                 request, refusal = self._request, await response.read()
                 if self._run.first_token_at is None:
