@@ -1,0 +1,156 @@
+"""An asynchronous device emulated on host memory, on which a missing event wait corrupts data.
+
+The engine computes directly on its CPU tensors, but copies see its writes only once an event recorded after them has completed.
+Until then they read poison or older data, and an upload to the same bytes is overwritten. A copy poisons its destination at
+once and reads its source after a delay.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import numpy as np
+
+from kvferry.workers.device.base import Device, HostDevice
+from kvferry.workers.device.pages import PageCopy
+
+POISON = 0x7B  # a huge finite number in every float type; NaN would leak through the masked part of a reused block
+
+
+class EmulatedEvent:
+    def __init__(self, future):
+        self.query, self.synchronize = future.done, future.result
+
+
+class EmulatedStream:
+    """Runs work in order, each item no sooner than ``delay`` seconds after it was queued."""
+
+    def __init__(self, delay):
+        self.delay = delay
+        self.num_queued = 0
+        self._thread = ThreadPoolExecutor(1, "emulated-stream")
+        self._running = threading.Event()
+        self._running.set()
+
+    def enqueue(self, work):
+        due = time.monotonic() + self.delay
+
+        def run():
+            time.sleep(max(0, due - time.monotonic()))
+            self._running.wait()
+            work()
+
+        self.num_queued += 1
+        return EmulatedEvent(self._thread.submit(run))
+
+    @contextmanager
+    def paused(self):
+        self._running.clear()
+        try:
+            yield
+        finally:
+            self._running.set()
+
+
+class EmulatedDevice(Device):
+    """``memory`` lists the device's allocations as numpy arrays or CPU tensors. Writes to other memory are visible at once.
+
+    Set ``failure`` to a message to make copies fail.
+    """
+
+    def __init__(self, memory=(), compute_delay=0.01, copy_delay=0.003):
+        self.compute = EmulatedStream(compute_delay)
+        self.downloads, self.uploads = EmulatedStream(copy_delay), EmulatedStream(copy_delay)
+        self.pinned = {}
+        self.num_pageable_copies = 0
+        self.failure = None
+        self._allocations = [_Allocation(_as_bytes(each)) for each in memory]
+        self._lock = threading.Lock()
+
+    def record_event(self):
+        with self._lock:
+            writes = [(allocation, *allocation.take_writes()) for allocation in self._allocations]
+
+        def complete():
+            with self._lock:
+                for allocation, *written in writes:
+                    allocation.publish(*written)
+
+        return self.compute.enqueue(complete)
+
+    def start_copy(self, copy, *, to_host):
+        if self.failure:
+            raise RuntimeError(self.failure)
+        self.num_pageable_copies += not any(np.may_share_memory(copy.host[0], each) for each in list(self.pinned.values()))
+        blocks = list(copy.blocks)
+
+        def transfer(*names):
+            for name in names:
+                pages = [self._view(each, name) for each in copy.device]
+                HostDevice().start_copy(PageCopy(pages, blocks, copy.host, copy.slots), to_host=to_host)
+
+        def fill(name, value):
+            for pages in copy.device:
+                self._view(pages, name)[blocks] = value
+
+        def upload():
+            with self._lock:
+                fill("is_uploaded", 1)
+                transfer("engine", "recorded", "visible")
+
+        if not self._allocations:
+            return (self.downloads if to_host else self.uploads).enqueue(lambda: transfer("engine"))
+        if to_host:
+            for host in copy.host:
+                host[list(copy.slots)] = POISON
+            return self.downloads.enqueue(lambda: transfer("visible"))
+        with self._lock:
+            for name in ("engine", "recorded", "visible"):
+                fill(name, POISON)
+        return self.uploads.enqueue(upload)
+
+    def pin(self, memory):
+        assert memory.ctypes.data not in self.pinned
+        self.pinned[memory.ctypes.data] = memory
+
+    def unpin(self, memory):
+        del self.pinned[memory.ctypes.data]
+
+    def _view(self, pages, name):
+        pages = np.asarray(pages)
+        for allocation in self._allocations:
+            if 0 <= (offset := pages.ctypes.data - allocation.engine.ctypes.data) < allocation.engine.nbytes:
+                return np.ndarray(pages.shape, np.uint8, getattr(allocation, name), offset, pages.strides)
+        return pages
+
+
+class _Allocation:
+    """The bytes as the engine sees them, as they were at the last event, and as copies see them."""
+
+    def __init__(self, memory):
+        self.engine = memory
+        self.recorded = np.full_like(memory, POISON)
+        self.visible = self.recorded.copy()
+        self.is_uploaded = np.zeros_like(memory)
+
+    def take_writes(self):
+        where = np.flatnonzero(self.engine != self.recorded)
+        values = self.recorded[where] = self.engine[where]
+        self.is_uploaded[where] = 0
+        return where, values
+
+    def publish(self, where, values):
+        self.visible[where] = values
+        overtaken = where[self.is_uploaded[where] != 0]
+        self.engine[overtaken] = self.recorded[overtaken] = self.visible[overtaken] = POISON
+
+
+def _as_bytes(memory):
+    if isinstance(memory, np.ndarray):
+        return memory.reshape(-1).view(np.uint8)
+    import torch
+
+    return torch.empty(0, dtype=torch.uint8).set_(memory.untyped_storage()).numpy()

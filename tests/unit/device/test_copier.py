@@ -1,0 +1,95 @@
+"""The copier's ordering, on the emulated device."""
+
+import asyncio
+from concurrent.futures import wait
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from kvferry.errors import InternalError
+from kvferry.workers.device.copier import Copier, finish_copy
+from kvferry.workers.device.pages import PageCopy
+from tests.fakes.device import POISON, EmulatedDevice
+
+
+@pytest.fixture
+def cache():
+    return np.zeros((8, 16), np.uint8)
+
+
+@pytest.fixture
+def host():
+    return np.full((4, 16), 9, np.uint8)
+
+
+@pytest.fixture
+def device(cache):
+    return EmulatedDevice([cache], 0, 0)
+
+
+@pytest.fixture
+def copier(device):
+    with closing(Copier(device)) as copier:
+        yield copier
+
+
+@pytest.mark.parametrize("to_host", [True, False])
+def test_emulated_device_corrupts_a_copy_that_overtakes_a_kernel(device, cache, host, to_host):
+    with device.compute.paused():
+        cache[5] = 1
+        event = device.record_event()
+        device.start_copy(PageCopy([cache], [5], [host], [2]), to_host=to_host).synchronize()
+    event.synchronize()
+    assert ((host[2] if to_host else cache[5]) == POISON).all()
+
+
+@pytest.mark.parametrize(
+    ("method", "stream", "value"),
+    [("download", "compute", 1), ("download", "downloads", 1), ("upload", "compute", 9), ("upload", "uploads", 9)],
+)
+def test_copy_waits_for_earlier_kernels_and_for_its_own_event(copier, device, cache, host, method, stream, value):
+    with getattr(device, stream).paused():
+        cache[5] = 1
+        future = getattr(copier, method)(PageCopy([cache], [5], [host], [2]), device.record_event())
+        assert not wait([future], 0.05).done
+    future.result()
+    assert {*cache[5], *host[2]} == {value}
+
+
+def test_ready_copy_passes_one_that_waits_for_a_kernel(copier, device, cache, host):
+    earlier = device.record_event()
+    earlier.synchronize()
+    with device.compute.paused():
+        waiting = copier.download(PageCopy([cache], [0], [host], [0]), device.record_event())
+        copier.download(PageCopy([cache], [1], [host], [1]), earlier).result(30)
+        assert waiting.cancel()
+    copier.close()
+    assert host[:, 0].tolist() == [9, 0, 9, 9]
+
+
+async def test_cancelled_task_outlives_its_running_copy(copier, device, cache, host):
+    with device.uploads.paused():
+        task = asyncio.create_task(finish_copy(copier.upload(PageCopy([cache], [0], [host], [0]), device.record_event())))
+        await asyncio.sleep(0)
+        while not device.uploads.num_queued:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        for _ in range(2):
+            task.cancel()
+            assert (await asyncio.wait([task], timeout=0.02))[1]
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+@pytest.mark.parametrize(("blocks", "slots"), [([8], [0]), ([-1], [0]), ([0], [4]), ([0, 1], [0])])
+def test_invalid_copy_never_reaches_the_device(copier, device, cache, host, blocks, slots):
+    with pytest.raises(InternalError, match=r"out of range|one slot per block"):
+        copier.upload(PageCopy([cache], blocks, [host], slots), device.record_event()).result()
+    assert not device.uploads.num_queued
+
+
+def test_close_unpins_memory(copier, device, host):
+    assert copier.pin(host)
+    assert device.pinned
+    copier.close()
+    assert not device.pinned

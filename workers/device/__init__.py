@@ -1,0 +1,10 @@
+"""Moves KV pages between an engine's device and the host memory that its sidecar can access, for any engine.
+
+- ``pages`` describes pages and copies.
+- ``base`` is the device interface, and ``accelerator`` implements it with torch.
+- ``copier`` runs copies in the background, ordered by events.
+- ``slots`` decides who may use which part of the staging pool, and ``pool`` waits for those decisions.
+- ``dmabuf`` exports device memory for GPUDirect.
+
+Only ``accelerator`` imports torch.
+"""

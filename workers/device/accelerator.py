@@ -1,0 +1,106 @@
+"""Device adapters on torch's accelerator API. Untested on hardware."""
+
+from __future__ import annotations
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import numpy as np
+import torch
+
+from kvferry.workers.device.base import Device, Event
+from kvferry.workers.device.pages import Bytes, PageCopy
+
+__all__ = ["ADAPTERS", "CudaDevice", "TorchDevice"]
+
+# Bounds the temporary device buffer of a gather or scatter, because engines leave little device memory free.
+_MAX_BUFFER_BYTES = 16 << 20
+
+
+class TorchDevice(Device):
+    """Any accelerator that torch supports. torch has no portable way to pin existing memory, so subclasses add that."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._streams = {to_host: torch.Stream(device) for to_host in (False, True)}
+
+    def record_event(self) -> Event:
+        return torch.accelerator.current_stream(self._device).record_event()
+
+    def start_copy(self, copy: PageCopy, *, to_host: bool) -> Event:
+        stream = self._streams[to_host]
+        # Both settings are per thread. A stream context would switch back to device 0 and create a context there.
+        torch.accelerator.set_device_index(self._device)
+        torch.accelerator.set_stream(stream)
+        try:
+            with torch.inference_mode():
+                self.enqueue(copy, to_host=to_host)
+            return self.record_event()
+        except Exception:
+            stream.synchronize()
+            raise
+
+    def enqueue(self, copy: PageCopy, *, to_host: bool) -> None:
+        """Queue a copy on the current stream, with one gather or scatter per layer and run of consecutive slots."""
+        blocks = torch.from_numpy(np.array(copy.blocks, np.int64)).to(self._device)
+        runs = np.transpose(PageCopy((), range(len(blocks)), (), copy.slots).find_runs()).tolist()
+        for pages, host in zip(copy.device, map(torch.from_numpy, copy.host), strict=True):
+            max_rows = max(1, _MAX_BUFFER_BYTES // host.shape[1])
+            for first, slot, count in runs:
+                indices, chunks = blocks[first : first + count], host[slot : slot + count]
+                for index, rows in zip(torch.split(indices, max_rows), torch.split(chunks, max_rows), strict=True):
+                    if to_host:
+                        rows.copy_(pages.index_select(0, index), non_blocking=rows.is_contiguous())
+                    else:
+                        pages.index_copy_(0, index, rows.to(self._device, non_blocking=rows.is_contiguous()))
+
+    def pin(self, memory: Bytes) -> None:
+        raise RuntimeError(f"kvferry has no adapter that pins memory for {self._device.type} devices")
+
+    def unpin(self, memory: Bytes) -> None:
+        pass
+
+
+class CudaDevice(TorchDevice):
+    """CUDA, and ROCm, which torch presents as CUDA.
+
+    In a process that has loaded vLLM's kernels, a copy is one ``swap_blocks_batch`` call, which needs no device buffer.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__(device)
+        self._cuda: Any = torch.cuda  # torch.cuda is only partly annotated.
+        has_kernel = hasattr(torch.ops._C_cache_ops, "swap_blocks_batch")
+        self._copy_batch = getattr(sys.modules.get("vllm._custom_ops"), "swap_blocks_batch", None) if has_kernel else None
+        self._descriptors: dict[bool, object] = {}  # keeps the arguments of each stream's running copy alive
+
+    def record_event(self) -> Event:
+        event = self._cuda.Event(blocking=True)  # torch.Event ignores this flag, and its waiters spin on a core.
+        event.record(self._cuda.current_stream(self._device))
+        recorded: Event = event
+        return recorded
+
+    def enqueue(self, copy: PageCopy, *, to_host: bool) -> None:
+        if self._copy_batch is None:
+            super().enqueue(copy, to_host=to_host)
+            return
+        device, host, sizes = self._descriptors[to_host] = [*map(torch.from_numpy, copy.build_extents())]
+        self._copy_batch(*((device, host) if to_host else (host, device)), sizes)
+
+    def pin(self, memory: Bytes) -> None:
+        self._call_runtime("cudaHostRegister", memory.ctypes.data, memory.nbytes, 0)
+
+    def unpin(self, memory: Bytes) -> None:
+        self._call_runtime("cudaHostUnregister", memory.ctypes.data)
+
+    def _call_runtime(self, name: str, *arguments: int) -> None:
+        """Call the CUDA runtime on a temporary thread: a failure sets the thread's last error and would fail its next kernel."""
+        with ThreadPoolExecutor(1, initializer=torch.accelerator.set_device_index, initargs=(self._device,)) as thread:
+            code = int(thread.submit(getattr(self._cuda.cudart(), name), *arguments).result())
+        if code:
+            raise RuntimeError(f"{name} failed with CUDA error {code}")
+
+
+ADAPTERS: dict[str, type[TorchDevice]] = {"cuda": CudaDevice}
+"""The adapter for each ``torch.device.type``. Other types use :class:`TorchDevice`."""

@@ -1,0 +1,89 @@
+"""The interface to the device that holds a KV cache, and its implementation for host memory."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Protocol
+
+import numpy as np
+
+from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
+
+__all__ = ["Device", "Event", "HostDevice", "open_device"]
+
+
+class Event(Protocol):
+    """A point in a stream, such as a ``torch.Event``."""
+
+    def query(self) -> bool:
+        """Return whether the work before the event has finished."""
+
+    def synchronize(self) -> None:
+        """Block, without holding the GIL, until the work before the event has finished."""
+
+
+class Device(ABC):
+    """One device. Its methods and events raise RuntimeError on failure. None of them may wait for the whole device."""
+
+    @abstractmethod
+    def record_event(self) -> Event:
+        """Return an event behind the work that the calling thread has queued on its current stream."""
+
+    @abstractmethod
+    def start_copy(self, copy: PageCopy, *, to_host: bool) -> Event:
+        """Queue a validated, non-empty copy on a side stream and return the event of its end.
+
+        Each direction is called from one thread. If this raises, no part of the copy may still be running.
+        """
+
+    @abstractmethod
+    def pin(self, memory: Bytes) -> None:
+        """Register existing host memory for DMA. Copies must also work, if more slowly, without it."""
+
+    @abstractmethod
+    def unpin(self, memory: Bytes) -> None:
+        """Undo :meth:`pin`."""
+
+    def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
+        """Return a dma-buf descriptor, which the caller must close, and the offset of the flat tensor ``memory`` in it."""
+        raise RuntimeError("this device cannot export a dma-buf")
+
+
+class _FinishedEvent:
+    def query(self) -> bool:
+        return True
+
+    def synchronize(self) -> None:
+        pass
+
+
+class HostDevice(Device):
+    """CPU tensors and numpy arrays, on which all work is synchronous."""
+
+    def record_event(self) -> Event:
+        return _FinishedEvent()
+
+    def start_copy(self, copy: PageCopy, *, to_host: bool) -> Event:
+        runs = [(slice(b, b + n), slice(s, s + n)) for b, s, n in np.transpose(copy.find_runs()).tolist()]
+        for pages, host in zip(map(np.asarray, copy.device), copy.host, strict=True):
+            for blocks, slots in runs:
+                if to_host:
+                    host[slots] = pages[blocks]
+                else:
+                    pages[blocks] = host[slots]
+        return _FinishedEvent()
+
+    def pin(self, memory: Bytes) -> None:
+        pass
+
+    def unpin(self, memory: Bytes) -> None:
+        pass
+
+
+def open_device(tensor: DevicePages) -> Device:
+    """Return the adapter for the device that holds ``tensor``, which may also be a numpy array."""
+    if isinstance(tensor, np.ndarray) or tensor.device.type == "cpu":
+        return HostDevice()
+    from kvferry.workers.device.accelerator import ADAPTERS, TorchDevice
+
+    return ADAPTERS.get(tensor.device.type, TorchDevice)(tensor.device)

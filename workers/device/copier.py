@@ -1,0 +1,119 @@
+"""Copies pages between a device and host memory in the background.
+
+A copy enters its side stream only once the event that it depends on has completed. Waiting inside the stream instead would hold
+up the copies behind it for a whole prefill step, and the copy could no longer be cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+
+from kvferry.errors import InternalError
+from kvferry.workers.device.base import Device, Event
+from kvferry.workers.device.pages import Bytes, PageCopy
+
+__all__ = ["Copier", "finish_copy"]
+
+log = logging.getLogger(__name__)
+
+
+class Copier:
+    """Runs one copy at a time in each direction. Thread-safe.
+
+    The caller must keep a copy's blocks and slots until its future is done. The future can be cancelled until the copy starts.
+    It fails with InternalError if the copy is invalid or the device fails.
+    """
+
+    def __init__(self, device: Device) -> None:
+        self.device = device
+        self._waiter = ThreadPoolExecutor(1, "kvferry-event")
+        self._threads = {True: ThreadPoolExecutor(1, "kvferry-download"), False: ThreadPoolExecutor(1, "kvferry-upload")}
+        self._copying = {True: threading.Lock(), False: threading.Lock()}
+        self._pinned: dict[int, Bytes] = {}  # by address; the reference keeps the memory mapped
+
+    def download(self, copy: PageCopy, after: Event) -> Future[None]:
+        """Copy pages to the host. ``after`` must follow the kernels that write the blocks."""
+        return self._submit(copy, after, to_host=True)
+
+    def upload(self, copy: PageCopy, after: Event) -> Future[None]:
+        """Copy pages to the device. ``after`` must follow every kernel that uses the blocks for their previous owner."""
+        return self._submit(copy, after, to_host=False)
+
+    def wait(self, event: Event) -> Future[None]:
+        """Return a future that is done when ``event`` has completed."""
+        return self.download(PageCopy((), (), (), ()), event)
+
+    def pin(self, memory: Bytes) -> bool:
+        """Pin host memory until :meth:`unpin` or :meth:`close`. Return False, with a warning, if it stays pageable.
+
+        This blocks, and must not run while the engine captures a CUDA graph.
+        """
+        with self._copying[True], self._copying[False]:
+            try:
+                self.device.pin(memory)
+            except RuntimeError as error:
+                log.warning("device copies will be slower, because %d bytes cannot be pinned: %s", memory.nbytes, error)
+                return False
+            self._pinned[memory.ctypes.data] = memory
+        return True
+
+    def unpin(self, memory: Bytes) -> None:
+        """Unpin memory, if it is pinned, between two copies."""
+        with self._copying[True], self._copying[False], suppress(RuntimeError):
+            if self._pinned.pop(memory.ctypes.data, None) is not None:
+                self.device.unpin(memory)
+
+    def close(self) -> None:
+        """Wait for all copies and unpin all memory."""
+        for thread in (self._waiter, *self._threads.values()):
+            thread.shutdown()
+        for memory in list(self._pinned.values()):
+            self.unpin(memory)
+
+    def _submit(self, copy: PageCopy, after: Event, *, to_host: bool) -> Future[None]:
+        future: Future[None] = Future()
+
+        def run() -> None:
+            if not future.set_running_or_notify_cancel():
+                return
+            try:
+                after.synchronize()  # Returns at once, or raises the device's error.
+                copy.validate()
+                if len(copy.blocks) and copy.device:
+                    with self._copying[to_host]:
+                        self.device.start_copy(copy, to_host=to_host).synchronize()
+            except Exception as error:  # noqa: BLE001 - the future carries it
+                future.set_exception(InternalError(f"cannot copy KV {'from' if to_host else 'to'} the device", why=str(error)))
+            else:
+                future.set_result(None)
+
+        def run_later() -> None:
+            with suppress(RuntimeError):
+                after.synchronize()
+            self._threads[to_host].submit(run)
+
+        is_ready = True
+        with suppress(RuntimeError):
+            is_ready = after.query()
+        if is_ready:
+            self._threads[to_host].submit(run)
+        else:
+            self._waiter.submit(run_later)
+        return future
+
+
+async def finish_copy(future: Future[None]) -> None:
+    """Await a copy. If the task is cancelled, the cancellation propagates only after the copy has stopped accessing memory."""
+    waiting = asyncio.wrap_future(future)
+    try:
+        await asyncio.shield(waiting)
+    except asyncio.CancelledError:
+        future.cancel()
+        while not future.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([waiting])
+        raise

@@ -1,0 +1,46 @@
+"""Waits for staging slots on an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from kvferry.workers.device.slots import Lease, Purpose, SlotTable
+
+__all__ = ["StagingPool"]
+
+
+class StagingPool:
+    """The slots of one staging pool. Event loop only. ``slots.py`` has the rules that callers must follow."""
+
+    def __init__(self, num_slots: int) -> None:
+        self._table = SlotTable(num_slots)
+        self._granted: dict[Lease, asyncio.Event] = {}
+        self.max_lease = self._table.max_lease
+
+    @property
+    def num_free(self) -> int:
+        return self._table.num_free
+
+    @asynccontextmanager
+    async def lease(self, purpose: Purpose, num_slots: int) -> AsyncIterator[tuple[int, ...]]:
+        """Wait for slots to send or receive with. Leave the context only when no copy and no peer can access them."""
+        lease = self._table.request(purpose, num_slots)
+        granted = self._granted[lease] = asyncio.Event()
+        try:
+            if not lease.slots:
+                await granted.wait()
+            yield lease.slots
+        finally:
+            del self._granted[lease]
+            self.release(lease)
+
+    def lease_spare(self, num_slots: int) -> Lease | None:
+        """Return a prefetch lease to pass to :meth:`release`, or None if the pool has no slots to spare."""
+        lease = self._table.request(Purpose.PREFETCH, num_slots)
+        return lease if lease.slots else None
+
+    def release(self, lease: Lease) -> None:
+        for granted in self._table.release(lease):
+            self._granted[granted].set()

@@ -1,0 +1,101 @@
+"""Leases the slots of a staging pool without deadlock. A slot holds one block. Pure.
+
+A receiver holds slots while it waits for a sender, which may need slots in another pool. Three rules keep such waits acyclic:
+
+- A lease is granted whole, and covers at most a quarter of the pool. Longer prompts move in segments.
+- Receives and prefetches together leave a quarter to sends, and prefetches leave another quarter to receives.
+- Callers take a send lease only when its destination is granted and its kernels are queued, so it ends without another lease.
+  They take a receive lease only when the sender has the KV, and end it without waiting for other ranks or segments.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from heapq import heappop, heappush
+
+__all__ = ["MIN_SLOTS", "Lease", "Purpose", "SlotTable"]
+
+MIN_SLOTS = 4
+
+
+class Purpose(Enum):
+    SEND = auto()
+    RECEIVE = auto()
+    PREFETCH = auto()
+    """Blocks downloaded before a peer requests them. These leases may last indefinitely."""
+
+
+@dataclass(slots=True, eq=False)
+class Lease:
+    """A claim on ``num_slots`` slots. ``slots`` is empty before it is granted and after it is released."""
+
+    purpose: Purpose
+    num_slots: int
+    slots: tuple[int, ...] = ()
+
+
+class SlotTable:
+    """Grants leases in arrival order, except that sends pass leases that wait for their purpose's quota.
+
+    Raises:
+        ValueError: The pool has fewer than :data:`MIN_SLOTS` slots.
+    """
+
+    def __init__(self, num_slots: int) -> None:
+        if num_slots < MIN_SLOTS:
+            raise ValueError(f"a staging pool needs at least {MIN_SLOTS} slots, got {num_slots}")
+        self.num_slots = num_slots
+        self.max_lease = num_slots // MIN_SLOTS
+        self._free = list(range(num_slots))  # a heap, so that leases tend to be contiguous
+        self._num_used = dict.fromkeys(Purpose, 0)
+        self._waiting: dict[Lease, None] = {}
+
+    @property
+    def num_free(self) -> int:
+        return len(self._free)
+
+    def request(self, purpose: Purpose, num_slots: int) -> Lease:
+        """Return a lease that is granted now or by a later :meth:`release`. A prefetch is granted now or never.
+
+        Raises:
+            ValueError: ``num_slots`` is not between 1 and ``max_lease``.
+        """
+        if not 0 < num_slots <= self.max_lease:
+            raise ValueError(f"a lease must have 1 to {self.max_lease} slots, got {num_slots}")
+        lease = Lease(purpose, num_slots)
+        self._waiting[lease] = None
+        self._grant()
+        if purpose is Purpose.PREFETCH:
+            self._waiting.pop(lease, None)
+        return lease
+
+    def release(self, lease: Lease) -> list[Lease]:
+        """End a lease in any state, and return the leases that are granted as a result."""
+        self._waiting.pop(lease, None)
+        self._num_used[lease.purpose] -= len(lease.slots)
+        for slot in lease.slots:
+            heappush(self._free, slot)
+        lease.slots = ()
+        return self._grant()
+
+    def _grant(self) -> list[Lease]:
+        granted = []
+        is_over_quota = False
+        for lease in self._waiting:
+            if lease.purpose is not Purpose.SEND and (is_over_quota := is_over_quota or not self._fits_quota(lease)):
+                continue
+            if lease.num_slots > len(self._free):  # Only sends can be in the way, and they end by themselves.
+                break
+            lease.slots = tuple(heappop(self._free) for _ in range(lease.num_slots))
+            self._num_used[lease.purpose] += lease.num_slots
+            granted.append(lease)
+        for lease in granted:
+            del self._waiting[lease]
+        return granted
+
+    def _fits_quota(self, lease: Lease) -> bool:
+        num_receiving = self._num_used[Purpose.RECEIVE]
+        if lease.purpose is Purpose.PREFETCH:
+            num_receiving = max(num_receiving, self.max_lease)
+        return self._num_used[Purpose.PREFETCH] + num_receiving + lease.num_slots <= self.num_slots - self.max_lease
