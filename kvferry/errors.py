@@ -6,6 +6,7 @@
     │   ├── ContextLengthError        more tokens than the model or any pool can hold
     │   ├── UnknownModelError         no instance serves the model
     │   ├── ConfigError               unusable flag, variable, port or path
+    │   ├── PermissionDeniedError     credentials missing, invalid or of the wrong role
     │   └── ModelFilesError           missing or corrupt model directory or package
     ├── PeerError                     caused by another process
     │   ├── PeerUnavailableError      peer exited, is unreachable, or restarted
@@ -56,6 +57,7 @@ __all__ = [
     "OverloadedError",
     "PeerError",
     "PeerUnavailableError",
+    "PermissionDeniedError",
     "ProtocolError",
     "Reason",
     "Stage",
@@ -94,6 +96,7 @@ class Reason(Enum):
     DEADLINE_EXCEEDED = "deadline_exceeded"
     CANCELLED = "cancelled"
     INTERNAL = "internal"
+    PERMISSION_DENIED = "permission_denied"
 
 
 class Stage(Enum):
@@ -193,6 +196,12 @@ class ConfigError(UserError):
     """A flag, variable, port or path cannot be used."""
 
     reason = Reason.CONFIG
+
+
+class PermissionDeniedError(UserError):
+    """The caller's credentials are missing or invalid, or lack the required role."""
+
+    reason = Reason.PERMISSION_DENIED
 
 
 class ModelFilesError(UserError):

@@ -32,6 +32,7 @@ CODES: dict[Reason, grpc.StatusCode] = {
     Reason.CONTEXT_LENGTH: grpc.StatusCode.INVALID_ARGUMENT,
     Reason.UNKNOWN_MODEL: grpc.StatusCode.NOT_FOUND,
     Reason.CONFIG: grpc.StatusCode.FAILED_PRECONDITION,
+    Reason.PERMISSION_DENIED: grpc.StatusCode.PERMISSION_DENIED,
     Reason.MODEL_FILES: grpc.StatusCode.FAILED_PRECONDITION,
     Reason.PEER_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
     Reason.WRONG_ROLE: grpc.StatusCode.FAILED_PRECONDITION,

@@ -54,6 +54,7 @@ HTTP: dict[Reason, HttpShape] = {
     Reason.CONFIG: HttpShape(500, _SERVER),
     Reason.MODEL_FILES: HttpShape(500, _SERVER),
     Reason.PEER_UNAVAILABLE: HttpShape(502, _SERVER, again=True),
+    Reason.PERMISSION_DENIED: HttpShape(403, "permission_error"),
     Reason.WRONG_ROLE: HttpShape(502, _SERVER),
     Reason.VERSION_MISMATCH: HttpShape(502, _SERVER),
     Reason.LAYOUT_MISMATCH: HttpShape(502, _SERVER),

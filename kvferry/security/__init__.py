@@ -1,0 +1,7 @@
+"""Mutual TLS between kvferry processes: roles, credentials that reload, and warnings about plaintext. See docs/security.md."""
+
+from kvferry.security.credentials import Credentials, configure, get_credentials
+from kvferry.security.exposure import is_loopback, list_warnings, warn_if_exposed
+from kvferry.security.roles import PeerRole
+
+__all__ = ["Credentials", "PeerRole", "configure", "get_credentials", "is_loopback", "list_warnings", "warn_if_exposed"]

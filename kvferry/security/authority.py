@@ -1,0 +1,156 @@
+"""A certificate authority for development and tests. This is the only module that needs the ``cryptography`` package."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import secrets
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Self
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from kvferry.errors import ConfigError
+from kvferry.security.credentials import CA_FILE, CERT_FILE, KEY_FILE
+
+__all__ = ["Authority", "read_hosts"]
+
+_Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+
+_CA_LIFETIME = timedelta(days=3650)
+# Certificates are backdated for peers whose clocks are behind.
+_CLOCK_SKEW = timedelta(minutes=5)
+
+
+@dataclass(frozen=True, slots=True)
+class Authority:
+    """A self-signed CA that issues ECDSA P-256 certificates. Methods that use files raise OSError."""
+
+    certificate: x509.Certificate
+    key: _Key
+
+    @classmethod
+    def create(cls) -> Self:
+        key = ec.generate_private_key(ec.SECP256R1())
+        name = _name(f"kvferry development CA {secrets.token_hex(4)}")  # Unique, so that two can share a trust bundle.
+        builder = _start_certificate(name, name, key, datetime.now(UTC) + _CA_LIFETIME, is_ca=True)
+        return cls(builder.sign(key, hashes.SHA256()), key)
+
+    @classmethod
+    def load(cls, directory: Path) -> Self:
+        """Read the CA that :meth:`save` wrote. Raises ConfigError if it is corrupt or has expired."""
+        try:
+            certificate = x509.load_pem_x509_certificate((directory / CERT_FILE).read_bytes())
+            key = load_pem_private_key((directory / KEY_FILE).read_bytes(), None)
+            if not isinstance(key, _Key) or key.public_key() != certificate.public_key():
+                raise ValueError(f"{KEY_FILE} is not the ECDSA or RSA key of {CERT_FILE}")
+            if certificate.not_valid_after_utc < datetime.now(UTC):
+                raise ValueError("it has expired")
+        except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+            hint = "Restore it, or choose another directory to create a new CA."
+            raise ConfigError(f"cannot use the CA in {directory}", why=str(error), hint=hint) from error
+        return cls(certificate, key)
+
+    @property
+    def pem(self) -> bytes:
+        return self.certificate.public_bytes(Encoding.PEM)
+
+    def save(self, directory: Path) -> None:
+        _write_pair(directory, self.certificate, self.key)
+
+    def issue(self, directory: Path, common_name: str, hosts: Sequence[str], lifetime: timedelta) -> datetime:
+        """Write a new key and a client and server certificate for the DNS names and IP addresses in ``hosts``.
+
+        An existing ca.crt that includes this CA is kept, because it may trust a second CA during a rotation.
+
+        Returns:
+            When the certificate expires, which is no later than the CA does.
+        """
+        key = ec.generate_private_key(ec.SECP256R1())
+        expires_at = min(datetime.now(UTC) + lifetime, self.certificate.not_valid_after_utc)
+        usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+        builder = (
+            _start_certificate(_name(common_name), self.certificate.subject, key, expires_at, is_ca=False)
+            .add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
+            .add_extension(usages, critical=False)
+        )
+        _write_pair(directory, builder.sign(self.key, hashes.SHA256()), key)
+        if not (trusted := directory / CA_FILE).exists() or self.pem not in trusted.read_bytes():
+            _replace(trusted, self.pem, 0o644)
+        return expires_at
+
+
+def read_hosts(directory: Path) -> list[str]:
+    """Return the DNS names and IP addresses of the certificate in ``directory``, or none if it is missing or corrupt."""
+    try:
+        extensions = x509.load_pem_x509_certificate((directory / CERT_FILE).read_bytes()).extensions
+        return [str(name.value) for name in extensions.get_extension_for_class(x509.SubjectAlternativeName).value]
+    except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+        return []
+
+
+def _start_certificate(
+    subject: x509.Name, issuer: x509.Name, key: _Key, expires_at: datetime, *, is_ca: bool
+) -> x509.CertificateBuilder:
+    usage = x509.KeyUsage(
+        digital_signature=True,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(datetime.now(UTC) - _CLOCK_SKEW)
+        .not_valid_after(expires_at)
+        .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def _alternative_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
+
+
+def _write_pair(directory: Path, certificate: x509.Certificate, key: _Key) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    _replace(directory / KEY_FILE, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
+    _replace(directory / CERT_FILE, certificate.public_bytes(Encoding.PEM), 0o644)
+
+
+def _replace(path: Path, content: bytes, mode: int) -> None:
+    """Replace a file atomically. An existing file keeps its owner and mode, so that a running service can still read it."""
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as private:
+        (draft := Path(private) / path.name).write_bytes(content)
+        if path.exists():
+            previous = path.stat()
+            os.chown(draft, previous.st_uid, previous.st_gid)
+            mode = previous.st_mode
+        draft.chmod(mode)
+        draft.replace(path)

@@ -1,0 +1,83 @@
+"""A value that is parsed from files and follows changes to them."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from kvferry.errors import ConfigError
+
+__all__ = ["Reloading"]
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_CHECK_SECONDS = 1.0
+_MAX_ATTEMPTS = 3
+
+
+class Reloading(Generic[T]):
+    """Holds the result of ``parse()``, and calls it again when one of ``paths`` has changed. Thread-safe.
+
+    Symlinks are followed on every check, because Kubernetes updates a mounted Secret by replacing one. If ``parse`` raises
+    ConfigError or OSError, the constructor raises ConfigError, while a reload keeps the previous value and is retried.
+
+    Attributes:
+        error: Why the latest reload failed, or None.
+    """
+
+    def __init__(self, paths: Sequence[Path], parse: Callable[[], T]) -> None:
+        self.error: ConfigError | None = None
+        self._paths = paths
+        self._names = ", ".join(map(str, paths))
+        self._parse = parse
+        self._lock = threading.Lock()
+        self._versions: list[tuple[int, ...]] | None = None
+        self._value: T
+        self._load()
+        self._checked_at = time.monotonic()
+
+    def get(self) -> T:
+        """Return the current value, which stays the same object until the files change. They are checked once per second."""
+        with self._lock:
+            if (now := time.monotonic()) - self._checked_at >= _CHECK_SECONDS:
+                self._checked_at = now
+                self._reload()
+            return self._value
+
+    def _reload(self) -> None:
+        try:
+            if self._load():
+                log.info("reloaded %s", self._names)
+            self.error = None
+        except ConfigError as error:
+            if str(error) != str(self.error):
+                log.warning("reload failed, so the previous files stay in use: %s", error)
+            self.error = error
+
+    def _load(self) -> bool:
+        """Parse the files if they have changed, and return whether they had."""
+        try:
+            for _ in range(_MAX_ATTEMPTS):
+                if (versions := self._stat()) == self._versions:
+                    return False
+                try:
+                    value = self._parse()
+                except (ConfigError, OSError):
+                    if versions == self._stat():
+                        raise
+                    continue
+                if versions == self._stat():  # Otherwise the value may mix old and new files.
+                    self._value, self._versions = value, versions
+                    return True
+        except OSError as error:
+            raise ConfigError(f"cannot read {error.filename or self._names}", why=error.strerror or str(error)) from error
+        raise ConfigError(f"cannot read {self._names}", why="the files keep changing")
+
+    def _stat(self) -> list[tuple[int, ...]]:
+        return [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(Path.stat, self._paths)]
