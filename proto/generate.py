@@ -2,11 +2,11 @@
 
 Run from anywhere as a script, by the interpreter of an environment with `requirements.txt`:
 
-    python proto/generate.py            write *_pb2.py and *_pb2.pyi, delete those without a source
+    python proto/generate.py            write *_pb2.py, *_pb2_grpc.py and their .pyi files, delete those without a source
     python proto/generate.py --check    write nothing; exit 1 and name the files that differ from their source
 
-A source's import path is `kvferry/proto/<name>.proto`, so the generated imports read `kvferry.proto.<name>_pb2`. Messages
-only: the services' stubs and handlers are built from the table of RPCs in `kvferry.proto.codec`.
+A source's import path is `kvferry/proto/<name>.proto`, so the generated imports read `kvferry.proto.<name>_pb2`. The gRPC
+stubs are for users. kvferry's own calls and handlers are built from the table of RPCs in `kvferry.proto.codec`.
 """
 
 import argparse
@@ -29,8 +29,10 @@ def _generate() -> dict[str, bytes]:
     plugin = Path(sys.executable).with_name("protoc-gen-mypy")
     with tempfile.TemporaryDirectory() as out:
         options = ["--proto_path=.", f"--plugin={plugin}", f"--python_out={out}", f"--mypy_out=quiet:{out}"]
+        options += [f"--plugin={plugin}_grpc", f"--grpc_python_out={out}", f"--mypy_grpc_out=quiet:{out}"]
         subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, *paths], cwd=FOLDER.parent, check=True)
-        return {path.name: path.read_bytes() for path in (Path(out) / PACKAGE_PATH).iterdir()}
+        files = {path.name: path.read_bytes() for path in (Path(out) / PACKAGE_PATH).iterdir()}
+    return {name: content for name, content in files.items() if "_grpc." not in name or b"Stub" in content}
 
 
 def main() -> int:
