@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NoReturn
 
+from kvferry import security
 from kvferry.errors import (
     ConfigError,
     InternalError,
@@ -15,11 +16,13 @@ from kvferry.errors import (
     MemoryUnavailableError,
     OverloadedError,
     PeerUnavailableError,
+    PermissionDeniedError,
     ProtocolError,
     Stage,
     Where,
 )
 from kvferry.handoff import DataEndpoint
+from kvferry.transfer.authentication import authenticate_server
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.sockets import (
     close_all,
@@ -29,8 +32,8 @@ from kvferry.transfer.sockets import (
     send_with_descriptors,
     set_options,
 )
-from kvferry.transfer.wire import MAX_REGIONS, Hello, Identity, Refuse, Welcome, encode
-from kvferry.types import NodeAddress, Path
+from kvferry.transfer.wire import MAX_REGIONS, Hello, Identity, Refuse, StartTls, Welcome, encode
+from kvferry.types import Incarnation, NodeAddress, NodeId, Path
 
 __all__ = ["OtherNodeError", "dial", "greet", "placed", "reached", "unreached"]
 
@@ -71,26 +74,31 @@ def reached(endpoint: DataEndpoint, sock: socket.socket) -> DataEndpoint:
 def greet(
     sock: socket.socket, hello: Hello, fds: Sequence[int], target: NodeAddress, seconds: float
 ) -> tuple[Welcome, list[int]]:
-    """Send HELLO with ``fds`` attached, and validate the response.
+    """Authenticate if mTLS is on, send HELLO with ``fds`` attached, and validate the response.
 
     Returns:
         The WELCOME frame and its attached file descriptors, which the caller must close.
 
     Raises:
-        PeerUnavailableError: The peer did not respond, or is not the incarnation ``target``.
+        PeerUnavailableError: The peer did not respond, authentication failed, or it is not the incarnation ``target``.
         LayoutMismatchError: The KV layouts are incompatible.
         FingerprintMismatchError: The model fingerprints differ.
         KvferryError: The peer rejected the handshake for another reason.
     """
     where = Where(stage=Stage.CONNECT, peer=str(target), path=hello.path)
+    deadline = time.monotonic() + seconds
     try:
+        if (credentials := security.get_credentials()) is not None:
+            _authenticate(sock, credentials, target, where, seconds)
+            seconds = deadline - time.monotonic()
         send_with_descriptors(sock, encode(replace(hello, target=target.node)), fds)
         response, peer_fds = read_frame_with_descriptors(sock, seconds, MAX_REGIONS)
     except OSError as error:
         hint = "Check whether its daemon is stalled or overloaded."
         raise PeerUnavailableError("the peer did not respond to the handshake", where=where, why=str(error), hint=hint) from error
-    except KvferryError as error:  # The response is malformed or has another protocol version.
-        raise placed(error, where) from error
+    except KvferryError as error:
+        placed(error, where)
+        raise
     try:
         match response:
             case Welcome(identity, _):
@@ -157,12 +165,30 @@ def _dial_unix(address: str, seconds: float) -> socket.socket:
     return sock
 
 
-def _verify_identity(ours: Identity, theirs: Identity, target: NodeAddress, where: Where) -> None:
-    if theirs.address != target:
+def _authenticate(
+    sock: socket.socket, credentials: security.Credentials, target: NodeAddress, where: Where, seconds: float
+) -> None:
+    def check_name(name: str) -> None:
+        node, _, incarnation = name.rpartition("@")
+        _verify_address(NodeAddress(NodeId(node), Incarnation(incarnation)), target, where)
+
+    send_with_descriptors(sock, encode(StartTls(target.node)), [])
+    try:
+        authenticate_server(sock, credentials.get(), [security.PeerRole.SIDECAR], check_name, seconds)
+    except PermissionDeniedError as error:  # The request is not at fault, and may succeed with another peer.
+        raise PeerUnavailableError(error.what, why=error.why, hint=error.hint) from error
+
+
+def _verify_address(found: NodeAddress, target: NodeAddress, where: Where) -> None:
+    if found != target:
         what, hint = "the peer is not the daemon that issued the ticket", "Request a new ticket."
-        if theirs.address.node != target.node:
-            raise OtherNodeError(what, where=where, why=f"{theirs.address} is listening at its address", hint=hint)
-        raise PeerUnavailableError(what, where=where, why=f"it was restarted and is now {theirs.address}", hint=hint)
+        if found.node != target.node:
+            raise OtherNodeError(what, where=where, why=f"{found} is listening at its address", hint=hint)
+        raise PeerUnavailableError(what, where=where, why=f"it was restarted and is now {found}", hint=hint)
+
+
+def _verify_identity(ours: Identity, theirs: Identity, target: NodeAddress, where: Where) -> None:
+    _verify_address(theirs.address, target, where)
     try:
         require_compatible(ours.layout, theirs.layout, str(target))
         require_same_fingerprint(ours.fingerprint, theirs.fingerprint, str(target))

@@ -7,6 +7,8 @@ a body. Integers are little-endian. The handshake is::
     HELLO    identity, link ID          →
                                         ←   WELCOME identity, or REFUSE identity and error, then close
 
+With mTLS, the initiator first sends STARTTLS, and both ends complete the exchange in ``authentication.py`` before HELLO.
+
 After WELCOME, the native endpoints take over the connection and use their own framing. Two more frame types are sent as payloads
 of native control messages (*notes*)::
 
@@ -51,6 +53,7 @@ __all__ = [
     "Refuse",
     "RegionInfo",
     "RegionKind",
+    "StartTls",
     "Welcome",
     "decode",
     "decode_head",
@@ -198,7 +201,14 @@ class Checksums:
     values: tuple[int, ...]
 
 
-Frame = Hello | Welcome | Refuse | Fail | Checksums
+@dataclass(frozen=True, slots=True)
+class StartTls:
+    """The first frame under mTLS. A TLS handshake with the node ``target`` follows immediately."""
+
+    target: str
+
+
+Frame = Hello | Welcome | Refuse | Fail | Checksums | StartTls
 
 
 class _FrameType(Enum):
@@ -207,6 +217,7 @@ class _FrameType(Enum):
     REFUSE = 3
     FAIL = 4
     CHECKSUMS = 5
+    STARTTLS = 6
 
 
 _MAX_BODY = {
@@ -215,6 +226,7 @@ _MAX_BODY = {
     _FrameType.REFUSE: _MAX_JSON_BYTES,
     _FrameType.FAIL: _SCOPE.size + _MAX_JSON_BYTES,
     _FrameType.CHECKSUMS: _SCOPE.size + 8 * MAX_CHECKSUMS,
+    _FrameType.STARTTLS: _MAX_JSON_BYTES,
 }
 
 
@@ -281,6 +293,8 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
             return _FrameType.FAIL, _SCOPE.pack(grant, epoch) + checked.dump(error_fields(error))
         case Checksums(grant, epoch, values):
             return _FrameType.CHECKSUMS, _SCOPE.pack(grant, epoch) + struct.pack(f"<{len(values)}Q", *values)
+        case StartTls(target):
+            return _FrameType.STARTTLS, checked.dump({"target": target})
 
 
 def _read_fail(body: bytes) -> Fail:
@@ -326,6 +340,7 @@ _READERS: dict[_FrameType, Callable[[bytes], Frame]] = {
     _FrameType.REFUSE: _read_refuse,
     _FrameType.FAIL: _read_fail,
     _FrameType.CHECKSUMS: _read_checksums,
+    _FrameType.STARTTLS: lambda body: StartTls(checked.name(checked.load(body)["target"])),
 }
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from kvferry import __version__, tracing
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
+from kvferry.config.mtls import CertsConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
 from kvferry.options import parse
@@ -135,6 +136,14 @@ def _drain(arguments: Sequence[str]) -> int:
     return run(config)
 
 
+def _certs(arguments: Sequence[str]) -> int:
+    config = parse(CertsConfig, arguments, prog="kvferry certs", examples=_CERTS_EXAMPLES)
+    config.set_up_tool("certs")
+    from kvferry.cli.certs import run
+
+    return run(config)
+
+
 def _blocks(arguments: Sequence[str]) -> int:
     from kvferry.cli.blocks import run
 
@@ -190,6 +199,9 @@ _DRAIN_EXAMPLES = """examples:
   kvferry drain decode-0
   kvferry drain prefill-0 prefill-1 --timeout 5m --router http://router:8000
   kvferry drain 10.0.0.7:7100"""
+_CERTS_EXAMPLES = """examples:
+  kvferry certs ./certs
+  kvferry certs ./certs --hosts router.example.com,redis --days 30"""
 _ROUTER_EXAMPLES = """examples:
   kvferry router --host 0.0.0.0 --directory-listen 0.0.0.0:7000
   kvferry router --directory redis://redis:6379
@@ -207,6 +219,7 @@ _COMMANDS = {
     "blocks": Command("Inspect and manage cached KV blocks, and explain cache misses.", _blocks),
     "bench": Command("Benchmark transfers, serving, storage and eviction.", _bench),
     "drain": Command("Take nodes out of service gracefully.", _drain, config=DrainConfig),
+    "certs": Command("Create or renew development certificates for mTLS.", _certs, "certs", config=CertsConfig),
     "router": Command("Serve the OpenAI-compatible API and schedule requests.", _router, "router", config=RouterConfig),
     "daemon": Command("Run the sidecar that stores and transfers an engine's KV blocks.", _daemon, config=DaemonConfig),
     "worker": Command("Run the reference PyTorch engine.", _worker, "worker", config=WorkerConfig),

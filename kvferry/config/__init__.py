@@ -7,6 +7,7 @@ from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quo
 from kvferry.config.common import DEFAULT_POOL_BYTES, DEFAULT_SOCKET_DIR, Common, require_reachable
 from kvferry.config.daemon import DaemonConfig
 from kvferry.config.local import DemoConfig, UpCommandConfig, UpConfig
+from kvferry.config.mtls import MtlsOptions
 from kvferry.config.router import RouterConfig
 from kvferry.config.tools import DoctorConfig, DrainConfig
 from kvferry.config.worker import WorkerConfig
@@ -21,6 +22,7 @@ __all__ = [
     "DoctorConfig",
     "DrainConfig",
     "Engine",
+    "MtlsOptions",
     "PathPolicy",
     "Placement",
     "Quota",

@@ -11,7 +11,6 @@ from kvferry import values
 from kvferry.config.choices import Bandwidth, PathPolicy, Quota
 from kvferry.config.common import (
     DEFAULT_SOCKET_DIR,
-    Common,
     advertise_option,
     arena_dir_option,
     bandwidth_option,
@@ -29,6 +28,7 @@ from kvferry.config.common import (
     transfer_option,
     verify_option,
 )
+from kvferry.config.mtls import MtlsOptions
 from kvferry.types import DiskWrite, Eviction, Role, Verify
 from kvferry.values import name_list, parse_duration, parse_size
 
@@ -39,7 +39,7 @@ def _parse_engine_url(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class DaemonConfig(Common):
+class DaemonConfig(MtlsOptions):
     """Run the sidecar daemon for one engine. It owns the KV memory, caches blocks and transfers them to other daemons."""
 
     node: str = cluster_option(

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from kvferry import values
 from kvferry.config.common import (
-    Common,
     advertise_option,
     chunk_tokens_option,
     cluster_option,
@@ -18,11 +17,12 @@ from kvferry.config.common import (
     model_option,
     network_option,
 )
+from kvferry.config.mtls import MtlsOptions
 from kvferry.types import Role
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class WorkerConfig(Common):
+class WorkerConfig(MtlsOptions):
     """Run the reference PyTorch engine, attached to a daemon on the same host."""
 
     role: Role = cluster_option(MISSING, "Which phases of a request this worker runs.", metavar="{prefill,decode,both}")

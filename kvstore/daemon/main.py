@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import os
 import resource
@@ -12,9 +11,8 @@ import signal
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from urllib.parse import urlsplit
 
-from kvferry import logs, tracing
+from kvferry import logs, security, tracing
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.sidecar import Sidecar
@@ -72,6 +70,7 @@ async def serve(config: DaemonConfig) -> AsyncIterator[Node]:
     """Run a sidecar inside this context, and yield the node of its primary pool."""
     require_reachable("--listen", config.listen, config.advertise)
     require_reachable("--data-listen", config.data_listen, config.data_advertise)
+    security.configure(config.mtls_dir, security.PeerRole.SIDECAR)
     _warn_if_hidden(config)
     async with contextlib.AsyncExitStack() as stack, Sidecar(_with_defaults(config), stack).running() as node:
         yield node
@@ -86,19 +85,8 @@ def _with_defaults(config: DaemonConfig) -> DaemonConfig:
 def _warn_if_hidden(config: DaemonConfig) -> None:
     """Warn if the daemon announces a loopback address to a directory on another host."""
     control = config.advertise or config.listen
-    if _is_local(control) and not _is_local(config.directory):
+    if security.is_loopback(control) and config.directory and not security.is_loopback(config.directory):
         log.warning(
             "only this machine can reach the daemon, but its directory is remote: %s. Set --listen and --data-listen.",
             logs.shown(control=control),
         )
-
-
-def _is_local(address: str) -> bool:
-    """Return whether a Unix socket, HOST:PORT or URL is local. Only the first of several hosts is checked."""
-    if address.startswith("unix:"):
-        return True
-    try:
-        host = urlsplit(address if "://" in address else f"//{address}").hostname
-        return host in (None, "localhost") or ipaddress.ip_address(host).is_loopback
-    except ValueError:  # a host name
-        return False

@@ -203,7 +203,7 @@ class Sidecar:
             handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
         self._handlers[name] = {method.method: handler for method, handler in handlers}
         drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]  # For the engine container's preStop hook.
-        server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()])
+        server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")
         await server.start()
         self._servers.push_async_callback(server.stop, _STOP_SECONDS)

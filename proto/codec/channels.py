@@ -9,6 +9,7 @@ import grpc.aio
 
 from kvferry.clock import Clock
 from kvferry.proto.codec import rpc
+from kvferry.security import Credentials
 
 __all__ = ["Channels"]
 
@@ -16,7 +17,8 @@ __all__ = ["Channels"]
 class Channels:
     """Opens channels on first use. ``idle_seconds``, after which they may be closed, must exceed the longest call."""
 
-    def __init__(self, clock: Clock, idle_seconds: float) -> None:
+    def __init__(self, clock: Clock, idle_seconds: float, credentials: Credentials | None = None) -> None:
+        self._credentials = credentials
         self._clock = clock
         self._idle_seconds = idle_seconds
         self._channels: dict[str, grpc.aio.Channel] = {}
@@ -25,7 +27,7 @@ class Channels:
     def to(self, target: str) -> grpc.aio.Channel:
         self._used[target] = self._clock.now()
         if target not in self._channels:
-            self._channels[target] = rpc.connect(target)
+            self._channels[target] = rpc.connect(target, self._credentials)
         return self._channels[target]
 
     async def close_idle(self, wanted: Collection[str]) -> None:

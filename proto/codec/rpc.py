@@ -11,7 +11,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -20,11 +20,13 @@ from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from kvferry import security
 from kvferry.errors import ConfigError, InternalError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.node import Refusal
 from kvferry.proto.codec.errors import from_rpc_error, to_status
 from kvferry.proto.codec.places import Places
 from kvferry.proto.codec.spans import add_trace, continue_trace
+from kvferry.proto.codec.tls import Guard, SecureChannel
 from kvferry.refusals import Refused
 
 __all__ = ["Call", "Handler", "Rpc", "Wire", "bind", "call", "connect", "new_server", "serve", "stream", "with_route"]
@@ -62,10 +64,12 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
     # A proxy named in the environment must never see control traffic.
     ("grpc.enable_http_proxy", 0),
 )
-
+# TLS verifies a certificate only when a connection opens. Calls in flight outlive this limit, and new ones reconnect.
+_MAX_CONNECTION_AGE_MS = 300_000
 
 _ROUTE_KEY = "kvferry-route-bin"
 _call_options: WeakKeyDictionary[grpc.aio.Channel, dict[str, Any]] = WeakKeyDictionary()
+_guards: WeakKeyDictionary[grpc.aio.Server, Guard] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,10 +104,11 @@ class Rpc(Generic[Q, A]):
 
 
 class Call:
-    """The context of the call that a handler is serving."""
+    """The context of the call that a handler is serving. ``caller`` is the name in the caller's certificate, if it has one."""
 
-    def __init__(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+    def __init__(self, context: grpc.aio.ServicerContext[Any, Any], caller: str = "") -> None:
         self._context = context
+        self.caller = caller
 
     @property
     def peer(self) -> str:
@@ -133,10 +138,17 @@ def with_route(target: str, route: str) -> str:
     return f"{target}#{route}"
 
 
-def connect(target: str) -> grpc.aio.Channel:
-    """Return a lazily connected channel to ``HOST:PORT`` or ``unix:PATH``, with an optional ``#ROUTE``. The caller closes it."""
+def connect(target: str, credentials: security.Credentials | None = None) -> grpc.aio.Channel:
+    """Return a lazily connected channel to ``HOST:PORT`` or ``unix:PATH``, with an optional ``#ROUTE``. The caller closes it.
+
+    A TCP channel uses mTLS with ``credentials``, or else with those of the process if it has any.
+    """
     address, _, route = target.partition("#")
-    channel = grpc.aio.insecure_channel(address, options=_OPTIONS)
+    credentials = credentials or security.get_credentials()
+    if credentials is None or address.startswith("unix:"):
+        channel = grpc.aio.insecure_channel(address, options=_OPTIONS)
+    else:
+        channel = cast("grpc.aio.Channel", SecureChannel(address, credentials, _OPTIONS))
     if route:
         _call_options[channel] = {"metadata": ((_ROUTE_KEY, route.encode(errors="replace")),)}
     return channel
@@ -176,9 +188,15 @@ def bind(server: grpc.aio.Server, address: str, advertise: str = "") -> str:
     """Listen on ``HOST:PORT`` or ``unix:PATH``, and return the target for clients. Raises ConfigError if binding fails.
 
     Port 0 selects a free port. ``advertise`` overrides the returned target; port 0 in it stands for the bound port.
+    A TCP port requires mTLS if the process has credentials. A Unix socket relies on its file permissions.
     """
+    credentials = security.get_credentials()
     try:
-        port = server.add_insecure_port(address)
+        if credentials is None or address.startswith("unix:"):
+            port = server.add_insecure_port(address)
+            security.warn_if_exposed(address)
+        else:
+            port = _guards[server].add_secure_port(server, address, credentials)
     except RuntimeError as error:
         raise ConfigError(f"cannot listen on {address}", why=str(error), hint="Is it in use? Choose another address.") from error
     if address.startswith("unix:"):
@@ -202,17 +220,20 @@ class _Unknown(grpc.GenericRpcHandler):
 
 
 async def new_server(
-    services: Sequence[Sequence[tuple[Rpc[Any, Any], Handler]]], refused: Refused = _uncounted
+    services: Sequence[Sequence[tuple[Rpc[Any, Any], Handler]]], refused: Refused = _uncounted, *, is_local: bool = False
 ) -> grpc.aio.Server:
     """Create an unstarted server with health checking and reflection. Each service is a list of (rpc, handler).
 
-    ``refused`` is called for each malformed or failed call.
+    ``refused`` is called for each malformed or failed call. Under mTLS, connections are renewed periodically, unless
+    ``is_local`` states that the server will listen only on a Unix socket.
     """
     logging.getLogger("grpc._cython.cygrpc").addFilter(_should_log)
-    server = grpc.aio.server(options=_OPTIONS)
+    renewal = [("grpc.max_connection_age_ms", _MAX_CONNECTION_AGE_MS)] if security.get_credentials() and not is_local else []
+    server = grpc.aio.server(options=(*_OPTIONS, *renewal))
+    guard = _guards[server] = Guard()
     names = [reflection.SERVICE_NAME, health.SERVICE_NAME]
     for service in services:
-        handlers = {rpc.method: serve(rpc, handler, refused) for rpc, handler in service}
+        handlers = {rpc.method: serve(rpc, handler, refused, guard) for rpc, handler in service}
         name = service[0][0].service
         names.append(name)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, handlers),))
@@ -230,8 +251,10 @@ def _should_log(record: logging.LogRecord) -> bool:
     return record.exc_info is None or type(record.exc_info[1]).__name__ != "ExecuteBatchError"
 
 
-def serve(rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted) -> grpc.RpcMethodHandler[Any, Any]:
-    """Wrap ``handler(request, call)`` with decoding, error conversion and a concurrency limit.
+def serve(
+    rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted, guard: Guard | None = None
+) -> grpc.RpcMethodHandler[Any, Any]:
+    """Wrap ``handler(request, call)`` with authorization, decoding, error conversion and a concurrency limit.
 
     The handler is a coroutine function, or an async generator function for a streaming method.
     """
@@ -257,17 +280,19 @@ def serve(rpc: Rpc[Q, A], handler: Handler, refused: Refused = _uncounted) -> gr
 
     async def unary(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
+            caller = guard.authorize(rpc.path, context) if guard else ""
             value = await request(context)
             with continue_trace(rpc.service, rpc.method, context), places.taken(str(context.peer())):
-                return rpc.response.write(await handler(value, Call(context)))
+                return rpc.response.write(await handler(value, Call(context, caller)))
         except Exception as error:  # noqa: BLE001 - converted to the call's status
             await _abort(context, rpc, error, refused)
 
     async def streaming(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
         try:
+            caller = guard.authorize(rpc.path, context) if guard else ""
             value = await request(context)
             with continue_trace(rpc.service, rpc.method, context), places.taken(str(context.peer())):
-                async with aclosing(handler(value, Call(context))) as responses:
+                async with aclosing(handler(value, Call(context, caller))) as responses:
                     async for response in responses:
                         yield rpc.response.write(response)
         except Exception as error:  # noqa: BLE001 - converted to the call's status

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from kvferry import cli, logs, tracing
+from kvferry import cli, logs, security, tracing
 from kvferry.config import WorkerConfig
 from kvferry.errors import KvferryError
 from kvferry.generation import FinishReason, Token, WorkerLoad
@@ -125,6 +125,7 @@ def _run_worker(arguments):
     config = parse(WorkerConfig, arguments, prog="mock worker")
     logs.set_up(f"mock-worker[{config.role.value}]", config.log_level, config.log_format)
     tracing.set_up("kvferry-engine")
+    security.configure(config.mtls_dir, security.PeerRole.SIDECAR)
     if config.die_with_parent:
         die_with_parent()
     asyncio.run(_serve(config))

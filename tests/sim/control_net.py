@@ -297,7 +297,7 @@ class ControlNet:
 
         process.at_end(gone)
 
-    def connect(self, target: str) -> Channel:
+    def connect(self, target: str, credentials: None = None) -> Channel:
         """Takes the place of ``rpc.connect``."""
         channel = Channel(self, target)
         process = current()

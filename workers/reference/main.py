@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 
-from kvferry import logs, tracing
+from kvferry import logs, security, tracing
 from kvferry.config import WorkerConfig, require_reachable
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
@@ -40,6 +40,7 @@ def run(config: WorkerConfig) -> int:
     require_reachable("--listen", config.listen, config.advertise)
     logs.set_up(f"worker[{config.role.value}]", config.log_level, config.log_format)
     tracing.set_up("kvferry-engine")
+    security.configure(config.mtls_dir, security.PeerRole.SIDECAR)
     if config.die_with_parent:
         die_with_parent()
     logging.getLogger("httpx2").setLevel(logging.WARNING)  # The Hub client logs every file at INFO.

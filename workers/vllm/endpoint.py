@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import grpc.aio
 
+from kvferry import security
 from kvferry.clock import SystemClock
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.control import OpenRank, RankPools
@@ -55,7 +56,8 @@ class ConnectorEndpoint:
         self._sidecar = f"unix:{settings.socket_dir and resolve_socket_dir(settings.socket_dir)}/control.sock"
 
     async def start(self) -> None:
-        """Open the TCP listener if the settings need one. Raises ConfigError if its address is unavailable."""
+        """Open the TCP listener if the settings need one. Raises ConfigError if its address or certificate is unusable."""
+        security.configure(self._settings.mtls_dir, security.PeerRole.SIDECAR)
         if self._settings.socket_dir is None or self._settings.has_listener:
             await self._listen_directly()
 
@@ -100,7 +102,7 @@ class ConnectorEndpoint:
         """Serve on ``address``, replacing an earlier server whose socket may have been deleted. Return the bound target."""
         if (previous := self._servers.pop(address, None)) is not None:
             await previous.stop(0)
-        server = self._servers[address] = await rpc.new_server(self._services)
+        server = self._servers[address] = await rpc.new_server(self._services, is_local=address.startswith("unix:"))
         target = rpc.bind(server, address)
         await server.start()
         return target

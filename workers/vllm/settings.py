@@ -20,6 +20,7 @@ _PARSERS: dict[str, Callable[[str], object]] = {
     "socket_dir": file_path,
     "store_dir": file_path,
     "listen": parse_address,
+    "mtls_dir": file_path,
     "attach_seconds": parse_duration,
     "load_seconds": parse_duration,
     "keep_seconds": parse_duration,
@@ -41,6 +42,7 @@ class Settings:
         store_dir: The socket directory of a separate store daemon. With None, the sidecar's store is used if it has one.
         most_ranks: The largest tensor-parallel size among engines that exchange KV; 0 if all are equal.
         weight_version: The operator's name for the weights loaded at start; empty to identify them by their files.
+        mtls_dir: A sidecar certificate for ``listen`` and for calls that bypass the sidecar; None leaves them in plaintext.
     """
 
     socket_dir: Path | None
@@ -51,6 +53,7 @@ class Settings:
     store_dir: Path | None = None
     most_ranks: int = 0
     weight_version: str = ""
+    mtls_dir: Path | None = None
 
     @property
     def has_listener(self) -> bool:

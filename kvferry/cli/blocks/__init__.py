@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kvferry import security
 from kvferry.cli import drain
 from kvferry.cli.blocks import explain, listing, migrate, namespaces, retention, states
 from kvferry.cli.blocks.options import (
@@ -89,11 +90,13 @@ def run(arguments: Sequence[str]) -> int:
         epilog = f"actions (see `kvferry blocks ACTION --help`):\n{actions}\n\n{_format_examples(_STATE_EXAMPLES)}"
         states_config = parse(StatesConfig, arguments, prog="kvferry blocks", examples=epilog)
         states_config.set_up_tool("blocks")
+        security.configure(states_config.mtls_dir)
         return states.run(states_config)
     config = parse(
         action.config, arguments[1:], prog=f"kvferry blocks {arguments[0]}", examples=_format_examples(action.examples)
     )
     config.set_up_tool("blocks")
+    security.configure(config.mtls_dir)
     return action.run(config)
 
 

@@ -6,7 +6,7 @@ import dataclasses
 import re
 from dataclasses import dataclass
 
-from kvferry.config import Common
+from kvferry.config import MtlsOptions
 from kvferry.options import option
 from kvferry.values import list_of, parse_name, parse_target, parse_url
 
@@ -42,7 +42,7 @@ def _parse_prompt(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodesConfig(Common):
+class NodesConfig(MtlsOptions):
     """Node selection and output format, shared by all subcommands."""
 
     router: str = option("http://127.0.0.1:8000", "Router that lists the nodes and tokenizes text.", parse_url, group=_NODES)

@@ -9,10 +9,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from kvferry import security
 from kvferry.cli.checks.peer_protocol import PartFailedError, Talk, meet
 from kvferry.cli.checks.row import Row, State, missing
-from kvferry.errors import PeerError, ProtocolError, VersionMismatchError
+from kvferry.errors import PeerError, PermissionDeniedError, ProtocolError, VersionMismatchError
 from kvferry.transfer import json_values as checked
+from kvferry.transfer.authentication import MIXED_HINT
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import Gid, Port, discover
 from kvferry.transfer.verbs.faults import translate_errors
@@ -44,19 +46,24 @@ def examine(listen: str, peer: str, seconds: float, needed: bool) -> Iterator[Ro
     """
     try:
         with contextlib.closing(meet(listen, peer, seconds)) as talk:
-            _handshake(talk)
+            _handshake(talk, is_server=bool(listen))
             yield _check_tcp(talk, first=bool(peer))
             yield from _check_rdma(talk, needed)
-    except PeerError as error:
+    except (PeerError, PermissionDeniedError) as error:
         yield missing("other host", error, needed=True)
 
 
-def _handshake(talk: Talk) -> None:
-    talk.tell({"doctor": _VERSION})
-    version = talk.hear(lambda fields: checked.number(fields["doctor"], 1 << 16))
+def _handshake(talk: Talk, *, is_server: bool) -> None:
+    credentials = security.get_credentials()
+    talk.tell({"doctor": _VERSION, "mtls": True} if credentials else {"doctor": _VERSION})
+    version, peer_has_mtls = talk.hear(lambda fields: (checked.number(fields["doctor"], 1 << 16), "mtls" in fields))
     if version != _VERSION:
         why = f"the peer uses version {version} and this host uses {_VERSION}"
         raise VersionMismatchError("doctor protocol mismatch", why=why, hint="Run the same kvferry version on both hosts.")
+    if peer_has_mtls != (credentials is not None):
+        raise PermissionDeniedError(f"the peer {'requires' if peer_has_mtls else 'does not use'} mTLS", hint=MIXED_HINT)
+    if credentials is not None:
+        talk.authenticate(credentials, is_server=is_server)
 
 
 def _check_tcp(talk: Talk, *, first: bool) -> Row:

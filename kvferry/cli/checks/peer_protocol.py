@@ -1,7 +1,7 @@
 """The lock-step protocol between ``kvferry doctor --listen`` and ``kvferry doctor --peer``.
 
-Each message is a 4-byte little-endian length followed by a JSON object. The peer is not authenticated, so all input is
-size-limited and validated.
+Each message is a 4-byte little-endian length followed by a JSON object. The peer is authenticated only under mTLS, so all
+input is size-limited and validated.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from typing import Any, TypeVar
 
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.redact import redact
+from kvferry.security import Credentials, PeerRole
 from kvferry.transfer import json_values as checked
+from kvferry.transfer.authentication import authenticate_client, authenticate_server
 from kvferry.transfer.sockets import discard, parse_host_port, receive_into, send_all, set_options
 from kvferry.transfer.wire import error_fields, read_error
 
@@ -32,6 +34,7 @@ _MAX_MESSAGE_BYTES = 64 << 10
 _RESPONSE_SECONDS = 30.0
 """Response timeout. It covers two RDMA work requests that both time out."""
 _RETRY_SECONDS = 0.2
+_SERVER_NAME = "doctor"
 _MAX_WAIT_SECONDS = 86_400.0
 _WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 (used only for comparison)
 _CHUNK = bytes(1 << 20)
@@ -60,6 +63,19 @@ class Talk:
             sock.close()
             raise PeerUnavailableError("the peer disconnected before the handshake", why=str(error)) from error
         self._where = Where(Stage.CONNECT, peer=str(self.peer))
+
+    def authenticate(self, credentials: Credentials, *, is_server: bool) -> None:
+        """Raise PermissionDeniedError unless both hosts have trusted certificates with a role."""
+
+        def check_name(name: str) -> None:
+            if name != _SERVER_NAME:
+                raise self._build_protocol_error("it is not a doctor")
+
+        with self._translate_socket_errors():
+            if is_server:
+                authenticate_client(self._sock, credentials.get(), list(PeerRole), _SERVER_NAME, _RESPONSE_SECONDS)
+            else:
+                authenticate_server(self._sock, credentials.get(), list(PeerRole), check_name, _RESPONSE_SECONDS)
 
     def tell(self, fields: Fields) -> None:
         """Send one message."""

@@ -8,11 +8,12 @@ import logging
 import socket
 from collections.abc import Callable, Sequence
 
+from kvferry import security
 from kvferry.errors import ConfigError, KvferryError, Reason
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.node import Port, Refusal
 from kvferry.transfer.sockets import FRAME_SECONDS, parse_host_port
-from kvferry.transfer.wire import HEAD_BYTES, Hello, decode, decode_head
+from kvferry.transfer.wire import HEAD_BYTES, Hello, StartTls, decode, decode_head
 
 __all__ = ["DataPort"]
 
@@ -45,6 +46,8 @@ class DataPort:
         self.listen = f"{listen.rpartition(':')[0]}:{port}"
         name, _, wanted = (advertise or listen).rpartition(":")
         self.advertised = f"{name}:{port if wanted == '0' else wanted}"
+        if security.get_credentials() is None:
+            security.warn_if_exposed(self.listen)
 
     async def run(self, list_nodes: Callable[[], Sequence[Node]]) -> None:
         """Accept connections until cancelled. ``list_nodes`` returns the nodes of all pools, the primary first."""
@@ -73,7 +76,7 @@ class DataPort:
 
 
 async def _route(sock: socket.socket, nodes: Sequence[Node]) -> None:
-    """Deliver a connection with its HELLO still unread. Anything else goes to the primary pool, which rejects and counts it."""
+    """Deliver a connection with its first frame unread. The primary pool rejects and counts those that name no pool."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(sock)
         try:
@@ -86,11 +89,11 @@ async def _route(sock: socket.socket, nodes: Sequence[Node]) -> None:
             nodes[0].refusals.add(Port.DATA, Refusal.INCOMPLETE)
             return
         stack.pop_all()
-    _deliver(sock, next((node for node in nodes if isinstance(frame, Hello) and _is_target(node, frame)), nodes[0]))
+    _deliver(sock, next((node for node in nodes if isinstance(frame, Hello | StartTls) and _is_target(node, frame)), nodes[0]))
 
 
-def _is_target(node: Node, hello: Hello) -> bool:
-    if hello.target:
+def _is_target(node: Node, hello: Hello | StartTls) -> bool:
+    if isinstance(hello, StartTls) or hello.target:
         return hello.target == node.address.node
     # Version 0.1 names no target. Between equal tensor-parallel sizes, a hand-off goes to the sender's own rank.
     store = node.store_or_none

@@ -1,0 +1,29 @@
+"""The doctor's check of ``--mtls-dir``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvferry import security
+from kvferry.cli.checks.row import Row, State, missing
+from kvferry.errors import ConfigError
+from kvferry.security.exposure import format_time, list_certificate_warnings
+
+__all__ = ["examine"]
+
+_WHAT = "mTLS"
+
+
+def examine(directory: Path | None, addresses: list[str]) -> Row:
+    """Load the credentials for the other checks and describe them. Without any, report the non-loopback ``addresses``."""
+    try:
+        security.configure(directory)
+    except ConfigError as error:
+        return missing(_WHAT, error, needed=True)
+    if (credentials := security.get_credentials()) is not None:
+        bundle = credentials.get()
+        why = f"{bundle.principal.name} has {bundle.principal.describe_roles()} until {format_time(bundle.expires_at)}"
+        return Row(_WHAT, State.OK, why, " ".join(list_certificate_warnings(credentials)), needed=True)
+    is_exposed = any(address and not security.is_loopback(address) for address in addresses)
+    why = "any host that reaches the cluster can control it and read or inject KV" if is_exposed else "keep listeners on loopback"
+    return Row(_WHAT, State.MISSING, f"off, so {why}", "Create certificates with `kvferry certs`, and set --mtls-dir.")

@@ -1,0 +1,58 @@
+"""The mTLS option, and the options of ``kvferry certs``."""
+
+from __future__ import annotations
+
+from dataclasses import MISSING, dataclass
+from pathlib import Path
+
+from kvferry import values
+from kvferry.config.common import Common
+from kvferry.options import option
+
+_MAX_DAYS = 3650
+
+
+def _parse_days(text: str) -> int:
+    days = values.parse_count(text.strip().removesuffix("d"))
+    if not 1 <= days <= _MAX_DAYS:
+        raise ValueError(f"expected 1 to {_MAX_DAYS} days")
+    return days
+
+
+def _parse_certificate_host(text: str) -> str:
+    wildcard = "*." if text.startswith("*.") else ""
+    host = wildcard + values.parse_host(text.removeprefix(wildcard).encode("idna").decode()).lower().removesuffix(".")
+    if host.endswith(".kvferry.internal"):
+        raise ValueError("names under kvferry.internal are reserved for roles")
+    return host
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class MtlsOptions(Common):
+    """Options of the commands that connect to other kvferry processes. Pass ``mtls_dir`` to ``security.configure``."""
+
+    mtls_dir: Path | None = option(
+        None,
+        "Directory with ca.crt, tls.crt and tls.key, which are reloaded when they change. Turns on mutual TLS for gRPC and "
+        "authentication of data connections. See kvferry certs.",
+        group="security",
+        metavar="DIR",
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class CertsConfig(Common):
+    """Create a development CA, a certificate for each mTLS role, and a server certificate for HTTPS and Redis.
+
+    Running it again keeps the CA and renews the certificates, which running processes then reload.
+    """
+
+    output: Path = option(MISSING, "Directory for the CA and the certificates.", operand="DIR", variable="CERTS_DIR")
+    hosts: tuple[str, ...] = option(
+        (),
+        "DNS names and IP addresses to add to the server certificate, which is always valid for localhost.",
+        values.list_of(_parse_certificate_host),
+        variable="CERTS_HOSTS",
+        metavar="HOST",
+    )
+    days: int = option(90, "Lifetime of the certificates in days.", _parse_days, variable="CERTS_DAYS", metavar="N")
