@@ -123,13 +123,21 @@ class ListPrompts:
 
     Attributes:
         key: Hex digits. Only prefixes that contain a block whose key starts with them are listed.
-        most: Maximum number of results.
+        most: Maximum number of results, or 0 for the default.
         disk: Whether to include blocks that are only on disk.
+        order: "size" or "hits" to list by that, descending, instead.
+        shared: Also list prefixes that others extend, if they are pinned or have several branches.
+        keys: List exactly the prefixes that end at these keys.
     """
 
     key: str
     most: int
     disk: bool = False
+    order: str = ""
+    tenant: str | None = None
+    pinned_only: bool = False
+    shared: bool = False
+    keys: tuple[BlockKey, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,10 +187,14 @@ class BlocksRead:
 
 @dataclass(frozen=True, slots=True)
 class CopyPrompt:
-    """Copies the cached prefix whose last block key starts with the hex digits ``key`` to ``node``."""
+    """Copies the cached prefix whose last block key starts with the hex digits ``key`` to ``node``.
+
+    ``copy_id`` is the same for all ranks of one instance, so that the destination can link their keys.
+    """
 
     key: str
     node: NodeId
+    copy_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +216,8 @@ class FetchBlocks:
     source: NodeAddress
     keys: tuple[BlockKey, ...]
     spare_only: bool
+    namespace: Namespace = NO_NAMESPACE
+    copy_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,13 +308,18 @@ class Attached:
 class Acquire:
     """Acquires a total of ``blocks`` blocks for ``owner``, reusing the longest cached prefix of ``keys``.
 
-    ``namespace`` is the namespace for which the keys were computed.
+    Attributes:
+        namespace: The namespace for which the keys were computed.
+        key_salt: The extra key that was hashed into them, if any. Operators need it to find a prefix by its text.
+        engine_hashes: The last 8 bytes of each block's hash in the engine's KV events, if it publishes any.
     """
 
     owner: OwnerId
     keys: tuple[BlockKey, ...]
     blocks: int
     namespace: Namespace = NO_NAMESPACE
+    key_salt: str = ""
+    engine_hashes: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,12 +359,16 @@ class PushOpen:
         push: ID under which the worker's doorbell announces the pages. The worker chooses it, uniquely per attachment.
         owner: Owner of the source blocks in the sending daemon's pool.
         blocks: The source blocks in token order, if the engine manages allocation. It keeps them until the push ends.
+        namespace: The request's namespace, if the engine manages allocation.
+        prompt_tokens: Number of tokens to report, if the ticket counts whole blocks. Otherwise 0.
     """
 
     push: int
     owner: OwnerId
     ticket: Ticket
     blocks: tuple[BlockId, ...] = ()
+    namespace: Namespace = NO_NAMESPACE
+    prompt_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,8 @@
     │   ├── ContextLengthError        more tokens than the model or any pool can hold
     │   ├── UnknownModelError         no instance serves the model
     │   ├── ConfigError               unusable flag, variable, port or path
+    │   ├── NotFoundError             no such instance, prefix, request or operation
+    │   ├── UnauthenticatedError      API key missing or unknown
     │   ├── PermissionDeniedError     credentials missing, invalid or of the wrong role
     │   └── ModelFilesError           missing or corrupt model directory or package
     ├── PeerError                     caused by another process
@@ -53,6 +55,7 @@ __all__ = [
     "MemoryUnavailableError",
     "ModelFilesError",
     "NoWorkersError",
+    "NotFoundError",
     "OutOfBlocksError",
     "OverloadedError",
     "PeerError",
@@ -62,6 +65,7 @@ __all__ = [
     "Reason",
     "Stage",
     "StaleGrantError",
+    "UnauthenticatedError",
     "UnknownModelError",
     "UserError",
     "VersionMismatchError",
@@ -97,6 +101,8 @@ class Reason(Enum):
     CANCELLED = "cancelled"
     INTERNAL = "internal"
     PERMISSION_DENIED = "permission_denied"
+    UNAUTHENTICATED = "unauthenticated"
+    NOT_FOUND = "not_found"
 
 
 class Stage(Enum):
@@ -202,6 +208,18 @@ class PermissionDeniedError(UserError):
     """The caller's credentials are missing or invalid, or lack the required role."""
 
     reason = Reason.PERMISSION_DENIED
+
+
+class UnauthenticatedError(UserError):
+    """The caller's API key is missing or unknown."""
+
+    reason = Reason.UNAUTHENTICATED
+
+
+class NotFoundError(UserError):
+    """The instance, prefix, request or operation that the caller named does not exist."""
+
+    reason = Reason.NOT_FOUND
 
 
 class ModelFilesError(UserError):

@@ -243,6 +243,7 @@ class NodeStatus:
         disk: Disk tier usage, or None without a disk tier.
         replicas: Number of replicas of this node's hot prefixes that peers have stored since it started.
         objects: Object tier usage, or None without an object store.
+        key_salt: The extra key that the engine last hashed into its block keys, or "".
     """
 
     info: NodeInfo
@@ -256,3 +257,4 @@ class NodeStatus:
     replicas: int = 0
     objects: TierUse | None = None
     rails: tuple[RailUse, ...] = ()
+    key_salt: str = ""

@@ -9,7 +9,19 @@ from kvferry.errors import Stage
 from kvferry.keys import BlockKey, Namespace
 from kvferry.types import Pin, RequestId
 
-__all__ = ["Lookup", "LookupPart", "MissCount", "MissReason", "NamespaceUse", "StoredPrompt", "StoredPrompts"]
+__all__ = [
+    "LocateBlocks",
+    "LocatedBlocks",
+    "Lookup",
+    "LookupPart",
+    "MapBlocks",
+    "MissCount",
+    "MissReason",
+    "NamespaceUse",
+    "StoredPrompt",
+    "StoredPrompts",
+    "TierMap",
+]
 
 
 class MissReason(Enum):
@@ -88,12 +100,14 @@ class NamespaceUse:
 
 @dataclass(frozen=True, slots=True)
 class StoredPrompt:
-    """A cached prefix that no other cached block extends.
+    """A cached prefix.
 
     Attributes:
         key: Key of the last block.
         idle_seconds: Time since the last block was released, or None while it is held.
         on_disk: True if the last block is only on disk, where neither its namespace nor its last use is recorded.
+        hits: Number of cache hits on the last block.
+        branches: Number of cached blocks that directly extend the prefix.
     """
 
     key: BlockKey
@@ -102,6 +116,8 @@ class StoredPrompt:
     idle_seconds: float | None
     pin: Pin | None
     on_disk: bool = False
+    hits: int = 0
+    branches: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,3 +126,55 @@ class StoredPrompts:
 
     prompts: tuple[StoredPrompt, ...]
     total: int
+
+
+@dataclass(frozen=True, slots=True)
+class MapBlocks:
+    """Requests maps of the slots [start, end) of one tier, or of all if ``tier`` is empty. Zeros select the defaults."""
+
+    tier: str = ""
+    start: int = 0
+    end: int = 0
+    max_cells: int = 0
+    with_keys: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TierMap:
+    """A tier's slots, aggregated into cells. BlockMap in admin.proto documents the fields."""
+
+    tier: str
+    num_blocks: int
+    start: int
+    end: int
+    blocks_per_cell: int
+    fill: bytes = b""
+    state: bytes = b""
+    tenant_index: bytes = b""
+    age: bytes = b""
+    heat: bytes = b""
+    tenants: tuple[str, ...] = ()
+    keys: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class LocateBlocks:
+    """Identifies a prefix by its ``keys``, by the leading hex digits of its last ``key``, or by a recent ``request``."""
+
+    keys: tuple[BlockKey, ...] = ()
+    key: str = ""
+    request: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LocatedBlocks:
+    """Where one pool has the blocks of a prefix. LocateBlocksResponse in daemon.proto documents the fields."""
+
+    keys: tuple[BlockKey, ...] = ()
+    num_cached: int = 0
+    num_in_memory: int = 0
+    num_in_objects: int = 0
+    host_slots: tuple[int, ...] = ()
+    disk_slots: tuple[int, ...] = ()
+    rank_keys: tuple[BlockKey, ...] = ()
+    engine_hashes: tuple[bytes, ...] = ()

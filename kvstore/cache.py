@@ -50,6 +50,11 @@ class Cache:
         return self._stored
 
     @property
+    def num_children(self) -> Mapping[BlockKey, int]:
+        """Number of stored children of each key that has any."""
+        return self._num_children
+
+    @property
     def kept(self) -> int:
         """Number of cached blocks that a hard pin protects from eviction."""
         return len(self._pinned[Pin.HARD])
@@ -75,8 +80,9 @@ class Cache:
     def use(self, blocks: Collection[Block], *, counts: bool = True) -> None:
         """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``. Call before their state changes."""
         self._dequeue([block for block in blocks if block.state is BlockState.FREE])
-        for block in blocks:
-            if counts and block.uses < _MAX_USES:
+        for block in blocks if counts else ():
+            block.hits += 1
+            if block.uses < _MAX_USES:
                 block.uses += 1
 
     def store_copied(self, copy: Block, hold: Hold, place: int) -> None:
@@ -243,7 +249,7 @@ class Cache:
             self._journal.removed(block.key, why)
             self._set_parent(block, None)
             block.key = block.pin = None
-            block.uses = 0
+            block.uses = block.hits = 0
         return blocks
 
     def _set_parent(self, block: Block, parent: BlockKey | None) -> None:

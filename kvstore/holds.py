@@ -24,6 +24,7 @@ class Block:
         quarantined: Number of those owners that are in quarantine.
         parent: Key of the preceding block. None for the first block of a prefix, or if the preceding block was sealed later.
         uses: Number of cache hits, capped at 3. The eviction policy may change it.
+        hits: Number of cache hits since the block was stored.
         place: Index of the block within its prefix.
         let_go: Sequence number of the latest release. Higher is more recent.
         stored_at: Time at which the block was sealed.
@@ -44,6 +45,7 @@ class Block:
     namespace: Namespace = NO_NAMESPACE
     stored_at: float = 0.0
     used_at: float = 0.0
+    hits: int = 0
 
     def judged(self) -> BlockState:
         """Return the state that the writer and the reference counts imply."""

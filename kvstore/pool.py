@@ -86,6 +86,16 @@ class BlockPool:
         """The last key of each pinned prefix. The ancestors of these blocks are pinned as well."""
         return self._cache.pinned
 
+    @property
+    def slots(self) -> Sequence[Block]:
+        """A live, read-only view of all blocks by ID."""
+        return self._blocks
+
+    @property
+    def num_children(self) -> Mapping[BlockKey, int]:
+        """A live view of the number of stored children of each key that has any."""
+        return self._cache.num_children
+
     def owners(self) -> tuple[OwnerId, ...]:
         """Return all owners that hold blocks, including quarantined ones."""
         return tuple(self._holds)

@@ -5,6 +5,7 @@ An operator identifies a prefix by ``digits``, the leading hex digits of its las
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
@@ -20,15 +21,19 @@ from kvferry.stored import StoredPrompt, StoredPrompts
 from kvferry.types import BlockState, Pin
 
 __all__ = [
+    "Entry",
     "ages",
     "copied",
+    "describe_prefix",
     "evict_prompt",
     "evictable",
     "keys_of",
     "keys_up_to",
     "list_prompts",
     "named",
+    "parse_key",
     "pin_prompt",
+    "rank_by_recency",
     "stem",
 ]
 
@@ -116,28 +121,34 @@ def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: 
         if block.parent in wanted or key.hex().startswith(digits):
             wanted.add(key)
     parents = {stored[key].parent for key in depths}
-    ends = [stored[key] for key in wanted - parents]
-    ends.sort(key=_rank_by_recency)
-    return StoredPrompts(tuple(_describe_prefix(block, depths, now) for block in ends[:most]), len(ends))
+    ends = sorted(wanted - parents, key=lambda key: rank_by_recency(stored[key]))
+    return StoredPrompts(tuple(describe_prefix(key, stored[key], depths[key], now) for key in ends[:most]), len(ends))
 
 
-def _rank_by_recency(end: Entry) -> tuple[int, float]:
+def rank_by_recency(end: Entry) -> tuple[int, float]:
     """Return a sort key that puts recently used prefixes first."""
     if isinstance(end, Record):
         return 2, -end.turn
     return int(end.state is BlockState.FREE), -end.used_at
 
 
-def _describe_prefix(end: Entry, depths: Mapping[BlockKey, int], now: float) -> StoredPrompt:
+def describe_prefix(key: BlockKey, end: Entry, num_blocks: int, now: float, num_branches: int = 0) -> StoredPrompt:
+    """Describe the prefix whose last block is ``end``. O(1)."""
     if isinstance(end, Record):
-        return StoredPrompt(end.key, depths[end.key], NO_NAMESPACE, None, None, on_disk=True)
-    assert end.key is not None  # noqa: S101 - stored blocks have keys
-    idle = now - end.used_at if end.state is BlockState.FREE else None
-    return StoredPrompt(end.key, depths[end.key], end.namespace, idle, end.pin)
+        return StoredPrompt(key, num_blocks, NO_NAMESPACE, None, None, on_disk=True, branches=num_branches)
+    idle = max(0.0, now - end.used_at) if end.state is BlockState.FREE else None
+    return StoredPrompt(key, num_blocks, end.namespace, idle, end.pin, hits=end.hits, branches=num_branches)
+
+
+def parse_key(digits: str) -> BlockKey | None:
+    """Return the key if ``digits`` spell all of it, otherwise None."""
+    return BlockKey(bytes.fromhex(digits)) if re.fullmatch("[0-9a-f]{32}", digits) else None
 
 
 def named(stored: Mapping[BlockKey, Entry], digits: str) -> BlockKey | None:
     """Return the key whose hex form starts with ``digits``, or None. Raises InvalidRequestError if several match."""
+    if full := parse_key(digits):
+        return full if full in stored else None
     found = [key for key in stored if digits and key.hex().startswith(digits)]
     if len(found) > 1:
         raise InvalidRequestError(

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from kvferry.proto import admin_pb2 as _admin_pb2
 from kvferry.proto import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
@@ -497,8 +498,11 @@ class GetStatusResponse(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     RAILS_FIELD_NUMBER: _builtins.int
+    KEY_SALT_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of hot prefixes replicated to peers since the daemon started."""
+    key_salt: _builtins.str
+    """The latest AcquireRequest.key_salt."""
     @_builtins.property
     def info(self) -> _types_pb2.NodeInfo: ...
     @_builtins.property
@@ -547,10 +551,11 @@ class GetStatusResponse(_message.Message):
         replicas: _builtins.int = ...,
         objects: Global___TierUse | None = ...,
         rails: _abc.Iterable[Global___RailUse] | None = ...,
+        key_salt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "info", b"info", "objects", b"objects", "pool", b"pool"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -867,30 +872,187 @@ class FindBlocksResponse(_message.Message):
 Global___FindBlocksResponse: _TypeAlias = FindBlocksResponse  # noqa: Y015
 
 @_typing.final
+class LocateBlocksRequest(_message.Message):
+    """Set one of the fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """Leading hex digits of the prefix's last key."""
+    request: _builtins.str
+    """The ID of a recent request."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Block keys in token order."""
+
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        key: _builtins.str = ...,
+        request: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "keys", b"keys", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LocateBlocksRequest: _TypeAlias = LocateBlocksRequest  # noqa: Y015
+
+@_typing.final
+class LocateBlocksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    NUM_CACHED_FIELD_NUMBER: _builtins.int
+    NUM_IN_MEMORY_FIELD_NUMBER: _builtins.int
+    NUM_IN_OBJECTS_FIELD_NUMBER: _builtins.int
+    HOST_SLOTS_FIELD_NUMBER: _builtins.int
+    DISK_SLOTS_FIELD_NUMBER: _builtins.int
+    RANK_KEYS_FIELD_NUMBER: _builtins.int
+    ENGINE_HASHES_FIELD_NUMBER: _builtins.int
+    num_cached: _builtins.int
+    """Number of leading blocks in memory or on disk, in memory, and in the object store."""
+    num_in_memory: _builtins.int
+    num_in_objects: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The block keys that `key` or `request` stands for. Empty if it is unknown here."""
+
+    @_builtins.property
+    def host_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def disk_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def rank_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """From the first rank, if known: the last block's keys on the other ranks, and the engine's hashes of the blocks."""
+
+    @_builtins.property
+    def engine_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        num_cached: _builtins.int = ...,
+        num_in_memory: _builtins.int = ...,
+        num_in_objects: _builtins.int = ...,
+        host_slots: _abc.Iterable[_builtins.int] | None = ...,
+        disk_slots: _abc.Iterable[_builtins.int] | None = ...,
+        rank_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        engine_hashes: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_slots", b"disk_slots", "engine_hashes", b"engine_hashes", "host_slots", b"host_slots", "keys", b"keys", "num_cached", b"num_cached", "num_in_memory", b"num_in_memory", "num_in_objects", b"num_in_objects", "rank_keys", b"rank_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LocateBlocksResponse: _TypeAlias = LocateBlocksResponse  # noqa: Y015
+
+@_typing.final
+class MapBlocksRequest(_message.Message):
+    """See GetBlockMapRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIER_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    MAX_CELLS_FIELD_NUMBER: _builtins.int
+    WITH_KEYS_FIELD_NUMBER: _builtins.int
+    tier: _builtins.str
+    start: _builtins.int
+    end: _builtins.int
+    max_cells: _builtins.int
+    with_keys: _builtins.bool
+    def __init__(
+        self,
+        *,
+        tier: _builtins.str = ...,
+        start: _builtins.int = ...,
+        end: _builtins.int = ...,
+        max_cells: _builtins.int = ...,
+        with_keys: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "max_cells", b"max_cells", "start", b"start", "tier", b"tier", "with_keys", b"with_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MapBlocksRequest: _TypeAlias = MapBlocksRequest  # noqa: Y015
+
+@_typing.final
+class MapBlocksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def maps(self) -> _containers.RepeatedCompositeFieldContainer[_admin_pb2.BlockMap]: ...
+    def __init__(
+        self,
+        *,
+        maps: _abc.Iterable[_admin_pb2.BlockMap] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["maps", b"maps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MapBlocksResponse: _TypeAlias = MapBlocksResponse  # noqa: Y015
+
+@_typing.final
 class ListPromptsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
     MOST_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
+    ORDER_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    PINNED_ONLY_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """List only prefixes that contain a key starting with these hex digits."""
     most: _builtins.int
-    """Maximum number of results, most recently used first."""
+    """Maximum number of results, most recently used first. 0 selects 100."""
     disk: _builtins.bool
     """Include blocks that are only on disk."""
+    order: _builtins.str
+    """"size" or "hits" lists by that, descending."""
+    tenant: _builtins.str
+    pinned_only: _builtins.bool
+    shared: _builtins.bool
+    """Also list prefixes that others extend, if they are pinned or have several branches."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """List exactly the prefixes that end at these keys."""
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         most: _builtins.int = ...,
         disk: _builtins.bool = ...,
+        order: _builtins.str = ...,
+        tenant: _builtins.str | None = ...,
+        pinned_only: _builtins.bool = ...,
+        shared: _builtins.bool = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "key", b"key", "most", b"most"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "disk", b"disk", "key", b"key", "keys", b"keys", "most", b"most", "order", b"order", "pinned_only", b"pinned_only", "shared", b"shared", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
+    _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
 
 Global___ListPromptsRequest: _TypeAlias = ListPromptsRequest  # noqa: Y015
 
@@ -928,6 +1090,8 @@ class StoredPrompt(_message.Message):
     IDLE_SECONDS_FIELD_NUMBER: _builtins.int
     PIN_FIELD_NUMBER: _builtins.int
     ON_DISK_FIELD_NUMBER: _builtins.int
+    HITS_FIELD_NUMBER: _builtins.int
+    BRANCHES_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """Key of the last block."""
     blocks: _builtins.int
@@ -938,6 +1102,10 @@ class StoredPrompt(_message.Message):
     pin: Global___Pin.ValueType
     on_disk: _builtins.bool
     """The last block is only on disk, so its namespace and idle time are unknown."""
+    hits: _builtins.int
+    """Cache hits on the last block."""
+    branches: _builtins.int
+    """Number of cached blocks that directly extend the prefix."""
     def __init__(
         self,
         *,
@@ -947,10 +1115,12 @@ class StoredPrompt(_message.Message):
         idle_seconds: _builtins.float | None = ...,
         pin: Global___Pin.ValueType = ...,
         on_disk: _builtins.bool = ...,
+        hits: _builtins.int = ...,
+        branches: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "blocks", b"blocks", "idle_seconds", b"idle_seconds", "key", b"key", "namespace", b"namespace", "on_disk", b"on_disk", "pin", b"pin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "blocks", b"blocks", "branches", b"branches", "hits", b"hits", "idle_seconds", b"idle_seconds", "key", b"key", "namespace", b"namespace", "on_disk", b"on_disk", "pin", b"pin"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idle_seconds: _TypeAlias = _typing.Literal["idle_seconds"]  # noqa: Y015
     _WhichOneofArgType__idle_seconds: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds"]  # noqa: Y015
@@ -1301,19 +1471,23 @@ class CopyPromptRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    COPY_ID_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """Leading hex digits of the prefix's last key."""
     node: _builtins.str
     """Name of the destination node."""
+    copy_id: _builtins.str
+    """The same for all ranks of one instance, so that the destination can link their keys."""
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         node: _builtins.str = ...,
+        copy_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_id", b"copy_id", "key", b"key", "node", b"node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1354,8 +1528,12 @@ class FetchBlocksRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     SPARE_ONLY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    COPY_ID_FIELD_NUMBER: _builtins.int
     spare_only: _builtins.bool
     """Evict only idle blocks to make room."""
+    namespace: _builtins.str
+    copy_id: _builtins.str
     @_builtins.property
     def source(self) -> _types_pb2.NodeAddress:
         """The node to read from. The directory must list it."""
@@ -1370,10 +1548,12 @@ class FetchBlocksRequest(_message.Message):
         source: _types_pb2.NodeAddress | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         spare_only: _builtins.bool = ...,
+        namespace: _builtins.str = ...,
+        copy_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "source", b"source", "spare_only", b"spare_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_id", b"copy_id", "keys", b"keys", "namespace", b"namespace", "source", b"source", "spare_only", b"spare_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1575,12 +1755,20 @@ class AcquireRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
+    KEY_SALT_FIELD_NUMBER: _builtins.int
+    ENGINE_HASHES_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     blocks: _builtins.int
     namespace: _builtins.str
     """The namespace of the keys."""
+    key_salt: _builtins.str
+    """The extra key that was hashed into the keys, such as the version of the weights."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def engine_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The last 8 bytes of each block's hash in the engine's KV events, if it publishes any."""
+
     def __init__(
         self,
         *,
@@ -1588,10 +1776,12 @@ class AcquireRequest(_message.Message):
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         blocks: _builtins.int = ...,
         namespace: _builtins.str = ...,
+        key_salt: _builtins.str = ...,
+        engine_hashes: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "keys", b"keys", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "engine_hashes", b"engine_hashes", "key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1829,10 +2019,16 @@ class PushRequest(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
     push: _builtins.int
     """Chosen by the worker, and unique within its session."""
     owner: _builtins.str
     """Holder of the source blocks in this daemon's pool."""
+    namespace: _builtins.str
+    """The request's namespace, if the engine manages allocation."""
+    prompt_tokens: _builtins.int
+    """Number of tokens to report, if the ticket counts whole blocks."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket: ...
     @_builtins.property
@@ -1846,10 +2042,12 @@ class PushRequest(_message.Message):
         owner: _builtins.str = ...,
         ticket: _types_pb2.Ticket | None = ...,
         blocks: _abc.Iterable[_builtins.int] | None = ...,
+        namespace: _builtins.str = ...,
+        prompt_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "owner", b"owner", "push", b"push", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "namespace", b"namespace", "owner", b"owner", "prompt_tokens", b"prompt_tokens", "push", b"push", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

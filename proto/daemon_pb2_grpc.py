@@ -66,6 +66,16 @@ class DaemonServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.ListPromptsRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListPromptsResponse.FromString,
                 _registered_method=True)
+        self.LocateBlocks = channel.unary_unary(
+                '/kvferry.v1.DaemonService/LocateBlocks',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.LocateBlocksRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.LocateBlocksResponse.FromString,
+                _registered_method=True)
+        self.MapBlocks = channel.unary_unary(
+                '/kvferry.v1.DaemonService/MapBlocks',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.MapBlocksRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.MapBlocksResponse.FromString,
+                _registered_method=True)
         self.PinPrompt = channel.unary_unary(
                 '/kvferry.v1.DaemonService/PinPrompt',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.PinPromptRequest.SerializeToString,
@@ -145,6 +155,20 @@ class DaemonServiceServicer(object):
 
     def ListPrompts(self, request, context):
         """List the cached prefixes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LocateBlocks(self, request, context):
+        """Return the slots that hold a prefix in each tier.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MapBlocks(self, request, context):
+        """Return maps of host memory and the disk tier.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -233,6 +257,16 @@ def add_DaemonServiceServicer_to_server(servicer, server):
                     servicer.ListPrompts,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListPromptsRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.ListPromptsResponse.SerializeToString,
+            ),
+            'LocateBlocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.LocateBlocks,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.LocateBlocksRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.LocateBlocksResponse.SerializeToString,
+            ),
+            'MapBlocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.MapBlocks,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.MapBlocksRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.MapBlocksResponse.SerializeToString,
             ),
             'PinPrompt': grpc.unary_unary_rpc_method_handler(
                     servicer.PinPrompt,
@@ -434,6 +468,60 @@ class DaemonService(object):
             '/kvferry.v1.DaemonService/ListPrompts',
             kvferry_dot_proto_dot_daemon__pb2.ListPromptsRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.ListPromptsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LocateBlocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/LocateBlocks',
+            kvferry_dot_proto_dot_daemon__pb2.LocateBlocksRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.LocateBlocksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MapBlocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/MapBlocks',
+            kvferry_dot_proto_dot_daemon__pb2.MapBlocksRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.MapBlocksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -47,6 +47,10 @@ class DaemonServiceStub:
     """Return the length of the cached prefix of a key chain."""
     ListPrompts: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListPromptsRequest, _daemon_pb2.ListPromptsResponse]
     """List the cached prefixes."""
+    LocateBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.LocateBlocksRequest, _daemon_pb2.LocateBlocksResponse]
+    """Return the slots that hold a prefix in each tier."""
+    MapBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.MapBlocksRequest, _daemon_pb2.MapBlocksResponse]
+    """Return maps of host memory and the disk tier."""
     PinPrompt: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.PinPromptRequest, _daemon_pb2.PinPromptResponse]
     """Pin or unpin a cached prefix."""
     EvictPrompt: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.EvictPromptRequest, _daemon_pb2.EvictPromptResponse]
@@ -85,6 +89,10 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """Return the length of the cached prefix of a key chain."""
     ListPrompts: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListPromptsRequest, _daemon_pb2.ListPromptsResponse]  # type: ignore[assignment]
     """List the cached prefixes."""
+    LocateBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.LocateBlocksRequest, _daemon_pb2.LocateBlocksResponse]  # type: ignore[assignment]
+    """Return the slots that hold a prefix in each tier."""
+    MapBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.MapBlocksRequest, _daemon_pb2.MapBlocksResponse]  # type: ignore[assignment]
+    """Return maps of host memory and the disk tier."""
     PinPrompt: _aio.UnaryUnaryMultiCallable[_daemon_pb2.PinPromptRequest, _daemon_pb2.PinPromptResponse]  # type: ignore[assignment]
     """Pin or unpin a cached prefix."""
     EvictPrompt: _aio.UnaryUnaryMultiCallable[_daemon_pb2.EvictPromptRequest, _daemon_pb2.EvictPromptResponse]  # type: ignore[assignment]
@@ -156,6 +164,22 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.ListPromptsResponse, _abc.Awaitable[_daemon_pb2.ListPromptsResponse]]:
         """List the cached prefixes."""
+
+    @_abc_1.abstractmethod
+    def LocateBlocks(
+        self,
+        request: _daemon_pb2.LocateBlocksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.LocateBlocksResponse, _abc.Awaitable[_daemon_pb2.LocateBlocksResponse]]:
+        """Return the slots that hold a prefix in each tier."""
+
+    @_abc_1.abstractmethod
+    def MapBlocks(
+        self,
+        request: _daemon_pb2.MapBlocksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.MapBlocksResponse, _abc.Awaitable[_daemon_pb2.MapBlocksResponse]]:
+        """Return maps of host memory and the disk tier."""
 
     @_abc_1.abstractmethod
     def PinPrompt(

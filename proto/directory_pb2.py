@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvferry.proto import types_pb2 as kvferry_dot_proto_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dkvferry/proto/directory.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"J\n\x0f\x41nnounceRequest\x12\"\n\x04node\x18\x01 \x01(\x0b\x32\x14.kvferry.v1.NodeInfo\x12\x13\n\x0bttl_seconds\x18\x02 \x01(\x01\"\x12\n\x10\x41nnounceResponse\";\n\x0fWithdrawRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\"\x12\n\x10WithdrawResponse\"\x12\n\x10ListNodesRequest\"8\n\x11ListNodesResponse\x12#\n\x05nodes\x18\x01 \x03(\x0b\x32\x14.kvferry.v1.NodeInfo\"q\n\x16ReportInventoryRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06stored\x18\x02 \x03(\x0c\x12\x0f\n\x07removed\x18\x03 \x03(\x0c\x12\x0c\n\x04\x61new\x18\x04 \x01(\x08\"6\n\x17ReportInventoryResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\x12\x0b\n\x03xor\x18\x02 \x01(\x07\"\x1d\n\rLocateRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\"7\n\x0eLocateResponse\x12%\n\x08replicas\x18\x01 \x03(\x0b\x32\x13.kvferry.v1.Replica\"C\n\x07Replica\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06\x62locks\x18\x02 \x01(\r2\x87\x03\n\x10\x44irectoryService\x12\x45\n\x08\x41nnounce\x12\x1b.kvferry.v1.AnnounceRequest\x1a\x1c.kvferry.v1.AnnounceResponse\x12\x45\n\x08Withdraw\x12\x1b.kvferry.v1.WithdrawRequest\x1a\x1c.kvferry.v1.WithdrawResponse\x12H\n\tListNodes\x12\x1c.kvferry.v1.ListNodesRequest\x1a\x1d.kvferry.v1.ListNodesResponse\x12Z\n\x0fReportInventory\x12\".kvferry.v1.ReportInventoryRequest\x1a#.kvferry.v1.ReportInventoryResponse\x12?\n\x06Locate\x12\x19.kvferry.v1.LocateRequest\x1a\x1a.kvferry.v1.LocateResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dkvferry/proto/directory.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"J\n\x0f\x41nnounceRequest\x12\"\n\x04node\x18\x01 \x01(\x0b\x32\x14.kvferry.v1.NodeInfo\x12\x13\n\x0bttl_seconds\x18\x02 \x01(\x01\"\x12\n\x10\x41nnounceResponse\";\n\x0fWithdrawRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\"\x12\n\x10WithdrawResponse\"\x12\n\x10ListNodesRequest\"8\n\x11ListNodesResponse\x12#\n\x05nodes\x18\x01 \x03(\x0b\x32\x14.kvferry.v1.NodeInfo\"q\n\x16ReportInventoryRequest\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06stored\x18\x02 \x03(\x0c\x12\x0f\n\x07removed\x18\x03 \x03(\x0c\x12\x0c\n\x04\x61new\x18\x04 \x01(\x08\"6\n\x17ReportInventoryResponse\x12\x0e\n\x06\x62locks\x18\x01 \x01(\x04\x12\x0b\n\x03xor\x18\x02 \x01(\x07\"*\n\rLocateRequest\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0b\n\x03key\x18\x02 \x01(\t\"7\n\x0eLocateResponse\x12%\n\x08replicas\x18\x01 \x03(\x0b\x32\x13.kvferry.v1.Replica\"C\n\x07Replica\x12(\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12\x0e\n\x06\x62locks\x18\x02 \x01(\r2\x87\x03\n\x10\x44irectoryService\x12\x45\n\x08\x41nnounce\x12\x1b.kvferry.v1.AnnounceRequest\x1a\x1c.kvferry.v1.AnnounceResponse\x12\x45\n\x08Withdraw\x12\x1b.kvferry.v1.WithdrawRequest\x1a\x1c.kvferry.v1.WithdrawResponse\x12H\n\tListNodes\x12\x1c.kvferry.v1.ListNodesRequest\x1a\x1d.kvferry.v1.ListNodesResponse\x12Z\n\x0fReportInventory\x12\".kvferry.v1.ReportInventoryRequest\x1a#.kvferry.v1.ReportInventoryResponse\x12?\n\x06Locate\x12\x19.kvferry.v1.LocateRequest\x1a\x1a.kvferry.v1.LocateResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -49,11 +49,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPORTINVENTORYRESPONSE']._serialized_start=442
   _globals['_REPORTINVENTORYRESPONSE']._serialized_end=496
   _globals['_LOCATEREQUEST']._serialized_start=498
-  _globals['_LOCATEREQUEST']._serialized_end=527
-  _globals['_LOCATERESPONSE']._serialized_start=529
-  _globals['_LOCATERESPONSE']._serialized_end=584
-  _globals['_REPLICA']._serialized_start=586
-  _globals['_REPLICA']._serialized_end=653
-  _globals['_DIRECTORYSERVICE']._serialized_start=656
-  _globals['_DIRECTORYSERVICE']._serialized_end=1047
+  _globals['_LOCATEREQUEST']._serialized_end=540
+  _globals['_LOCATERESPONSE']._serialized_start=542
+  _globals['_LOCATERESPONSE']._serialized_end=597
+  _globals['_REPLICA']._serialized_start=599
+  _globals['_REPLICA']._serialized_end=666
+  _globals['_DIRECTORYSERVICE']._serialized_start=669
+  _globals['_DIRECTORYSERVICE']._serialized_end=1060
 # @@protoc_insertion_point(module_scope)

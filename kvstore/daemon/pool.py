@@ -113,7 +113,7 @@ class Pool:
         node, directory = self.node, self._shared.directory
         services = (
             RouterService(node),
-            BlocksService(node, self._disk),
+            BlocksService(node, self._disk, self._objects),
             DrainService(drain, MigrationReceiver(node, directory)),
             PeerService(ReadServer(node, self._replicator, self._disk), Fetcher(node, directory), self._replicator),
         )

@@ -37,6 +37,7 @@ from kvferry.kvstore.daemon.rpc.yielding import with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.socket_paths import resolve_socket_dir
+from kvferry.kvstore.key_links import RankGroup
 from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -65,6 +66,7 @@ class Sidecar:
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opening = asyncio.Lock()
+        self._store_ranks = RankGroup()
         self._first_rank: OpenRank | None = None
         self._data_port = stack.enter_context(contextlib.closing(DataPort(config.data_listen, config.data_advertise)))
         directory: Directory = EmbeddedDirectory(SystemClock())
@@ -160,6 +162,7 @@ class Sidecar:
         config = self._config
         disk_dir = config.disk_dir and _choose_disk_dir(config.disk_dir, rank)
         return await self._ensure_pool(name, replace(config, pool_bytes=config.store_bytes, disk_dir=disk_dir))
+                self._pools[store].node.links.join(self._store_ranks, request.local_rank, request.tp_size)
 
     async def _ensure_pool(self, name: str, config: DaemonConfig) -> Pool:
         if name not in self._pools:

@@ -31,6 +31,7 @@ class DiskIndex:
     def __init__(self, slots: int, records: Iterable[Record] = (), quotas: Mapping[int, int] = MappingProxyType({})) -> None:
         self.journal = Journal()
         self._records: dict[BlockKey, Record] = {}
+        self._slots: list[Record | None] = [None] * slots
         self._used: dict[BlockKey, int] = {}  # Sequence number of each block's latest use.
         self._free: list[int] = []  # A min-heap, so that consecutive blocks get adjacent slots and share one write.
         self._num_children: Counter[BlockKey] = Counter()  # Includes parents that are not on disk.
@@ -52,6 +53,20 @@ class DiskIndex:
 
     def __contains__(self, key: object) -> bool:
         return key in self._records
+
+    @property
+    def slots(self) -> Sequence[Record | None]:
+        """A live view of each slot's record."""
+        return self._slots
+
+    @property
+    def num_children(self) -> Mapping[BlockKey, int]:
+        """A live view of the number of children on disk of each key that has any."""
+        return self._num_children
+
+    def get(self, key: BlockKey) -> Record | None:
+        """Return a block's record without marking it as used."""
+        return self._records.get(key)
 
     def keys(self) -> list[BlockKey]:
         """Return all keys on disk, in the order in which they were written."""
@@ -162,7 +177,7 @@ class DiskIndex:
             leaves.check_invariants()
 
     def _add(self, record: Record) -> None:
-        self._records[record.key] = record
+        self._records[record.key] = self._slots[record.slot] = record
         self.journal.stored(record.key, record.parent)
         self._used[record.key] = record.turn
         if record.tenant in self._blocks:
@@ -175,6 +190,7 @@ class DiskIndex:
     def _remove(self, key: BlockKey) -> Record:
         """Remove and return a record. The caller must reuse or free its slot."""
         record = self._records.pop(key)
+        self._slots[record.slot] = None
         self.journal.removed(key, Removal.NEEDED)
         del self._used[key]
         if record.tenant in self._blocks:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -51,7 +52,7 @@ from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
 from kvferry.proto.codec import blocks, client, daemon, directory, shared, worker
 from kvferry.proto.codec.rpc import Rpc, Wire
-from kvferry.stored import Lookup, StoredPrompts
+from kvferry.stored import LocateBlocks, LocatedBlocks, Lookup, MapBlocks, StoredPrompts, TierMap
 from kvferry.types import BlockId, NodeAddress, OwnerId, RequestId
 
 __all__ = [
@@ -81,6 +82,8 @@ __all__ = [
     "LIST_NODES",
     "LIST_PROMPTS",
     "LOCATE",
+    "LOCATE_BLOCKS",
+    "MAP_BLOCKS",
     "OPEN_GRANT",
     "OPEN_POOL",
     "OPEN_RANK",
@@ -103,6 +106,11 @@ _ATTACHMENT = "kvferry.v1.AttachmentService"
 _WORKER = "kvferry.v1.WorkerService"
 _CONNECTOR = "kvferry.v1.ConnectorService"
 _DIRECTORY = "kvferry.v1.DirectoryService"
+
+
+def _flat(message: type[Message], cls: type[Any]) -> Wire[Any]:
+    """Return the wire format of a dataclass whose fields are those of ``message``."""
+    return Wire(message, lambda value: message(**blocks.get_fields(value)), lambda read: blocks.read_fields(cls, read))
 
 
 def _empty(message: type[Message]) -> Wire[Empty]:
@@ -162,6 +170,18 @@ LIST_PROMPTS: Rpc[ListPrompts, StoredPrompts] = Rpc(
     "ListPrompts",
     Wire(daemon_pb2.ListPromptsRequest, blocks.write_list_prompts, blocks.read_list_prompts),
     Wire(daemon_pb2.ListPromptsResponse, blocks.write_prompts, blocks.read_prompts),
+)
+LOCATE_BLOCKS: Rpc[LocateBlocks, LocatedBlocks] = Rpc(
+    _DAEMON,
+    "LocateBlocks",
+    _flat(daemon_pb2.LocateBlocksRequest, LocateBlocks),
+    _flat(daemon_pb2.LocateBlocksResponse, LocatedBlocks),
+)
+MAP_BLOCKS: Rpc[MapBlocks, tuple[TierMap, ...]] = Rpc(
+    _DAEMON,
+    "MapBlocks",
+    _flat(daemon_pb2.MapBlocksRequest, MapBlocks),
+    Wire(daemon_pb2.MapBlocksResponse, blocks.write_maps, blocks.read_maps),
 )
 PIN_PROMPT: Rpc[PinPrompt, int] = Rpc(
     _DAEMON,

@@ -2,29 +2,59 @@
 
 from __future__ import annotations
 
+from dataclasses import fields, replace
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
 from kvferry.control import ListPrompts, PinPrompt
 from kvferry.errors import Stage, read_stage
 from kvferry.keys import BlockKey, Namespace
-from kvferry.proto import daemon_pb2
+from kvferry.proto import admin_pb2, daemon_pb2
 from kvferry.proto.codec.shared import inverse
-from kvferry.stored import Lookup, LookupPart, MissCount, MissReason, NamespaceUse, StoredPrompt, StoredPrompts
+from kvferry.stored import Lookup, LookupPart, MissCount, MissReason, NamespaceUse, StoredPrompt, StoredPrompts, TierMap
 from kvferry.types import Pin, RequestId
 
 __all__ = [
+    "get_fields",
+    "read_fields",
     "read_list_prompts",
     "read_lookups",
+    "read_maps",
     "read_pin_prompt",
     "read_prompts",
     "read_use",
     "write_list_prompts",
     "write_lookups",
+    "write_maps",
     "write_pin_prompt",
     "write_prompts",
     "write_use",
 ]
 
+T = TypeVar("T")
+
 _REASONS = {reason.value: reason for reason in MissReason}
 _PINS = {None: daemon_pb2.PIN_UNSPECIFIED, Pin.SOFT: daemon_pb2.PIN_SOFT, Pin.HARD: daemon_pb2.PIN_HARD}
+
+
+def get_fields(value: Any) -> dict[str, Any]:
+    """Return a dataclass's fields. Unlike ``asdict``, this does not copy long sequences of keys."""
+    return {field.name: getattr(value, field.name) for field in fields(value)}
+
+
+def read_fields(cls: type[T], message: Message) -> T:
+    """Build a dataclass from the scalar and repeated scalar fields that have the same names in ``message``."""
+    values = (getattr(message, name) for name in cls.__annotations__)
+    return cls(*(value if isinstance(value, str | bytes | int) else tuple(value) for value in values))
+
+
+def write_maps(value: tuple[TierMap, ...]) -> daemon_pb2.MapBlocksResponse:
+    return daemon_pb2.MapBlocksResponse(maps=[admin_pb2.BlockMap(**get_fields(each)) for each in value])
+
+
+def read_maps(message: daemon_pb2.MapBlocksResponse) -> tuple[TierMap, ...]:
+    return tuple(read_fields(TierMap, each) for each in message.maps)
 
 
 def write_use(value: NamespaceUse) -> daemon_pb2.NamespaceUse:
@@ -53,11 +83,11 @@ def read_lookups(message: daemon_pb2.GetLookupsResponse) -> tuple[Lookup, ...]:
 
 
 def write_list_prompts(value: ListPrompts) -> daemon_pb2.ListPromptsRequest:
-    return daemon_pb2.ListPromptsRequest(key=value.key, most=value.most, disk=value.disk)
+    return daemon_pb2.ListPromptsRequest(**get_fields(value))
 
 
 def read_list_prompts(message: daemon_pb2.ListPromptsRequest) -> ListPrompts:
-    return ListPrompts(message.key, message.most, message.disk)
+    return replace(read_fields(ListPrompts, message), tenant=message.tenant if message.HasField("tenant") else None)
 
 
 def write_prompts(value: StoredPrompts) -> daemon_pb2.ListPromptsResponse:
@@ -69,6 +99,8 @@ def write_prompts(value: StoredPrompts) -> daemon_pb2.ListPromptsResponse:
             idle_seconds=prompt.idle_seconds,
             pin=_PINS[prompt.pin],
             on_disk=prompt.on_disk,
+            hits=prompt.hits,
+            branches=prompt.branches,
         )
         for prompt in value.prompts
     ]
@@ -84,6 +116,8 @@ def read_prompts(message: daemon_pb2.ListPromptsResponse) -> StoredPrompts:
             idle_seconds=prompt.idle_seconds if prompt.HasField("idle_seconds") else None,
             pin=inverse(_PINS, prompt.pin, "pin"),
             on_disk=prompt.on_disk,
+            hits=prompt.hits,
+            branches=prompt.branches,
         )
         for prompt in message.prompts
     )

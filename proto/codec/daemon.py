@@ -144,6 +144,7 @@ def write_status(value: NodeStatus) -> daemon_pb2.GetStatusResponse:
         replicas=value.replicas,
         objects=daemon_pb2.TierUse(**asdict(value.objects)) if value.objects else None,
         rails=[daemon_pb2.RailUse(**asdict(each)) for each in value.rails],
+        key_salt=value.key_salt,
     )
 
 
@@ -171,6 +172,7 @@ def read_status(message: daemon_pb2.GetStatusResponse) -> NodeStatus:
         replicas=message.replicas,
         objects=TierUse(**_moved(message.objects)) if message.HasField("objects") else None,
         rails=tuple(RailUse(each.port, each.rails, each.broken, each.sent_bytes) for each in message.rails),
+        key_salt=message.key_salt,
     )
 
 
@@ -315,11 +317,11 @@ def read_blocks_read(message: daemon_pb2.ReadBlocksResponse) -> BlocksRead:
 
 
 def write_copy_prompt(value: CopyPrompt) -> daemon_pb2.CopyPromptRequest:
-    return daemon_pb2.CopyPromptRequest(key=value.key, node=value.node)
+    return daemon_pb2.CopyPromptRequest(key=value.key, node=value.node, copy_id=value.copy_id)
 
 
 def read_copy_prompt(message: daemon_pb2.CopyPromptRequest) -> CopyPrompt:
-    return CopyPrompt(message.key, NodeId(message.node))
+    return CopyPrompt(message.key, NodeId(message.node), message.copy_id)
 
 
 def write_copy_progress(value: CopyProgress) -> daemon_pb2.CopyPromptResponse:
@@ -331,13 +333,21 @@ def read_copy_progress(message: daemon_pb2.CopyPromptResponse) -> CopyProgress:
 
 
 def write_fetch_blocks(value: FetchBlocks) -> daemon_pb2.FetchBlocksRequest:
-    return daemon_pb2.FetchBlocksRequest(source=write_address(value.source), keys=value.keys, spare_only=value.spare_only)
+    return daemon_pb2.FetchBlocksRequest(
+        source=write_address(value.source),
+        keys=value.keys,
+        spare_only=value.spare_only,
+        namespace=value.namespace,
+        copy_id=value.copy_id,
+    )
 
 
 def read_fetch_blocks(message: daemon_pb2.FetchBlocksRequest) -> FetchBlocks:
     if not message.keys:
         raise ValueError("a fetch needs at least one key")
-    return FetchBlocks(read_address(message.source), read_keys(message.keys), message.spare_only)
+    return FetchBlocks(
+        read_address(message.source), read_keys(message.keys), message.spare_only, Namespace(message.namespace), message.copy_id
+    )
 
 
 def read_open_rank(message: daemon_pb2.OpenRankRequest) -> OpenRank:
@@ -361,11 +371,25 @@ def read_attached(message: daemon_pb2.AttachResponse) -> Attached:
 
 
 def write_acquire(value: Acquire) -> daemon_pb2.AcquireRequest:
-    return daemon_pb2.AcquireRequest(owner=value.owner, keys=value.keys, blocks=value.blocks, namespace=value.namespace)
+    return daemon_pb2.AcquireRequest(
+        owner=value.owner,
+        keys=value.keys,
+        blocks=value.blocks,
+        namespace=value.namespace,
+        key_salt=value.key_salt,
+        engine_hashes=value.engine_hashes,
+    )
 
 
 def read_acquire(message: daemon_pb2.AcquireRequest) -> Acquire:
-    return Acquire(_owner(message.owner), _keys(message.keys), message.blocks, Namespace(message.namespace))
+    return Acquire(
+        _owner(message.owner),
+        _keys(message.keys),
+        message.blocks,
+        Namespace(message.namespace),
+        message.key_salt,
+        tuple(message.engine_hashes),
+    )
 
 
 def write_acquired(value: Acquired) -> daemon_pb2.AcquireResponse:
@@ -423,11 +447,25 @@ def read_awaited(message: daemon_pb2.AwaitGrantResponse) -> tuple[BlockId, ...]:
 
 
 def write_push(value: PushOpen) -> daemon_pb2.PushRequest:
-    return daemon_pb2.PushRequest(push=value.push, owner=value.owner, ticket=write_ticket(value.ticket), blocks=value.blocks)
+    return daemon_pb2.PushRequest(
+        push=value.push,
+        owner=value.owner,
+        ticket=write_ticket(value.ticket),
+        blocks=value.blocks,
+        namespace=value.namespace,
+        prompt_tokens=value.prompt_tokens,
+    )
 
 
 def read_push(message: daemon_pb2.PushRequest) -> PushOpen:
-    return PushOpen(message.push, _owner(message.owner), read_ticket(message.ticket), read_blocks(message.blocks))
+    return PushOpen(
+        message.push,
+        _owner(message.owner),
+        read_ticket(message.ticket),
+        read_blocks(message.blocks),
+        Namespace(message.namespace),
+        message.prompt_tokens,
+    )
 
 
 def write_receive(value: Receive) -> daemon_pb2.ReceiveRequest:

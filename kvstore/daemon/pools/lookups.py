@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from kvferry.clock import Clock
 from kvferry.errors import Stage
-from kvferry.keys import BlockKey, Namespace, get_tenant
+from kvferry.keys import KEY_BYTES, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.misses import Misses
 from kvferry.layout import Layout, differences, render_differences
@@ -20,6 +20,7 @@ from kvferry.types import OwnerId, RequestId, decode_owner, is_probe, request_of
 __all__ = ["Lookups"]
 
 _MAX_LOOKUPS = 1024
+_MAX_CHAIN_BYTES = 8 << 20
 # Clients choose namespaces freely, so the counters are an LRU cache. An evicted namespace restarts from 0.
 _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
@@ -45,6 +46,8 @@ class Lookups:
         self._store: Store | None = None
         self._position = -1
         self._recent: deque[tuple[float, Lookup]] = deque(maxlen=_MAX_LOOKUPS)
+        self._chains: deque[tuple[RequestId, bytes]] = deque()  # The concatenated keys of recent lookups.
+        self._chain_bytes = 0
         self._uses: OrderedDict[Namespace, _Use] = OrderedDict()
 
     def serve(self, store: Store) -> None:
@@ -65,6 +68,7 @@ class Lookups:
         parts = self.misses.explain(keys, self._store.ask(lambda pool, _: [key in pool.stored() for key in keys]), now)
         stage = Stage.DECODE if owner == decode_owner(request) else Stage.PREFILL
         self._recent.append((now, Lookup(request, stage, namespace, 0.0, parts)))
+        self._keep_chain(request, b"".join(keys))
         use = self._touch(namespace)
         for part in parts:
             if part.missed is None:
@@ -84,6 +88,11 @@ class Lookups:
             replace(lookup, age_seconds=now - when) for when, lookup in self._recent if _belongs_to(lookup.request, request)
         )
 
+    def find_keys(self, request: str) -> tuple[BlockKey, ...]:
+        """Return the keys of a request's latest lookup, or none if it is not on record."""
+        chain = next((chain for each, chain in reversed(self._chains) if request and _belongs_to(each, request)), b"")
+        return tuple(BlockKey(chain[at : at + KEY_BYTES]) for at in range(0, len(chain), KEY_BYTES))
+
     def uses(self) -> tuple[NamespaceUse, ...]:
         """Return the counters of each namespace, least recently used first."""
         return tuple(self._summarize(namespace, use) for namespace, use in self._uses.items())
@@ -94,6 +103,12 @@ class Lookups:
             await asyncio.sleep(_FOLLOW_SECONDS)
             if self._store is not None:
                 self._apply_journal(self._store)
+
+    def _keep_chain(self, request: RequestId, chain: bytes) -> None:
+        self._chains.append((request, chain))
+        self._chain_bytes += len(chain)
+        while len(self._chains) > _MAX_LOOKUPS or self._chain_bytes > _MAX_CHAIN_BYTES:
+            self._chain_bytes -= len(self._chains.popleft()[1])
 
     def _touch(self, namespace: Namespace) -> _Use:
         """Return the counters of a namespace's tenant and mark them as most recently used."""

@@ -32,6 +32,7 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.read_counters import ReadCounters
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.key_links import KeyLinks
 from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import Layout
 from kvferry.node import DiskUse, NodeInfo, NodeStatus, TierUse, WorkerInfo
@@ -87,6 +88,7 @@ class Node:
     grow: Callable[[int], int] | None = None
     min_bytes: int = 0
     annotate: Callable[[NodeInfo], NodeInfo] = lambda info: info
+    links: KeyLinks = field(default_factory=KeyLinks)
     incoming: IncomingTransfers = field(init=False)
     lookups: Lookups = field(init=False)
     _generation: PoolGeneration | None = None
@@ -135,6 +137,7 @@ class Node:
             reads=self.reads.counts(),
             replicas=self.replicas,
             objects=self.objects(),
+            key_salt=self.links.salt,
             rails=self._generation.regions.rails() if self._generation is not None else (),
         )
 

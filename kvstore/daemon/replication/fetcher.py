@@ -53,7 +53,9 @@ class Fetcher:
         if request.spare_only:
             self._make_room(request)
         name = RequestId(f"fetch-{node.address.incarnation}-{next(self._numbers)}")
-        with receiving(node, name, keys, seconds) as ticket:
+        if request.copy_id:
+            node.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
+        with receiving(node, name, keys, seconds, request.namespace) as ticket:
             num_missing = count_missing(node, ticket)
             if not num_missing:
                 return 0

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator
+from dataclasses import replace
 from random import Random
 
 from kvferry import logs
 from kvferry.control import CopyProgress, CopyPrompt, FetchBlocks, ReadBlocks
 from kvferry.errors import InvalidRequestError, KvferryError, LayoutMismatchError, Where
-from kvferry.keys import BlockKey
+from kvferry.keys import NO_NAMESPACE
 from kvferry.kvstore import prompts
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import Store
@@ -78,6 +79,7 @@ class Replicator:
         keys = store.ask(lambda pool, _: prompts.keys_of(pool, wanted.key))
         if not keys:
             raise InvalidRequestError(f"{here} has no cached prefix {wanted.key!r}", field="key")
+        namespace = store.ask(lambda pool, _: block.namespace if (block := pool.stored().get(keys[0])) else NO_NAMESPACE)
         listing = {info.address.node: info for info in await self._directory.nodes()}
         info = listing.get(wanted.node)
         if info is None or wanted.node == here:
@@ -86,7 +88,9 @@ class Replicator:
         if info.worker is not None:  # A node without a worker reports that itself.
             _require_usable(store, info.worker, info.address)
         audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))
-        async with contextlib.aclosing(self._copy(info, keys, spare_only=False)) as steps:
+        async with contextlib.aclosing(
+            self._copy(info, FetchBlocks(self._node.address, keys, False, namespace, wanted.copy_id))
+        ) as steps:
             async for progress in steps:
                 yield progress
 
@@ -103,18 +107,18 @@ class Replicator:
         info = choose_replica_target(zip(sample, await asyncio.gather(*map(fetch_pool_counts, sample)), strict=True), len(keys))
         if info is None:
             return
-        async for _ in self._copy(info, keys, spare_only=True):
+        async for _ in self._copy(info, FetchBlocks(self._node.address, keys, spare_only=True)):
             pass
         self._node.replicas += 1
         shown = logs.shown(prefix=keys[-1].hex()[:12], blocks=len(keys), to=info.address, readers=len(hot.readers))
         log.info("replicated a hot prefix: %s", shown)
 
-    async def _copy(self, info: NodeInfo, keys: Sequence[BlockKey], *, spare_only: bool) -> AsyncGenerator[CopyProgress, None]:
+    async def _copy(self, info: NodeInfo, whole: FetchBlocks) -> AsyncGenerator[CopyProgress, None]:
         step, copied = max(1, _STEP_BYTES // self._node.last_generation.store.layout.block_bytes), 0
-        channel = rpc.connect(info.control)
+        keys, channel = whole.keys, rpc.connect(info.control)
         try:
             for end in (*range(step, len(keys), step), len(keys)):
-                wanted = FetchBlocks(self._node.address, tuple(keys[:end]), spare_only)
+                wanted = replace(whole, keys=keys[:end])
                 copied += await rpc.call(channel, api.FETCH_BLOCKS, wanted, _STEP_SECONDS, str(info.address))
                 yield CopyProgress(end, len(keys), copied)
         finally:

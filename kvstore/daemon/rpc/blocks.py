@@ -2,40 +2,50 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
-from typing import Any
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
 
 from kvferry import logs
 from kvferry.control import FindBlocks, ListPrompts, PinPrompt
+from kvferry.keys import BlockKey
 from kvferry.kvstore import prompts
+from kvferry.kvstore.block_map import build_map, describe_blocks, describe_records
+from kvferry.kvstore.daemon.pools.catalog import Catalog
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.pool import BlockPool
 from kvferry.proto.codec import api, rpc
-from kvferry.stored import Lookup, StoredPrompts
+from kvferry.stored import LocateBlocks, LocatedBlocks, Lookup, MapBlocks, StoredPrompts, TierMap
 from kvferry.types import RequestId
+
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["BlocksService"]
 
 audit = logging.getLogger("kvferry.audit")
 
-_MAX_PROMPTS = 10_000  # About 50 bytes each, well within the message size limit.
-
 
 class BlocksService:
     """Serves ``kvferry blocks`` for one pool. Handlers raise PeerUnavailableError until the first worker has attached."""
 
-    def __init__(self, node: Node, disk: DiskTier | None = None) -> None:
+    def __init__(self, node: Node, disk: DiskTier | None = None, objects: ObjectTier | None = None) -> None:
         self._node = node
         self._disk = disk
+        self._objects = objects
+        node.links.is_stored = self._is_stored
 
     def handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
         return [
             (api.GET_LOOKUPS, self.get_lookups),
             (api.FIND_BLOCKS, self.find_blocks),
             (api.LIST_PROMPTS, self.list_prompts),
+            (api.LOCATE_BLOCKS, self.locate_blocks),
+            (api.MAP_BLOCKS, self.map_blocks),
             (api.PIN_PROMPT, self.pin_prompt),
             (api.EVICT_PROMPT, self.evict_prompt),
         ]
@@ -52,13 +62,36 @@ class BlocksService:
         return len(ages)
 
     async def list_prompts(self, wanted: ListPrompts, _: rpc.Call) -> StoredPrompts:
-        limit, store = min(wanted.most, _MAX_PROMPTS), self._node.last_generation.store
-        disk = self._index() if wanted.disk else None
-        if disk is None:
-            return store.ask(lambda pool, now: prompts.list_prompts(pool.stored(), wanted.key, limit, now))
-        # Listing a million disk blocks takes seconds, so do it off the event loop.
-        memory, now = store.ask(lambda pool, now: (prompts.copied(pool), now))
-        return await asyncio.to_thread(prompts.list_prompts, {**disk.records(), **memory}, wanted.key, limit, now)
+        pool, now = self._view_pool()
+        return await Catalog(pool, self._index() if wanted.disk else None).list_prompts(wanted, now)
+
+    async def locate_blocks(self, wanted: LocateBlocks, _: rpc.Call) -> LocatedBlocks:
+        pool, disk, links = self._view_pool()[0], self._index() or DiskIndex(0), self._node.links
+        catalog, memory = Catalog(pool, disk), pool.stored()
+        keys = wanted.keys or (
+            await catalog.find_chain(wanted.key) if wanted.key else self._node.lookups.find_keys(wanted.request)
+        )
+        if not keys:
+            return LocatedBlocks()
+        return LocatedBlocks(
+            keys=() if wanted.keys else keys,
+            num_in_objects=await self._objects.count_stored(keys) if self._objects else 0,
+            num_cached=len(list(takewhile(catalog.get, keys))),
+            num_in_memory=len(list(takewhile(memory.get, keys))),
+            host_slots=tuple(block.id for block in map(memory.get, keys) if block),
+            disk_slots=tuple(record.slot for record in map(disk.get, keys) if record),
+            rank_keys=links.find_rank_keys(keys[-1]),
+            engine_hashes=links.find_engine_hashes(keys),
+        )
+
+    async def map_blocks(self, wanted: MapBlocks, _: rpc.Call) -> tuple[TierMap, ...]:
+        (pool, now), disk, maps = self._view_pool(), self._index(), []
+        if wanted.tier in ("", "host"):
+            maps.append(build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, now), wanted))
+        if wanted.tier in ("", "disk") and disk is not None:
+            tenants = {tenant_of(use.namespace): use.namespace for use in self._node.lookups.uses()}
+            maps.append(build_map("disk", disk.slots, lambda records: describe_records(records, tenants), wanted))
+        return tuple(maps)
 
     async def pin_prompt(self, wanted: PinPrompt, call: rpc.Call) -> int:
         blocks = self._node.last_generation.store.ask(lambda pool, _: prompts.pin_prompt(pool, wanted.key, wanted.pin))
@@ -71,6 +104,14 @@ class BlocksService:
         blocks = await self._disk.evict(key) if self._disk else store.ask(lambda pool, _: prompts.evict_prompt(pool, key))
         audit.info("%s", logs.shown(did="evict", key=key, blocks=blocks, by=call.peer))
         return blocks
+
+    def _view_pool(self) -> tuple[BlockPool, float]:
+        """Return the pool and the time. Outside the lock, callers may look up blocks but not iterate over dictionaries."""
+        return self._node.last_generation.store.ask(lambda pool, now: (pool, now))
+
+    def _is_stored(self, key: BlockKey) -> bool:
+        store = self._node.store_or_none
+        return key in (self._index() or ()) or (store is not None and store.find((key,)) != (None,))
 
     def _index(self) -> DiskIndex | None:
         return self._disk.index() if self._disk else None

@@ -168,6 +168,8 @@ class AttachmentService:
         acquired = await self._restoring.acquire(request)
         self._node.costs.begin(request.owner, self._node.pushes.clock.now())
         self._node.lookups.answered(request.owner, request.namespace, request.keys)
+        self._node.links.salt = request.key_salt
+        self._node.links.record(request.owner, request.keys, request.engine_hashes)
         return acquired
 
     async def extend(self, request: Extend, _: rpc.Call) -> tuple[BlockId, ...]:

@@ -1,0 +1,139 @@
+"""Aggregates the slots of a tier into the cells of a block map. The encoding is that of BlockMap in admin.proto. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from kvferry.keys import BlockKey, Namespace, get_tenant
+from kvferry.kvstore.disk.records import Record
+from kvferry.kvstore.holds import Block
+from kvferry.stored import MapBlocks, TierMap
+from kvferry.types import BlockState
+
+__all__ = ["MAX_CELLS", "CellState", "Columns", "build_map", "describe_blocks", "describe_records", "merge_slots"]
+
+S = TypeVar("S")
+
+MAX_CELLS = 8192
+"""Also the number of slots that a map examines, so that its cost does not depend on the size of the tier."""
+
+_DEFAULT_CELLS = 256
+_UNKNOWN = 255
+
+
+class CellState(IntEnum):
+    """The state of a slot. A cell shows the highest state among its slots."""
+
+    EMPTY = 0
+    CACHED = 1
+    PINNED = 2
+    LEASED = 3
+    OWNED = 4
+    QUARANTINED = 5
+
+
+_HELD_STATES = {state: CellState[state.name] for state in BlockState if state is not BlockState.FREE}
+
+
+@dataclass(frozen=True, slots=True)
+class Columns:
+    """One value per slot for each property. A property that the tier does not record is empty."""
+
+    states: Sequence[int]
+    namespaces: Sequence[Namespace | None]
+    idle_seconds: Sequence[float] = ()
+    hits: Sequence[int] = ()
+    keys: Iterable[BlockKey | None] = ()
+
+
+def describe_blocks(blocks: Sequence[Block], now: float) -> Columns:
+    """Describe blocks in host memory."""
+    pinned, cached = CellState.PINNED, CellState.CACHED
+    return Columns(
+        [_HELD_STATES.get(each.state) or (pinned if each.pin else cached if each.key else 0) for each in blocks],
+        [each.namespace for each in blocks],
+        [0.0 if each.holders else now - each.used_at for each in blocks],
+        [each.hits for each in blocks],
+        (each.key for each in blocks),
+    )
+
+
+def describe_records(records: Sequence[Record | None], tenants: Mapping[int, Namespace]) -> Columns:
+    """Describe disk slots. ``tenants`` has the known names of the tenant IDs in their records."""
+    return Columns(
+        [CellState.CACHED if each else CellState.EMPTY for each in records],
+        [tenants.get(each.tenant) if each else None for each in records],
+        keys=(each.key if each else None for each in records),
+    )
+
+
+def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], Columns], wanted: MapBlocks) -> TierMap:
+    """Map the wanted range of ``slots``, which is clipped to their number."""
+    end = min(wanted.end or len(slots), len(slots))
+    start = min(wanted.start, end)
+    if start == end:
+        return TierMap(tier, len(slots), start, end, 1)
+    per_cell = math.ceil((end - start) / min(wanted.max_cells or _DEFAULT_CELLS, MAX_CELLS))
+    stride = math.ceil((end - start) / MAX_CELLS)  # At most per_cell.
+    start_of_last = start + (end - start - 1) // per_cell * per_cell
+    positions = np.arange(start, end, stride)
+    sample = slots[start:end:stride]
+    if positions[-1] < start_of_last:  # The last cell can be narrower than the stride.
+        positions, sample = np.append(positions, start_of_last), [*sample, slots[start_of_last]]
+    columns, cells = describe(sample), (positions - start) // per_cell
+    firsts = np.flatnonzero(np.diff(cells, prepend=-1))
+    states = np.frombuffer(bytes(columns.states), np.uint8)
+    is_used = states > CellState.EMPTY
+
+    def reduce_on_log_scale(values: Sequence[float], combine: np.ufunc) -> bytes:
+        combined = combine.reduceat(np.where(is_used, np.array(values or np.nan, float), np.nan), firsts)
+        scaled = np.round(8 * np.log2(1 + combined.clip(0))).clip(max=_UNKNOWN - 1)
+        return bytes(np.nan_to_num(scaled, nan=_UNKNOWN).astype(np.uint8))
+
+    tenants, tenant_index = _find_dominant_tenants(columns.namespaces, cells, is_used)
+    return TierMap(
+        tier=tier,
+        num_blocks=len(slots),
+        start=start,
+        end=end,
+        blocks_per_cell=per_cell,
+        fill=np.ceil(255 * np.bincount(cells, is_used) / np.bincount(cells)).astype(np.uint8).tobytes(),
+        state=np.maximum.reduceat(states, firsts).tobytes(),
+        tenant_index=tenant_index,
+        age=reduce_on_log_scale(columns.idle_seconds, np.fmin),
+        heat=reduce_on_log_scale(columns.hits, np.fmax),
+        tenants=tenants,
+        keys=tuple(key.hex() if key else "" for key in columns.keys) if wanted.with_keys and per_cell == 1 else (),
+    )
+
+
+def merge_slots(slots: Iterable[int]) -> list[range]:
+    """Return the fewest ranges that cover exactly ``slots``, in ascending order."""
+    ranges: list[range] = []
+    for slot in sorted(set(slots)):
+        ranges.append(range(ranges.pop().start if ranges and ranges[-1].stop == slot else slot, slot + 1))
+    return ranges
+
+
+def _find_dominant_tenants(
+    namespaces: Sequence[Namespace | None], cells: npt.NDArray[np.intp], is_used: npt.NDArray[np.bool_]
+) -> tuple[tuple[str, ...], bytes]:
+    """Return the tenants that dominate a cell, and each cell's index into them."""
+    tenant_of = {each: get_tenant(each) for each in set(namespaces) if each is not None}
+    names = sorted(set(tenant_of.values()))[:_UNKNOWN]
+    index_of = {name: index for index, name in enumerate(names)}
+    codes = {None: _UNKNOWN, **{each: index_of.get(tenant, _UNKNOWN) for each, tenant in tenant_of.items()}}
+    indices = np.frombuffer(bytes(map(codes.__getitem__, namespaces)), np.uint8)
+    is_known, width = is_used & (indices != _UNKNOWN), len(names) + 1
+    votes = np.bincount((cells * width + indices)[is_known], minlength=(cells[-1] + 1) * width).reshape(-1, width)
+    has_tenant, winners = votes.any(axis=1), votes.argmax(axis=1)
+    shown = np.unique(winners[has_tenant])
+    renumbered = np.where(has_tenant, np.searchsorted(shown, winners), _UNKNOWN)
+    return tuple(names[index] for index in shown), renumbered.astype(np.uint8).tobytes()
