@@ -66,7 +66,7 @@ Surrounding whitespace is ignored. So is case, except in names, paths and the su
 | dtype | `bfloat16`, `bf16`, `fp16`, `half` | `float` is `float32`. |"""
 
 _METRICS = """\
-The router and each [sidecar](observability.md) serve `GET /metrics` in the Prometheus text format. The router collects the metrics
+Routers and [sidecars](observability.md) serve `GET /metrics` in the Prometheus text format. The router collects the metrics
 with a `node` label from the sidecars in its directory.
 The metrics that the connector adds to vLLM's own `/metrics` are in [vllm.md](vllm.md).
 

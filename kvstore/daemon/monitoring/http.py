@@ -31,7 +31,7 @@ class Response:
 Routes = Mapping[str, Callable[[], Response]]
 
 
-def json_response(status: HTTPStatus, **fields: object) -> Response:
+def json_response(status: HTTPStatus, /, **fields: object) -> Response:
     return Response(status, "application/json", json.dumps(fields).encode())
 
 

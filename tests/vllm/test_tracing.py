@@ -1,0 +1,70 @@
+"""One trace through the router, two real vLLMs and their sidecars."""
+
+import asyncio
+import contextlib
+import re
+
+import httpx
+import pytest
+
+from tests.fakes.otlp import receiving, traceparent
+from tests.fakes.vllm import free_port
+from tests.integration.daemons import eventually, processes
+from tests.tiny_models import tiny_llama
+from tests.vllm.conftest import PYTHON
+from tests.vllm.servers import kvferry_of, ready, serving
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
+
+TRACE = "1" * 32
+PREFILL, DECODE = "router:completions > router:prefill", "router:completions > router:decode"
+PUSH = f"{DECODE} > vllm:kv.load > d:HandOver > p:HandOver > engine:HandOver > p:Push"
+CHAINS = {
+    f"{PREFILL} > engine:kv.store.lookup > p:Acquire",
+    f"{DECODE} > vllm:llm_request",
+    f"{DECODE} > vllm:kv.load > d:Receive",
+    PUSH,
+}
+
+
+async def test_one_trace_covers_the_router_both_vllms_and_both_sidecars(tmp_path, monkeypatch):
+    """The decode connector shares vLLM's tracer provider. The prefill vLLM has none, so its connector creates one."""
+    model, port = tiny_llama(tmp_path / "tiny", head_dim=32), free_port()
+    async with contextlib.AsyncExitStack() as stack:
+        receiver, enter = stack.enter_context(receiving()), stack.enter_async_context
+        for name, value in (receiver.environment | {"OTEL_BSP_SCHEDULE_DELAY": "50"}).items():
+            monkeypatch.setenv(name, value)
+        pair = await enter(processes(tmp_path, "--store-bytes=16MiB", "--metrics-listen=127.0.0.1:0", pool_bytes=64 << 20))
+        flag = f"--otlp-traces-endpoint={receiver.environment['OTEL_EXPORTER_OTLP_ENDPOINT']}"
+        named = ("env", "OTEL_SERVICE_NAME=vllm")
+        prefill = await enter(serving(model, tmp_path / "prefill.log", kvferry_of(pair.source)))
+        decode = await enter(serving(model, tmp_path / "decode.log", kvferry_of(pair.target), flag, within=named))
+        await ready([prefill, decode])
+        flags = f"--port={port}", f"--prefill={prefill}", f"--decode={decode}"
+        router = await asyncio.create_subprocess_exec(PYTHON, "-m", "kvferry.cli", "router", *flags)
+        stack.push_async_callback(router.wait)
+        stack.callback(router.terminate)
+        await ready([f"http://127.0.0.1:{port}"])
+        http = await enter(httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=120))
+
+        async def is_whole():
+            return (await http.get("/ready")).json()["whole"]
+
+        async def has_all_spans():
+            return receiver.list_chains(TRACE).keys() >= CHAINS
+
+        await eventually(is_whole, "the router has both instances", 60)
+        body = {"model": "tiny", "prompt": "confidential " * 40, "max_tokens": 4}
+        (await http.post("/v1/completions", json=body, headers=traceparent(TRACE))).raise_for_status()
+        with contextlib.suppress(TimeoutError):
+            await eventually(has_all_spans, "all spans have arrived", 30)
+        chains = receiver.list_chains(TRACE)
+        assert chains.keys() >= CHAINS, "\n".join(chains)
+        assert chains[PUSH].attributes["kvferry.bytes"] > 0
+        assert b"confidential" not in b"".join(receiver.payloads)
+
+        sidecar = re.search(r"probes: url=(\S+)", pair.source.log.read_text())[1]
+        assert (await http.get(f"{sidecar}/ready")).status_code == 200
+        metrics = (await http.get(f"{sidecar}/metrics")).text
+        assert 'kvferry_sidecar_transfers_total{outcome="complete",path="shm",traffic="handoff"} 1.0' in metrics
+        assert re.search(r'kvferry_sidecar_pool_capacity_blocks\{pool="p.store0"\} [1-9]', metrics)
