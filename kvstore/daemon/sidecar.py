@@ -162,7 +162,6 @@ class Sidecar:
         config = self._config
         disk_dir = config.disk_dir and _choose_disk_dir(config.disk_dir, rank)
         return await self._ensure_pool(name, replace(config, pool_bytes=config.store_bytes, disk_dir=disk_dir))
-                self._pools[store].node.links.join(self._store_ranks, request.local_rank, request.tp_size)
 
     async def _ensure_pool(self, name: str, config: DaemonConfig) -> Pool:
         if name not in self._pools:
