@@ -7,6 +7,7 @@ because a server that was flushed, restarted or promoted may have an empty scrip
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -21,6 +22,7 @@ from redis.exceptions import RedisClusterException, RedisError
 from kvferry.errors import ConfigError, PeerUnavailableError, Where
 from kvferry.kvstore.redis_url import RedisUrl, parse_redis_url
 from kvferry.redact import redact
+from kvferry.text_files import parse_secret, read_file
 
 __all__ = ["RedisLink", "Script"]
 
@@ -54,15 +56,17 @@ class RedisLink:
         Args:
             url: A redis, rediss or unix URL. With ``+sentinel`` or ``+cluster`` after the scheme, it takes a list of hosts.
                 Query parameters are passed to redis-py; ``socket_timeout`` also limits each whole call, in seconds.
+                ``password_file``, ``sentinel_username``, ``sentinel_password`` and ``sentinel_password_file`` are accepted too.
 
         Raises:
             ConfigError: The URL is invalid.
         """
         self.peer = "Redis at " + redact(url.strip()).replace("***@", "").removesuffix("?***")
         try:
-            parsed = parse_redis_url(url)
+            self._url = parsed = parse_redis_url(url)
+            self._files = _read_files(parsed)
             self._call_seconds: float = parsed.options.get("socket_timeout", _CALL_SECONDS)
-            self._client, self._close = _create_client(parsed, self._call_seconds)
+            self._client, self._close = _create_client(parsed, self._files, self._call_seconds)
         except TypeError:  # The message names the parameter, which may be the tail of a password.
             why = "redis-py does not support one of the query parameters with this scheme"
             hint = "Check the parameter names, and percent-encode ? and & in a password."
@@ -74,6 +78,32 @@ class RedisLink:
 
     async def run(self, scripts: Sequence[Script]) -> list[Any]:
         """Run the scripts in one concurrent round trip per server and return their results. Raises PeerUnavailableError."""
+        client = self._client
+        try:
+            return await self._run_once(scripts)
+        except PeerUnavailableError:
+            await self._reload_files()
+            if self._client is client:
+                raise
+        return await self._run_once(scripts)
+
+    async def _reload_files(self) -> None:
+        """Replace the client if a password or certificate file has changed, because redis-py caches their content.
+
+        Only a failed call triggers this. Established connections stay valid, and the server may not have the new secret yet.
+        """
+        close = self._close
+        try:
+            if (files := _read_files(self._url)) == self._files:
+                return
+            self._client, self._close = _create_client(self._url, files, self._call_seconds)
+        except ValueError:  # The files are being replaced. The next failed call tries again.
+            return
+        self._files = files
+        with contextlib.suppress(RedisError, OSError):
+            await close()
+
+    async def _run_once(self, scripts: Sequence[Script]) -> list[Any]:
         task = asyncio.current_task()
         num_cancellations = task.cancelling() if task is not None else 0
         try:
@@ -97,10 +127,26 @@ class RedisLink:
         await self._close()
 
 
-def _create_client(url: RedisUrl, call_seconds: float) -> tuple[Any, Close]:
+def _read_files(url: RedisUrl) -> dict[str, str | bytes]:
+    """Return the content of the files that a URL names, with passwords decoded. Raises ValueError."""
+    files: dict[str, str | bytes] = {}
+    for name, path in url.files.items():
+        try:
+            files[name] = parse_secret(read_file(path)) if name.endswith("password_file") else read_file(path)
+        except ValueError as error:
+            # A certificate may be issued after start-up. Until then, connecting fails with the cause.
+            if name.endswith("password_file"):
+                raise ValueError(f"cannot read {name}: {error}") from None
+    return files
+
+
+def _create_client(url: RedisUrl, files: dict[str, str | bytes], call_seconds: float) -> tuple[Any, Close]:
     """Return a redis-py client and the function that closes it. Raises TypeError for an unsupported option."""
     # One immediate retry replaces a connection that a restarted server has closed. Further retries are up to the caller.
     options = {**_make_timeouts(call_seconds), "retry": Retry(NoBackoff(), 1), "max_connections": _MAX_CONNECTIONS, **url.options}
+    for name in ("password", "sentinel_password"):
+        if options.pop(f"{name}_file", None):
+            options[name] = files[f"{name}_file"]
     if url.mode == "cluster":
         return _create_cluster_client(url, options)
     if url.mode == "sentinel":
@@ -128,9 +174,10 @@ def _create_cluster_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any,
 
 def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any, Close]:
     options = {"ssl": url.tls, **options}
-    # A call must finish in time even if only the last Sentinel responds. Credentials and database apply to the primary only.
+    # A call must finish in time even if only the last Sentinel responds. Sentinels have their own credentials.
     discovery = {**_make_timeouts(options["socket_timeout"] / (len(url.hosts) + 1)), "retry": Retry(NoBackoff(), 0)}
     discovery |= {name: value for name, value in options.items() if name.startswith("ssl")}
+    discovery |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
     sentinel = Sentinel(url.hosts, sentinel_kwargs=discovery, **options)  # type: ignore[no-untyped-call]
     primary = sentinel.master_for(url.path)
     pool = primary.connection_pool

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
@@ -18,6 +19,7 @@ __all__ = ["RedisUrl", "parse_redis_url"]
 
 _SCHEME = re.compile(r"unix|(?:redis|valkey)(?P<tls>s)?(?:\+(?P<mode>sentinel|cluster))?")
 _HOST = re.compile(r"\s*(\[[\w:.%]+\]|[\w.-]*)(?::(\d{0,5}))?\s*")
+_FILE_OPTIONS = ("password_file", "sentinel_password_file", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _DEFAULT_PORT = 6379
 _DEFAULT_SENTINEL_PORT = 26379
 
@@ -40,6 +42,11 @@ class RedisUrl:
     path: str
     options: dict[str, Any] = field(repr=False)
 
+    @property
+    def files(self) -> dict[str, Path]:
+        """The password and certificate files that the URL names, by query parameter."""
+        return {name: Path(self.options[name]) for name in _FILE_OPTIONS if name in self.options}
+
 
 def parse_redis_url(url: str) -> RedisUrl:
     """Parse a URL whose password may be literal or percent-encoded. Raises ValueError with the cause."""
@@ -51,6 +58,9 @@ def parse_redis_url(url: str) -> RedisUrl:
     options = _parse_query(query)
     username, _, password = credentials.partition(":")
     options |= {key: unquote(value) for key, value in (("username", username), ("password", password)) if value}
+    for key in ("password", "sentinel_password"):
+        if key in options and f"{key}_file" in options:
+            raise ValueError(f"both a {key} and a {key}_file are given")
     servers, _, path = location.partition("/")
     if mode == "unix":
         if not path or servers not in ("", "localhost"):
