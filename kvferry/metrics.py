@@ -42,6 +42,7 @@ TABLE: tuple[Metric, ...] = (
     ),
     Metric("request_seconds", Kind.HISTOGRAM, ("endpoint", "outcome"), "End-to-end request latency.", _SECONDS),
     Metric("requests_running", Kind.GAUGE, (), "Requests in flight."),
+    Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
     Metric(
         "undivided_requests",

@@ -184,7 +184,7 @@ class Option:
 class _FileOption:
     """The option that :func:`parse` adds to every command. It is not a field, so child processes do not inherit it."""
 
-    config: Path | None = option(None, "TOML file of option values. Flags and environment variables override it.", metavar="FILE")
+    config: Path | None = option(None, "TOML file of option values. Flags and environment variables override it.", metavar="FILE")  # noqa: RUF009
 
 
 def grouped_options(cls: type) -> dict[str, list[Option]]:

@@ -19,8 +19,10 @@ from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import views
 from kvferry.router.admin.watch import Watch
+from kvferry.router.api.auth import Authenticator, KeyRole, get_engine_headers, has_role
 from kvferry.router.api.errors import handle_errors, json_response
 from kvferry.router.api.exchange import Admission
+from kvferry.router.api.tls import create_server_context
 from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.cluster import Cluster
 
@@ -51,6 +53,8 @@ class Router:
 
     def __init__(self, config: RouterConfig, directory: Directory) -> None:
         clock, metrics = SystemClock(), Metrics()
+        self.authenticator = Authenticator(config, metrics)
+        self._tls = create_server_context(config.http_cert_file, config.http_key_file)
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
         self.cluster = Cluster(directory, channels, clock, metrics)
         self.backend = CombinedBackend(self.cluster, config)
@@ -58,7 +62,7 @@ class Router:
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
         self._stop_seconds = config.stop_seconds
         self._stopping = asyncio.Event()
-        self.application = web.Application(middlewares=[handle_errors])
+        self.application = web.Application(middlewares=[handle_errors, self.authenticator.check])
         for endpoint in self.backend.endpoints:
             self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))
         self.application.add_routes(
@@ -94,8 +98,8 @@ class Router:
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(self.watch_cluster())
             try:
-                await web.SockSite(runner, listener, backlog=1024).start()
-                log.info("serving on http://%s:%s", *listener.getsockname()[:2])
+                await web.SockSite(runner, listener, backlog=1024, ssl_context=self._tls).start()
+                log.info("serving on %s://%s:%s", "https" if self._tls else "http", *listener.getsockname()[:2])
                 await self._stopping.wait()
             finally:
                 grace = asyncio.get_running_loop().call_later(self._stop_seconds, self._admission.abort_all)
@@ -115,7 +119,7 @@ class Router:
         await self.backend.close()
 
     async def _get_models(self, request: web.Request) -> web.Response:
-        status, body = await self.backend.list_models(request.headers)
+        status, body = await self.backend.list_models(get_engine_headers(request))
         if status != 200 or not request.match_info.get("name"):
             return json_response(body, status)
         name = self.backend.resolve_model(request.match_info["name"])
@@ -126,9 +130,11 @@ class Router:
     async def _get_health(self, _: web.Request) -> web.Response:
         return json_response({"status": "ok"})
 
-    async def _get_ready(self, _: web.Request) -> web.Response:
+    async def _get_ready(self, request: web.Request) -> web.Response:
         body = views.readiness(self.cluster.registry, self.cluster.directory_error)
-        return json_response(body, 200 if body["ready"] else 503)
+        return json_response(
+            body if has_role(request, KeyRole.VIEWER) else {"ready": body["ready"]}, 200 if body["ready"] else 503
+        )
 
     async def _get_metrics(self, _: web.Request) -> web.Response:
         await self._watch.answers()

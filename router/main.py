@@ -22,6 +22,7 @@ from kvferry.lifeline import die_with_parent
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.redact import redact
+from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
 from kvferry.types import NodeAddress
@@ -77,6 +78,8 @@ def run(config: RouterConfig) -> int:
     if bool(config.prefill) != bool(config.decode):
         given, missing = ("--prefill", "--decode") if config.prefill else ("--decode", "--prefill")
         raise ConfigError(f"{given} needs {missing}", hint="Pass both flags, or neither if daemons announce the instances.")
+    for warning in list_http_warnings(config):
+        log.warning("%s", warning)
     asyncio.run(_serve(config))
     return 0
 

@@ -181,8 +181,9 @@ class Common:
                 yield f"{'/'.join(flags)} has no effect {condition}"
 
     def __repr__(self) -> str:
-        """Show the fields with URL credentials redacted. Subclasses inherit this by setting ``repr=False``."""
+        """Show the fields with secrets and URL credentials redacted. Subclasses inherit this by setting ``repr=False``."""
         fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        fields |= {field.name: "***" for field in dataclasses.fields(self) if field.metadata.get("secret") and fields[field.name]}
         shown = (f"{name}={redact(value) if isinstance(value, str) else value!r}" for name, value in fields.items())
         return f"{type(self).__name__}({', '.join(shown)})"
 

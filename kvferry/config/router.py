@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
 from kvferry import values
 from kvferry.config.choices import Placement, SharePrompts
@@ -19,7 +21,10 @@ from kvferry.config.common import (
     request_timeout_option,
     routing_option,
 )
+from kvferry.options import option
 from kvferry.values import parse_duration, parse_size
+
+_file_option = partial(option, None, group="security", metavar="FILE")
 
 
 def _parse_router_directory(text: str) -> str:
@@ -92,6 +97,20 @@ class RouterConfig(Common):
         "0 or none disables ejection.",
         lambda text: parse_timeout(text) or NO_TIMEOUT_SECONDS,
         metavar="DURATION",
+    )
+    http_cert_file: Path | None = _file_option("Serve HTTPS with this PEM certificate chain. Reloaded when it changes.")
+    http_key_file: Path | None = _file_option("PEM private key for --http-cert-file, unless that file contains it.")
+    api_keys_file: Path | None = _file_option(
+        "Require an API key from this TOML file, which gives each key a role and a tenant. Reloaded when it changes."
+    )
+    admin_key_file: Path | None = _file_option(
+        "File with a key for admin actions and prompt search. By itself, it does not make other requests need a key."
+    )
+    admin_key: str = option(
+        "", "As --admin-key-file, but the key itself. Use the variable, because ps shows flags.", group="security", secret=True
+    )
+    engine_api_key_file: Path | None = _file_option(
+        "File with the engines' own API key. It is sent with health checks and, with --api-keys-file, with clients' requests."
     )
 
     def warnings(self) -> Iterator[str]:

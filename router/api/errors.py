@@ -11,10 +11,12 @@ from aiohttp.typedefs import Handler
 from pydantic_core import to_json
 
 from kvferry.errors import InternalError, KvferryError, Reason
+from kvferry.router.api.keys import AccessError
 
 __all__ = [
     "HTTP",
     "HttpShape",
+    "access_error_response",
     "error_body",
     "error_event",
     "error_response",
@@ -100,6 +102,12 @@ def error_response(error: KvferryError) -> web.Response:
 def plain_error_response(status: int, message: str, code: str, headers: dict[str, str] | None = None) -> web.Response:
     """Build the response for an HTTP-level error, such as an unknown route or an oversized body."""
     return json_response(_body(message, _USER, None, code), status, headers)
+
+
+def access_error_response(error: AccessError) -> web.Response:
+    if error.status == 401:
+        return plain_error_response(401, str(error), "invalid_api_key", {"www-authenticate": "Bearer"})
+    return plain_error_response(error.status, str(error), "permission_denied")
 
 
 def _body(message: str, kind: str, param: str | None, code: str) -> dict[str, Any]:

@@ -28,6 +28,7 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.logs import shown
+from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
 from kvferry.router.api.errors import error_event, error_response, plain_error_response
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.cluster import Cluster
@@ -111,19 +112,21 @@ class Exchange:
 
     Attributes:
         id: The request ID in the response, in logs and at the engines.
+        headers: The request headers, with the credentials that the engines should see.
         outcome: The metric label: "ok", "refused" or an error reason.
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
     """
 
     def __init__(self, admission: Admission, endpoint: Endpoint, request: web.Request) -> None:
         self.id = secrets.token_hex(12)
-        self.headers = request.headers
+        self.principal = get_principal(request)
+        self.headers = get_engine_headers(request)
         self.arrived = admission.cluster.clock.now()
         self.deadline = self.arrived + admission.total_seconds
         self.idle_seconds = admission.idle_seconds
         self.response = web.StreamResponse()
         self.outcome: str = Reason.CANCELLED.value
-        self.log_fields: dict[str, object] = {}
+        self.log_fields: dict[str, object] = {"caller": self.principal.name} if self.principal.role else {}
         self._admission = admission
         self._endpoint = endpoint
         self.request = request
@@ -132,9 +135,10 @@ class Exchange:
         self._is_serving = self._is_aborted = False
 
     def parse_tenant(self, kv_namespace: object, cache_salt: object) -> Tenant:
-        """Combine the namespace header with the body's fields. Stored keys depend on the header being read as Latin-1."""
-        names = [value.encode(errors="surrogateescape").decode("latin-1") for value in self.headers.getall(NAMESPACE_HEADER, ())]
-        return Tenant.parse(names, kv_namespace, cache_salt)
+        """Combine the API key, the namespace header and the body's fields. Stored keys depend on the Latin-1 decoding."""
+        values = self.request.headers.getall(NAMESPACE_HEADER, ())
+        names = [value.encode(errors="surrogateescape").decode("latin-1") for value in values]
+        return self.principal.confine(Tenant.parse(names, kv_namespace, cache_salt))
 
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
@@ -161,6 +165,9 @@ class Exchange:
             message = f"the request body exceeds the limit of {self._admission.max_body_bytes} bytes (--max-body-bytes)"
             self.respond(plain_error_response(413, message, "request_too_large"), "too_large")
             self.response.force_close()
+        except AccessError:  # The middleware counts it and responds.
+            self.outcome = Reason.PERMISSION_DENIED.value
+            raise
         except web.RequestPayloadError:
             await self.fail(InvalidRequestError("the request body does not match its transfer or content encoding"))
         except KvferryError as error:

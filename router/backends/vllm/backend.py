@@ -16,6 +16,7 @@ from kvferry.errors import KvferryError, NoWorkersError, PeerUnavailableError, S
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.router.api.auth import EngineKey
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.client import Client, filter_headers
 from kvferry.router.backends.vllm.monitor import Monitor
@@ -59,6 +60,7 @@ class VllmBackend:
         self._exact: dict[str, Monitor] = {}  # Prefill instances that have a KV store or publish KV events.
         self._stall_seconds = config.stall_timeout
         self._session = session
+        self._key = EngineKey(config.engine_api_key_file)
         self._degraded: dict[tuple[str, str], tuple[float, KvferryError]] = {}
         self._next_refresh = {True: -math.inf, False: -math.inf}  # By whether the requested model is known.
         self._refresh: asyncio.Future[None] | None = None
@@ -204,7 +206,7 @@ class VllmBackend:
 
     def _ensure_monitor(self, url: str, role: Role) -> Monitor:
         if url not in self._names:
-            client = Client(self._session, url)
+            client = Client(self._session, url, self._key)
             self._names[url] = client.name
             self.monitors[client.name] = Monitor(client, role, self.cluster, self._stall_seconds)
         return self.monitors[self._names[url]]

@@ -11,6 +11,7 @@ from kvferry.errors import InvalidRequestError
 from kvferry.types import RequestId
 
 __all__ = [
+    "drop_cache_ids",
     "drop_transfer_params",
     "find_aggregation_reason",
     "for_decode",
@@ -57,6 +58,20 @@ def drop_transfer_params(body: dict[str, Any]) -> None:
     for fields in (body, body.get("vllm_xargs"), _get_sampling(body).get("extra_args")):
         if isinstance(fields, dict):
             fields.pop("kv_transfer_params", None)
+
+
+def drop_cache_ids(body: dict[str, Any]) -> None:
+    """Remove the client-chosen IDs of media and stored responses. vLLM does not salt them, so they could be another tenant's."""
+    body.pop("request_id", None)
+    pending = [value for name, value in body.items() if name not in ("prompt", "token_ids", "metadata")]
+    while pending:
+        if isinstance(item := pending.pop(), dict):
+            item.pop("uuid", None)
+            pending += (item.get("content"), item.get("output"))
+        elif isinstance(item, list):
+            pending += item
+    if body.get("features"):
+        raise InvalidRequestError("features: needs an API key that is not confined to a tenant", field="features")
 
 
 def has_several_prompts(body: Mapping[str, Any]) -> bool:

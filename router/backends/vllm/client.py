@@ -11,6 +11,7 @@ import aiohttp
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.redact import redact
+from kvferry.router.api.auth import EngineKey
 
 __all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session"]
 
@@ -51,7 +52,8 @@ def filter_headers(headers: Mapping[str, str]) -> dict[str, str]:
 class Client:
     """Sends requests to one server. ``name`` is its URL without credentials, and ``tag`` a short hash of that."""
 
-    def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
+    def __init__(self, session: aiohttp.ClientSession, url: str, key: EngineKey) -> None:
+        self.key = key
         self.name = redact(url)
         self.tag = hashlib.blake2b(self.name.encode(), digest_size=6).hexdigest()
         self._session = session

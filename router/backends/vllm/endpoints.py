@@ -80,6 +80,8 @@ def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> C
     else:
         body = {"model": found[1].decode(errors="replace")} if (found := _FORM_MODEL.search(raw)) else {}
     salt = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt")).vllm_salt
+    if exchange.principal.tenant is not None:
+        bodies.drop_cache_ids(body)
     if salt and path in _UNSALTED_PATHS:
         raise InvalidRequestError(f"{path} does not support namespaces", why="vLLM has no cache_salt for it", field="cache_salt")
     if salt and path in _SALTED_PATHS:

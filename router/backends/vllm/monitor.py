@@ -98,7 +98,10 @@ class Monitor:
             await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
-                (health, _), (listing, _) = await self.client.fetch("/health"), await self.list_models({})
+                (health, _), (listing, _) = (
+                    await self.client.fetch("/health"),
+                    await self.list_models(self.client.key.get_headers()),
+                )
                 self.requires_key = listing in (401, 403)
                 if health >= 300 and listing != 200 and not self.requires_key:  # A proxy may expose only /v1.
                     raise PeerUnavailableError("the URL is not a vLLM server", where=where, why=f"/health returned HTTP {health}")
@@ -193,7 +196,8 @@ class Monitor:
         body = to_json({"model": self.instance.models[0] or None, "prompt": [0], "max_tokens": 1, "temperature": 0})
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CANARY_SECONDS):
-                status, _ = await self.client.fetch("/v1/completions", {"content-type": "application/json"}, body)
+                headers = {"content-type": "application/json", **self.client.key.get_headers()}
+                status, _ = await self.client.fetch("/v1/completions", headers, body)
             overdue = self._cluster.clock.now() - self._pending_since - self._stall_seconds
             if status == 200:
                 self._note_progress()

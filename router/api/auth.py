@@ -1,0 +1,168 @@
+"""Authenticates HTTP requests by API key, and decides which credentials are forwarded to the engines."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TypeVar
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from kvferry.config import RouterConfig
+from kvferry.errors import ConfigError
+from kvferry.metrics import Metrics
+from kvferry.router.api.errors import access_error_response
+from kvferry.router.api.keys import AccessError, KeyRole, Principal, check_key, hash_key, parse_keys
+from kvferry.security import is_loopback
+from kvferry.security.reloading import Reloading
+from kvferry.text_files import parse_secret, parse_toml, read_file
+
+__all__ = [
+    "AccessError",
+    "Authenticator",
+    "EngineKey",
+    "KeyRole",
+    "Principal",
+    "get_engine_headers",
+    "get_principal",
+    "has_role",
+    "list_http_warnings",
+]
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# A client that sends the router's key in this header keeps the standard headers for the engine's own key.
+_ROUTER_HEADER = "x-kvferry-key"
+_KEY_HEADERS = (_ROUTER_HEADER, "authorization", "x-api-key")
+# Probes, Prometheus and the dashboard's static files need no key.
+_PUBLIC_PATH = re.compile(r"/(health|ready|metrics|admin|admin/[\w.-]+\.(js|css|svg|png|ico|txt|woff2))/?")
+_ANONYMOUS = Principal()
+_ADMIN = Principal("admin", KeyRole.ADMIN)
+_PRINCIPAL = web.RequestKey("principal", Principal)
+_ENGINE_HEADERS = web.RequestKey[Mapping[str, str]]("engine_headers")
+
+
+def get_principal(request: web.Request) -> Principal:
+    """Return the caller of a request. Raises AccessError on a public route that was requested without the required key."""
+    if (principal := request.get(_PRINCIPAL)) is None:
+        raise AccessError(401, "this request needs an API key")
+    return principal
+
+
+def has_role(request: web.Request, role: KeyRole) -> bool:
+    """Return whether the caller of a public route has ``role``."""
+    return _PRINCIPAL in request and request[_PRINCIPAL].has_role(role)
+
+
+def list_http_warnings(config: RouterConfig) -> list[str]:
+    """Return what an HTTP listener that other hosts can reach lacks."""
+    address, warnings = f"[{config.host}]:{config.port}" if ":" in config.host else f"{config.host}:{config.port}", []
+    if config.http_cert_file is None:
+        warnings.append(f"HTTP on {address} is plaintext, so prompts and keys can be read in transit. Set --http-cert-file.")
+    if config.api_keys_file is None:
+        warnings.append(f"API keys are off: any client that reaches {address} can use any tenant's cache. Set --api-keys-file.")
+    return [] if is_loopback(address) else warnings
+
+
+def get_engine_headers(request: web.Request) -> Mapping[str, str]:
+    """Return a request's headers with the router's key removed, and the engine's key added if the router has it."""
+    return request.get(_ENGINE_HEADERS, request.headers)
+
+
+class EngineKey:
+    """The engines' own API key, from ``--engine-api-key-file``. Raises ConfigError if the file is unusable."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._file = _watch(path, "--engine-api-key-file", _parse_key_file)
+
+    def get_headers(self) -> dict[str, str]:
+        return {"authorization": f"Bearer {self._file.get()}"} if self._file else {}
+
+
+class Authenticator:
+    """The router's API keys, which follow changes to their files. Raises ConfigError if a file is unusable.
+
+    Attributes:
+        is_enforced: Whether every request needs a key. Otherwise only admin actions do.
+    """
+
+    def __init__(self, config: RouterConfig, metrics: Metrics) -> None:
+        self.is_enforced = config.api_keys_file is not None
+        self._refusals = metrics.counter("refused_http_requests")
+        self._engine_key = EngineKey(config.engine_api_key_file if self.is_enforced else None)
+        self._keys = _watch(config.api_keys_file, "--api-keys-file", lambda content: parse_keys(parse_toml(content)))
+        self._admin_file = _watch(config.admin_key_file, "--admin-key-file", lambda content: hash_key(_parse_key_file(content)))
+        try:
+            self._admin_digest = hash_key(check_key(config.admin_key)) if config.admin_key else None
+        except ValueError as error:
+            raise ConfigError("--admin-key is invalid", why=str(error)) from None
+
+    def authenticate(self, headers: Mapping[str, str]) -> Principal:
+        """Return the caller that HTTP headers or gRPC metadata identify. Raises AccessError if a key is required."""
+        for name in _KEY_HEADERS:
+            if name in headers and (principal := self._find(headers[name])):
+                return principal
+        if not self.is_enforced:  # An unknown key may be meant for the engine.
+            return _ANONYMOUS
+        if any(name in headers for name in _KEY_HEADERS):
+            raise AccessError(401, "the API key is not valid")
+        raise AccessError(401, "this request needs an API key; send it as Authorization: Bearer KEY")
+
+    @web.middleware
+    async def check(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Refuse a request, before its body is read, unless its key has the role that its route needs."""
+        try:
+            self._authorize(request)
+            return await handler(request)
+        except AccessError as error:
+            self._refusals.labels(str(error.status)).inc()
+            log.debug("refused a request from %s: %s", request.remote, error)
+            return access_error_response(error)
+
+    def _authorize(self, request: web.Request) -> None:
+        try:
+            principal = request[_PRINCIPAL] = self.authenticate(request.headers)
+        except AccessError:
+            if _is_public(request):
+                return
+            raise
+        if principal is _ANONYMOUS or _is_public(request):
+            return
+        principal.require(KeyRole.VIEWER if request.path.startswith("/admin/") else KeyRole.USER)
+        headers = request[_ENGINE_HEADERS] = request.headers.copy()
+        for name in (_ROUTER_HEADER,) if self._find(headers.get(_ROUTER_HEADER, "")) else _KEY_HEADERS:
+            headers.popall(name, None)
+        headers.update(self._engine_key.get_headers())
+
+    def _find(self, header: str) -> Principal | None:
+        scheme, _, key = header.strip().partition(" ")
+        digest = hash_key((key if scheme.lower() == "bearer" else header).strip())
+        if digest == self._admin_digest or (self._admin_file and digest == self._admin_file.get()):
+            return _ADMIN
+        return self._keys.get().get(digest) if self._keys and header else None
+
+
+def _is_public(request: web.Request) -> bool:
+    return request.method in ("GET", "HEAD") and _PUBLIC_PATH.fullmatch(request.path) is not None
+
+
+def _parse_key_file(content: bytes) -> str:
+    return check_key(parse_secret(content))
+
+
+def _watch(path: Path | None, flag: str, parse: Callable[[bytes], T]) -> Reloading[T] | None:
+    if path is None:
+        return None
+
+    def load() -> T:
+        try:
+            return parse(read_file(path))
+        except ValueError as error:
+            raise ConfigError(f"cannot use {flag} {path}", why=str(error)) from None
+
+    return Reloading([path], load)

@@ -1,0 +1,180 @@
+"""API keys and HTTPS on the router, over real connections."""
+
+import asyncio
+import hashlib
+import logging
+import ssl
+from datetime import timedelta
+
+import httpx
+import pytest
+
+from kvferry.config import RouterConfig
+from kvferry.errors import ConfigError
+from kvferry.keys import get_tenant
+from kvferry.metrics import Metrics
+from kvferry.router.api.auth import Authenticator, list_http_warnings
+from kvferry.router.api.tls import create_server_context
+from kvferry.security import reloading
+from kvferry.security.authority import Authority
+from tests.fakes.cluster import serving
+from tests.fakes.vllm import ANSWER, REQUEST, vllm_cluster
+
+KEYS = f"""keys = [
+  {{ name = "acme", key = "secret-acme" }},
+  {{ name = "batch", tenant = "globex", sha256 = "{hashlib.sha256(b"secret-globex").hexdigest().upper()}" }},
+  {{ name = "shared", tenant = "", key = "secret-shared" }},
+  {{ name = "gateway", tenant = "*", key = "secret-gateway" }},
+  {{ name = "viewer", role = "Viewer", key = "secret-viewer" }},
+  {{ name = "ops", role = "admin", key = "secret-ops" }},
+]"""
+
+
+@pytest.fixture
+def keys_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(reloading, "_CHECK_SECONDS", 0)
+    (tmp_path / "keys.toml").write_text(KEYS)
+    return tmp_path / "keys.toml"
+
+
+@pytest.fixture
+async def router(keys_file):
+    async with vllm_cluster([{}], [{}], api_keys_file=keys_file) as router:
+        yield router
+
+
+def bearer(name):
+    return {"authorization": f"Bearer secret-{name}"}
+
+
+async def complete(router, headers, **body):
+    return await router.http.post("/v1/completions", json=REQUEST | body, headers=headers)
+
+
+async def test_only_probes_and_static_files_are_public(router):
+    public = set()
+    for route in router.cluster.router.application.router.routes():
+        path = route.resource.canonical
+        response = await router.http.request(route.method.replace("*", "POST"), path)
+        if response.status_code != 401:
+            public.add(path.rstrip("/"))
+    assert {path for path in public if not path.endswith((".js", ".css", ".txt"))} == {"/health", "/ready", "/metrics", "/admin"}
+    assert (await router.http.get("/ready")).json() == {"ready": True}
+    assert router.decode[0].url in (await router.http.get("/ready", headers=bearer("viewer"))).text
+    assert not router.decode[0].asked
+
+
+async def test_roles(router, caplog):
+    caplog.set_level(logging.DEBUG, "kvferry")
+    for name, expected in {"acme": (200, 403), "viewer": (403, 200), "ops": (200, 200), "wrong": (401, 401)}.items():
+        responses = await complete(router, bearer(name)), await router.http.get("/admin/state.json", headers=bearer(name))
+        assert tuple(response.status_code for response in responses) == expected, name
+    assert responses[0].json()["error"]["code"] == "invalid_api_key"
+    assert await router.counted('refused_http_requests_total{status="403"}') == 2
+    assert "caller=acme" in caplog.text
+    assert "secret-" not in caplog.text
+
+
+async def test_key_spellings_are_accepted_and_not_forwarded(router):
+    for name, value in [("Authorization", "bearer  secret-acme"), ("X-Api-Key", "secret-acme"), ("x-kvferry-key", "secret-acme")]:
+        assert (await complete(router, {name: value})).json()["text"] == ANSWER
+    assert "secret" not in repr(router.prefill[0].asked + router.decode[0].asked)
+
+
+async def test_a_key_cannot_leave_its_namespace(router):
+    async def salt(name, **body):
+        assert (await complete(router, bearer(name), **body)).status_code == 200
+        return router.prefill[0].asked[-1].body.get("cache_salt")
+
+    assert [await salt(name) for name in ("acme", "globex", "shared")] == ["acme", "globex", None]
+    assert await salt("acme", kv_namespace="acme") == await salt("gateway", kv_namespace="acme") == "acme"
+    for target in ("globex", await salt("globex", cache_salt="s")):
+        assert get_tenant(await salt("acme", cache_salt=target)) == "acme"
+        assert get_tenant(await salt("shared", cache_salt=target)) != "globex"
+    for name in ("acme", "shared"):
+        assert (await complete(router, bearer(name), kv_namespace="globex")).status_code == 403
+        assert (await complete(router, bearer(name) | {"x-kvferry-namespace": "globex"})).status_code == 403
+
+
+async def test_a_tenant_cannot_choose_unsalted_cache_ids(router):
+    image = {"type": "image_url", "image_url": {"url": "data:,"}}
+    body = {"input": [{"role": "user", "content": [image | {"uuid": "theirs"}]}], "request_id": "resp_theirs"}
+    await router.http.post("/v1/responses", json=body, headers=bearer("acme"))
+    assert router.decode[0].asked[-1].body["input"][0]["content"] == [image]
+    assert "theirs" not in repr(router.decode[0].asked)
+    await router.http.post("/v1/responses", json=body, headers=bearer("gateway"))
+    assert router.decode[0].asked[-1].body["input"] == body["input"]
+
+
+@pytest.mark.parametrize(("has_keys", "has_engine_key"), [(True, True), (True, False), (False, True)])
+async def test_engine_key(keys_file, tmp_path, has_keys, has_engine_key):
+    (tmp_path / "engine").write_text("secret-engine\r\n")
+    options = {"api_keys_file": keys_file} if has_keys else {}
+    options |= {"engine_api_key_file": tmp_path / "engine"} if has_engine_key else {}
+    async with vllm_cluster([{"api_key": "secret-engine"}], [{"api_key": "secret-engine"}], **options) as router:
+        assert (await complete(router, bearer("engine") | {"x-kvferry-key": "secret-acme"})).json()["text"] == ANSWER
+        # The router lends the engine's key only to clients that it has authenticated.
+        expected = 200 if has_keys and has_engine_key else 401
+        assert (await complete(router, bearer("acme"))).status_code == expected
+        assert (await router.http.get("/v1/models", headers=bearer("acme"))).status_code == expected
+
+
+async def test_keys_reload_and_survive_a_broken_file(router, keys_file):
+    for text in (KEYS.replace("secret-acme", "secret-new"), "keys = [", ""):
+        await asyncio.to_thread(keys_file.write_text, text)
+        assert [(await complete(router, bearer(name))).status_code for name in ("acme", "new")] == [401, 200]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("hunter2", "invalid TOML"),
+        ("hunter2 = 'acme'", r"\[\[keys\]\] tables"),
+        ("[[keys]]\nkey = 'hunter2'", "entry 1: name is required"),
+        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\ntennant = 'b'", "the only fields are"),
+        ("[[keys]]\nname = 'a'\nkey = ''", "1 to 4096"),
+        ("[[keys]]\nname = 'a'\nsha256 = 'hunter2'", "64 hex digits"),
+        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\nrole = 'root'", "viewer"),
+        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\nrole = 'viewer'\ntenant = 'a'", "whole cluster"),
+        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\n" * 2, "entry 2: an earlier entry"),
+    ],
+)
+def test_invalid_key_files(keys_file, text, message):
+    keys_file.write_text(text)
+    with pytest.raises(ConfigError, match=message) as caught:
+        Authenticator(RouterConfig(api_keys_file=keys_file), Metrics())
+    assert "hunter2" not in str(caught.value)
+
+
+def test_admin_key_is_not_printed():
+    assert "hunter2" not in repr(RouterConfig(admin_key="hunter2"))
+
+
+def test_exposed_listener_warns(keys_file):
+    assert [len(list_http_warnings(RouterConfig(host=host))) for host in ("127.0.0.1", "::1", "::", "10.0.0.1")] == [0, 0, 2, 2]
+    assert not list_http_warnings(RouterConfig(host="::", api_keys_file=keys_file, http_cert_file=keys_file))
+
+
+async def test_https_certificate_reloads(keys_file, tmp_path):
+    old, new = Authority.create(), Authority.create()
+    old.issue(tmp_path, "router", ["127.0.0.1"], timedelta(days=1))
+    async with serving([], wait_ready=False, http_cert_file=tmp_path / "tls.crt", http_key_file=tmp_path / "tls.key") as cluster:
+
+        def connect(authority):
+            context = ssl.create_default_context(cadata=authority.pem.decode())
+            return httpx.AsyncClient(base_url=cluster.url.replace("http", "https"), verify=context, trust_env=False)
+
+        async with connect(old) as established, connect(new) as client:
+            assert (await established.get("/health")).is_success
+            with pytest.raises(httpx.ConnectError, match="CERTIFICATE_VERIFY_FAILED"):
+                await client.get("/health")
+            new.issue(tmp_path, "router", ["127.0.0.1"], timedelta(days=1))
+            assert (await client.get("/health")).is_success
+            assert (await established.get("/health")).is_success
+
+
+def test_invalid_certificate_is_refused(keys_file):
+    with pytest.raises(ConfigError, match="PEM certificate chain"):
+        create_server_context(keys_file, None)
+    with pytest.raises(ConfigError, match="needs --http-cert-file"):
+        create_server_context(None, keys_file)
