@@ -222,13 +222,15 @@ class FetchBlocks:
 
 @dataclass(frozen=True, slots=True)
 class OpenRank:
-    """Asks a sidecar for the pools of one tensor-parallel rank.
+    """Asks a sidecar for the pools of one rank.
 
     Attributes:
         kind: The engine's protocol, such as "vllm".
+        rank: Pipeline stage * ``tp_size`` + tensor-parallel rank.
         local_rank: The rank's index among those that share this sidecar.
         num_shards: Number of KV head shards per rank.
         wants_store: Whether the rank would use a store pool.
+        dp_rank: Distinguishes the data-parallel engines of one API server.
     """
 
     kind: str
@@ -237,6 +239,8 @@ class OpenRank:
     tp_size: int
     num_shards: int
     wants_store: bool
+    pp_size: int = 1
+    dp_rank: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -394,6 +398,11 @@ class HandOver:
         early: True if prefill and decode were dispatched concurrently, so the prefill may not have started.
         part: Index of the requested KV head shard across all ranks. 0 if each rank has a single shard.
         digest: Digest of the prompt as the decode engine sees it.
+        rank: The prefill rank, numbered as in :class:`OpenRank`, of the data-parallel engine ``dp_rank``.
+        reader: This request's index among the ``num_readers`` that the rank receives for the prompt.
+        num_readers: If 0, the ticket and ``part`` imply the rank, which receives one request per shard.
+        is_redundant: Another rank sends the same KV, so this one only releases its copy.
+        num_missing: Number of trailing blocks to send from each KV cache group. If empty, the grant implies them.
     """
 
     request: RequestId
@@ -401,6 +410,12 @@ class HandOver:
     early: bool = False
     part: int = 0
     digest: bytes = b""
+    rank: int = 0
+    dp_rank: int = 0
+    reader: int = 0
+    num_readers: int = 0
+    is_redundant: bool = False
+    num_missing: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

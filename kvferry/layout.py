@@ -15,7 +15,8 @@ from __future__ import annotations
 import json
 from dataclasses import MISSING, dataclass, fields, replace
 from enum import Enum
-from typing import Any
+from itertools import chain
+from typing import Any, NamedTuple
 
 from kvferry.types import BlockId
 
@@ -29,6 +30,7 @@ __all__ = [
     "FieldDifference",
     "Kind",
     "Layout",
+    "Shard",
     "differences",
     "known_fields",
     "render_differences",
@@ -48,11 +50,13 @@ class DType(Enum):
     FLOAT32 = "float32"
     FLOAT16 = "float16"
     BFLOAT16 = "bfloat16"
+    UINT8 = "uint8"
+    """Quantized or opaque content, whose format the fingerprint names."""
 
     @property
     def itemsize(self) -> int:
         """Bytes per element."""
-        return {"float64": 8, "float32": 4}.get(self.value, 2)
+        return {"float64": 8, "float32": 4, "uint8": 1}.get(self.value, 2)
 
 
 class Kind(Enum):
@@ -99,6 +103,22 @@ class FieldDifference:
         return f"{self.field}: {self.ours} here, {self.theirs} there"
 
 
+class Shard(NamedTuple):
+    """Model-wide ranges of layers and KV heads. ``&`` intersects two shards, and an empty shard is false."""
+
+    layers: range
+    heads: range
+
+    def __and__(self, other: Shard) -> Shard:
+        return Shard(*(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(self, other, strict=True)))
+
+    def __bool__(self) -> bool:
+        return bool(self.layers and self.heads)
+
+    def __str__(self) -> str:
+        return f"layers [{self.layers.start}, {self.layers.stop}), heads [{self.heads.start}, {self.heads.stop})"
+
+
 @dataclass(frozen=True, slots=True)
 class Layout:
     """Shape of one rank's KV pool.
@@ -119,6 +139,9 @@ class Layout:
         first_layer: Number of model layers in earlier pipeline stages.
         layers_after: Number of model layers in later pipeline stages.
         windows: Sliding-window size in tokens for each local layer, with 0 for full attention. Empty if no layer has a window.
+        layer_dims: Elements per head for each local layer, if they differ. Each layer is then a separate array, and ``head_dim``
+            and the page sizes and strides derived from it describe the largest. Use :meth:`locate_pages` for addresses.
+        layer_order: With ``layer_dims``, the local layer indices in memory order.
 
     Raises:
         ValueError: A field is invalid. The message names it.
@@ -139,6 +162,8 @@ class Layout:
     first_layer: int = 0
     layers_after: int = 0
     windows: tuple[int, ...] = ()
+    layer_dims: tuple[int, ...] = ()
+    layer_order: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("layers", "tensors", "heads", "head_dim", "block_tokens", "tp_size", "head_copies"):
@@ -157,8 +182,18 @@ class Layout:
             raise ValueError("layout field kind is latent, which requires tensors=1, heads=1 and head_copies=tp_size")
         if self.windows and (len(self.windows) != self.layers or min(self.windows) < 0):
             raise ValueError(f"layout field windows must have a non-negative size for each of the {self.layers} layers")
+        self._validate_layer_dims()
         if max(1, self.blocks) * self.block_bytes >= _ADDRESS_LIMIT:
             raise ValueError("layout field blocks is too large: the pool's size must fit in a signed 64-bit offset")
+
+    def _validate_layer_dims(self) -> None:
+        dims = self.layer_dims
+        if sorted(self.layer_order) != list(range(len(dims))):
+            raise ValueError("layout field layer_order must list each index of layer_dims once")
+        if dims and (len(dims) != self.layers or min(dims) < 1 or max(dims) != self.head_dim):
+            raise ValueError("layout field layer_dims must have a positive size for each layer, with head_dim as the largest")
+        if dims and self.order[:2] != (Axis.LAYER, Axis.BLOCK):
+            raise ValueError("layout field layer_dims requires an order that starts with layer, block")
 
     def __hash__(self) -> int:
         """Hash only the integers that usually differ between pools, because every hand-off uses layouts as cache keys."""
@@ -180,7 +215,7 @@ class Layout:
 
     @property
     def block_bytes(self) -> int:
-        return self.layers * self.tensors * self.page_bytes
+        return self.tensors * self.block_tokens * self.heads * self.sum_row_bytes(self.held_layers)
 
     @property
     def pool_bytes(self) -> int:
@@ -220,6 +255,34 @@ class Layout:
         """Model-wide indices of this rank's KV heads."""
         first = self.tp_rank // self.head_copies * self.heads
         return range(first, first + self.heads)
+
+    @property
+    def shard(self) -> Shard:
+        return Shard(self.held_layers, self.held_heads)
+
+    def get_head_dim(self, layer: int) -> int:
+        """Return a local layer's elements per head. ``layer`` is a model-wide index."""
+        return self.layer_dims[layer - self.first_layer] if self.layer_dims else self.head_dim
+
+    def sum_row_bytes(self, layers: range) -> int:
+        """Return the bytes of one head's vector for one token, summed over local ``layers`` given by model-wide index."""
+        return (sum(map(self.get_head_dim, layers)) if self.layer_dims else len(layers) * self.head_dim) * self.dtype.itemsize
+
+    def locate_pages(self) -> list[tuple[int, int, int]]:
+        """Return, for each local layer, the offset of block 0, the stride between blocks and the size per block, in bytes.
+
+        The size includes all tensors. Those bytes are contiguous if layer and block are the two outermost axes.
+        """
+        nbytes = self.tensors * self.page_bytes
+        if not self.layer_dims:
+            strides = self.strides
+            return [(layer * strides[Axis.LAYER], strides[Axis.BLOCK], nbytes) for layer in range(self.layers)]
+        pages, offset = {}, 0
+        for layer in self.layer_order:
+            size = nbytes // self.head_dim * self.layer_dims[layer]
+            pages[layer] = offset, size, size
+            offset += self.blocks * size
+        return [pages[layer] for layer in range(self.layers)]
 
     def size(self, axis: Axis) -> int:
         """Return the length of the pool array along ``axis``."""
@@ -265,10 +328,12 @@ class Layout:
         raw = known_fields(Layout, text)
         dtype, kind = DType(raw.pop("dtype")), Kind(raw.pop("kind", Kind.HEADS))
         order = tuple(Axis(name) for name in _require_list(raw.pop("order", list(NHD))))
-        windows = tuple(_require_list(raw.pop("windows", [])))
-        if not all(type(value) is int and abs(value) <= _MAX_NUMBER for value in (*raw.values(), *windows)):
+        lists: dict[str, Any] = {
+            name: tuple(_require_list(raw.pop(name, []))) for name in ("windows", "layer_dims", "layer_order")
+        }
+        if not all(type(value) is int and abs(value) <= _MAX_NUMBER for value in chain(raw.values(), *lists.values())):
             raise ValueError(f"layout fields other than dtype, kind and order must be integers of at most {_MAX_NUMBER}")
-        return Layout(dtype=dtype, kind=kind, order=order, windows=windows, **raw)
+        return Layout(dtype=dtype, kind=kind, order=order, **lists, **raw)
 
 
 def select_stored_fields(value: Any, num_v1_fields: int) -> dict[str, Any]:
@@ -302,7 +367,7 @@ def differences(ours: Layout, theirs: Layout) -> list[FieldDifference]:
         "layers": (ours.total_layers, theirs.total_layers),
         "tensors": (ours.tensors, theirs.tensors),
         "heads": (ours.total_heads, theirs.total_heads),
-        "head_dim": (ours.head_dim, theirs.head_dim),
+        "head_dim": _compare_head_dims(ours, theirs),
         "dtype": (ours.dtype.value, theirs.dtype.value),
         "windows": _windows_of_first_difference(ours, theirs),
     }
@@ -319,6 +384,16 @@ def shown_order(order: tuple[Axis, ...]) -> str:
     return ", ".join(axis.value for axis in order)
 
 
+def _compare_head_dims(ours: Layout, theirs: Layout) -> tuple[object, object]:
+    """Describe both head sizes at the first shared layer where they differ. The results are equal if none does."""
+    if not (ours.layer_dims and theirs.layer_dims):
+        return "per layer" if ours.layer_dims else ours.head_dim, "per layer" if theirs.layer_dims else theirs.head_dim
+    for layer in (ours.shard & theirs.shard).layers:
+        if (here := ours.get_head_dim(layer)) != (there := theirs.get_head_dim(layer)):
+            return f"{here} in layer {layer}", f"{there} in layer {layer}"
+    return "", ""
+
+
 def _windows_of_first_difference(ours: Layout, theirs: Layout) -> tuple[str, str]:
     """Describe both window sizes at the first shared layer where they differ. Returns two empty strings if none does."""
     if not ours.windows and not theirs.windows:
@@ -333,5 +408,5 @@ def _windows_of_first_difference(ours: Layout, theirs: Layout) -> tuple[str, str
 
 def _require_list(value: Any) -> list[Any]:
     if not isinstance(value, list):
-        raise ValueError("layout fields order and windows must be lists")
+        raise ValueError("layout fields layer_dims, layer_order, order and windows must be lists")
     return value

@@ -314,6 +314,8 @@ class OpenRankRequest(_message.Message):
     TP_SIZE_FIELD_NUMBER: _builtins.int
     NUM_SHARDS_FIELD_NUMBER: _builtins.int
     WANTS_STORE_FIELD_NUMBER: _builtins.int
+    PP_SIZE_FIELD_NUMBER: _builtins.int
+    DP_RANK_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The engine's protocol, such as "vllm"."""
     local_rank: _builtins.int
@@ -323,6 +325,9 @@ class OpenRankRequest(_message.Message):
     num_shards: _builtins.int
     """Number of KV head shards per rank."""
     wants_store: _builtins.bool
+    pp_size: _builtins.int
+    """Number of pipeline stages. 0 means 1."""
+    dp_rank: _builtins.int
     def __init__(
         self,
         *,
@@ -332,10 +337,12 @@ class OpenRankRequest(_message.Message):
         tp_size: _builtins.int = ...,
         num_shards: _builtins.int = ...,
         wants_store: _builtins.bool = ...,
+        pp_size: _builtins.int = ...,
+        dp_rank: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "rank", b"rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "pp_size", b"pp_size", "rank", b"rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

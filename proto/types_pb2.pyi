@@ -180,6 +180,8 @@ class Layout(_message.Message):
     FIRST_LAYER_FIELD_NUMBER: _builtins.int
     LAYERS_AFTER_FIELD_NUMBER: _builtins.int
     WINDOWS_FIELD_NUMBER: _builtins.int
+    LAYER_DIMS_FIELD_NUMBER: _builtins.int
+    LAYER_ORDER_FIELD_NUMBER: _builtins.int
     layers: _builtins.int
     tensors: _builtins.int
     heads: _builtins.int
@@ -197,6 +199,10 @@ class Layout(_message.Message):
     def order(self) -> _containers.RepeatedScalarFieldContainer[Global___Axis.ValueType]: ...
     @_builtins.property
     def windows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def layer_dims(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def layer_order(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -215,10 +221,12 @@ class Layout(_message.Message):
         first_layer: _builtins.int = ...,
         layers_after: _builtins.int = ...,
         windows: _abc.Iterable[_builtins.int] | None = ...,
+        layer_dims: _abc.Iterable[_builtins.int] | None = ...,
+        layer_order: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_tokens", b"block_tokens", "blocks", b"blocks", "dtype", b"dtype", "first_layer", b"first_layer", "head_copies", b"head_copies", "head_dim", b"head_dim", "heads", b"heads", "kind", b"kind", "layers", b"layers", "layers_after", b"layers_after", "order", b"order", "tensors", b"tensors", "tp_rank", b"tp_rank", "tp_size", b"tp_size", "windows", b"windows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_tokens", b"block_tokens", "blocks", b"blocks", "dtype", b"dtype", "first_layer", b"first_layer", "head_copies", b"head_copies", "head_dim", b"head_dim", "heads", b"heads", "kind", b"kind", "layer_dims", b"layer_dims", "layer_order", b"layer_order", "layers", b"layers", "layers_after", b"layers_after", "order", b"order", "tensors", b"tensors", "tp_rank", b"tp_rank", "tp_size", b"tp_size", "windows", b"windows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -88,6 +88,12 @@ class HandOverRequest(_message.Message):
     EARLY_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    DP_RANK_FIELD_NUMBER: _builtins.int
+    READER_FIELD_NUMBER: _builtins.int
+    NUM_READERS_FIELD_NUMBER: _builtins.int
+    IS_REDUNDANT_FIELD_NUMBER: _builtins.int
+    NUM_MISSING_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     """The transfer ID from kv_transfer_params."""
     early: _builtins.bool
@@ -96,8 +102,20 @@ class HandOverRequest(_message.Message):
     """Engine-wide index of the KV head shard. 0 if max_tp_size is not set."""
     digest: _builtins.bytes
     """Digest of the prompt as the decode engine sees it."""
+    rank: _builtins.int
+    """The prefill rank: pipeline stage * tensor-parallel size + tensor-parallel rank. Valid if num_readers is set."""
+    dp_rank: _builtins.int
+    reader: _builtins.int
+    """This request's index among the num_readers that the rank receives for the prompt."""
+    num_readers: _builtins.int
+    is_redundant: _builtins.bool
+    """Another rank sends the same KV, so this one only releases its copy."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket: ...
+    @_builtins.property
+    def num_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Number of trailing blocks to send from each KV cache group."""
+
     def __init__(
         self,
         *,
@@ -106,10 +124,16 @@ class HandOverRequest(_message.Message):
         early: _builtins.bool = ...,
         part: _builtins.int = ...,
         digest: _builtins.bytes = ...,
+        rank: _builtins.int = ...,
+        dp_rank: _builtins.int = ...,
+        reader: _builtins.int = ...,
+        num_readers: _builtins.int = ...,
+        is_redundant: _builtins.bool = ...,
+        num_missing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "early", b"early", "part", b"part", "request", b"request", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "dp_rank", b"dp_rank", "early", b"early", "is_redundant", b"is_redundant", "num_missing", b"num_missing", "num_readers", b"num_readers", "part", b"part", "rank", b"rank", "reader", b"reader", "request", b"request", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ ChecksumCallback = Callable[[Sequence[int]], None]
 class Checks(Protocol):
     """Interface for asynchronous checksum computation, used by both the sender and the receiver of a hand-off."""
 
-    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback) -> None:
+    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
         """Start computing the checksums that ``grant`` requires.
 
         Args:
@@ -34,6 +34,7 @@ class Checks(Protocol):
             target: Layout of the pool that issued the grant.
             grant: Selects the blocks to checksum.
             told: Receives the checksums. It is never called synchronously, or after :meth:`close`.
+            pool: Overrides the layout of the local pool.
         """
 
     def close(self) -> None:
@@ -53,10 +54,10 @@ class Checksummer:
         self._region = region
         self._executor = ThreadPoolExecutor(1, "kvferry-checksums")
 
-    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback) -> None:
+    def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
         def run() -> None:
             try:
-                ranges = checksummed(self._layout, blocks, target, grant)
+                ranges = checksummed(pool or self._layout, blocks, target, grant)
                 told(native.checksums(self._regions.memory(self._region), *ranges))
             except Exception:  # The executor would swallow the error. The hand-off fails at its deadline.
                 log.exception("checksum computation failed %s", shown(request=grant.request, grant=grant.grant))

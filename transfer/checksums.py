@@ -19,7 +19,7 @@ from kvferry.transfer.plan import Blocks, Offsets, Plans
 from kvferry.transfer.runs import joined_runs
 from kvferry.types import Verify
 
-__all__ = ["CHECKSUM_EVERY", "MAX_CHECKSUMS", "Summed", "checked_blocks", "checksummed", "differing"]
+__all__ = ["CHECKSUM_EVERY", "MAX_CHECKSUMS", "Summed", "checked_blocks", "checksummed", "differing", "narrow_target"]
 
 # Checksums cost each end 0.1 to 0.2 ns per byte. Checking 1 block in 64 slows a layer-wise hand-off by about 1%; checking every
 # block slows it by about 15%.
@@ -72,9 +72,16 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
     plans = Plans(pool, blocks, spaced, even_blocks, grant.tokens)
     ranges = joined_runs([plans.of(span).one_by_one() for span in _list_checked_spans(target, grant, checked)], 2)
     offsets, target_offsets = ranges.offsets
+    if target.layer_dims:
+        target_offsets = _to_block_major(spaced, target_offsets)
     target_order = np.argsort(target_offsets, kind="stable")  # A target block may span several smaller local blocks.
     ends = np.searchsorted(target_offsets[target_order], 2 * spaced.block_bytes * (np.asarray(checked, dtype=np.int64) + 1))
     return Summed(offsets[target_order], ranges.lengths[target_order], ends)
+
+
+def narrow_target(target: Layout, source: Layout | None) -> Layout:
+    """Return the ``target`` argument with which a receiver checksums only the shard that ``source`` wrote."""
+    return replace(source, order=target.order, block_tokens=target.block_tokens, blocks=target.blocks) if source else target
 
 
 def differing(ours: Sequence[int], theirs: Sequence[int]) -> list[int]:
@@ -85,8 +92,18 @@ def differing(ours: Sequence[int], theirs: Sequence[int]) -> list[int]:
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def _make_spaced_layout(target: Layout) -> Layout:
     """Return a block-major layout with twice the blocks. Using only its even blocks keeps runs from merging across blocks."""
+    if target.layer_dims:  # Such a layout cannot be block-major, so the caller converts its offsets.
+        return replace(target, blocks=2 * target.blocks, layer_order=tuple(range(target.layers)))
     order = (Axis.BLOCK, *(axis for axis in target.order if axis is not Axis.BLOCK))
     return replace(target, blocks=2 * target.blocks, order=order)
+
+
+def _to_block_major(layout: Layout, offsets: Offsets) -> Offsets:
+    """Convert offsets in a pool with ascending layers to those in a pool where all layers of a block are adjacent."""
+    starts, _, sizes = np.array(layout.locate_pages(), np.int64).T
+    layers = np.searchsorted(starts, offsets, side="right") - 1
+    blocks, within = np.divmod(offsets - starts[layers], sizes[layers])
+    return np.asarray(blocks * layout.block_bytes + starts[layers] // layout.blocks + within, np.int64)
 
 
 def _list_checked_spans(target: Layout, grant: Grant, checked: range) -> list[PagesReady]:

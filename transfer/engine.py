@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from types import MappingProxyType
@@ -24,6 +25,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
+from kvferry.formats import with_token_order
 from kvferry.handoff import Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
@@ -117,10 +119,16 @@ class Engine:
         """
         deadline = self._clock.now() + timeout_seconds
         self._validate_source_blocks(source_blocks, ticket)
+        layout = self._layout
+        if layout.block_tokens != ticket.layout.block_tokens:
+            layout = with_token_order(layout, ticket.fingerprint)
+            ticket = replace(ticket, layout=with_token_order(ticket.layout, ticket.fingerprint))
         while True:
             link, fresh = self._get_link(ticket, deadline)
-            plans = _build_plans(self._layout, source_blocks, ticket)
+            plans = _build_plans(layout, source_blocks, ticket)
             start_checksums = partial(self._checks.start, source_blocks, ticket.layout, ticket.grant) if self._checks else None
+            if start_checksums and layout is not self._layout:
+                start_checksums = partial(start_checksums, pool=layout)
             try:
                 return link.open(ticket, plans, deadline, traffic, namespace, start_checksums)
             except KvferryError:

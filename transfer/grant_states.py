@@ -7,6 +7,7 @@ from enum import Enum, auto
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import Grant
+from kvferry.layout import Layout
 from kvferry.types import OwnerId
 
 __all__ = [
@@ -96,12 +97,14 @@ class CloseWindow:
 
 @dataclass(frozen=True, slots=True)
 class CheckPages:
-    """Command to checksum the received pages and pass the result to ``GrantTable.checked``. Issued at most once per grant.
+    """Command to checksum the received pages and pass the result to ``GrantTable.checked``. Issued at most once per writer.
 
     The grant may end and its blocks may be freed during the computation. This is safe because the blocks are only read.
+    ``source`` is the writer's layout if its shard differs from the receiver's.
     """
 
     grant: Grant
+    source: Layout | None = None
 
 
 @dataclass(frozen=True, slots=True)

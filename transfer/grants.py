@@ -30,8 +30,7 @@ from kvferry.errors import (
 )
 from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import Layout
-from kvferry.transfer.checksums import MAX_CHECKSUMS, checked_blocks, differing
-from kvferry.transfer.coverage import Coverage
+from kvferry.transfer.arrivals import Arrivals
 from kvferry.transfer.grant_states import (
     TRANSITIONS,
     CheckPages,
@@ -45,7 +44,7 @@ from kvferry.transfer.grant_states import (
     OpenWindow,
 )
 from kvferry.transfer.invariants import hold_true
-from kvferry.transfer.plan import Extents, extents, require_span, span_bytes
+from kvferry.transfer.plan import Extents, extents
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId
 
 __all__ = [
@@ -81,13 +80,8 @@ class _Entry:
     grant: Grant
     owner: OwnerId
     deadline: float
-    arrived: Coverage
-    checked: range
-    """Indices into ``grant.blocks`` of the blocks that need a checksum."""
+    arrivals: Arrivals
     state: GrantState = GrantState.GRANTED
-    checksums: tuple[int, ...] = ()
-    """Checksums received from the writer so far."""
-    writer: Where = _HANDOFF
 
 
 class GrantTable:
@@ -96,6 +90,8 @@ class GrantTable:
     Unless documented otherwise, methods raise StaleGrantError if the grant is unknown, has ended or has a different epoch, and
     InternalError for an invalid transition. An error leaves the table unchanged. ``now`` and deadlines are seconds on the same
     monotonic clock.
+
+    Several ranks can fill one grant. ``source`` is the writer's layout, and may be omitted if it holds this pool's shard.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -117,11 +113,11 @@ class GrantTable:
         why = self._find_open_error(grant, blocks)
         if why:
             raise InternalError(f"grant {grant.grant} cannot be opened", why=why)
-        entry = _Entry(grant, owner, deadline, Coverage(self._layout.layers), checked_blocks(self._layout, grant))
+        entry = _Entry(grant, owner, deadline, Arrivals(self._layout, grant))
         self._entries[grant.grant] = entry
         self._writable |= blocks
         heapq.heappush(self._deadlines, (deadline, grant.grant))
-        if self._count_expected_cells(entry):
+        if not entry.arrivals.is_complete:
             return (OpenWindow(grant),)
         entry.state = GrantState.COMPLETE
         return (Completed(grant),)
@@ -133,14 +129,15 @@ class GrantTable:
     def is_untouched(self, grant: GrantId, epoch: Epoch) -> bool:
         """Return whether the grant is open and has received no pages yet."""
         entry = self._find(grant, epoch)
-        return entry.state is GrantState.GRANTED and not entry.arrived.cells
+        return entry.state is GrantState.GRANTED and not entry.arrivals.has_pages
 
     def layers_in(self, grant: GrantId, epoch: Epoch) -> int:
         """Return the number of leading layers whose pages have all arrived."""
-        entry = self._find(grant, epoch)
-        return entry.arrived.whole_layers(entry.grant.cached_tokens, entry.grant.tokens)
+        return self._find(grant, epoch).arrivals.count_leading_layers()
 
-    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, now: float) -> tuple[Command, ...]:
+    def arrived(
+        self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, now: float, source: Layout | None = None
+    ) -> tuple[Command, ...]:
         """Record a completed write of ``nbytes`` bytes that the writer tagged as ``span``.
 
         The grant fails if the write is unexpected, a duplicate, of the wrong size or past the deadline. Writes for a grant that
@@ -152,13 +149,19 @@ class GrantTable:
         if now >= entry.deadline:
             return self._end(entry, Event.TAKEN_BACK, _expired(entry.grant))
         try:
-            self._claim(entry, span, nbytes)
+            entry.arrivals.add_pages(span, nbytes, source)
         except ProtocolError as error:
             return self._end(entry, Event.BROKE, error)
         return self._advance(entry)
 
     def vouched(
-        self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, now: float
+        self,
+        grant: GrantId,
+        epoch: Epoch,
+        checksums: Sequence[int] | None,
+        writer: Where,
+        now: float,
+        source: Layout | None = None,
     ) -> tuple[Command, ...]:
         """Record the writer's next checksums. None means that the writer does not support them, and skips verification.
 
@@ -170,20 +173,11 @@ class GrantTable:
             return ()
         if now >= entry.deadline:
             return self._end(entry, Event.TAKEN_BACK, _expired(entry.grant))
-        num_missing = len(entry.checked) - len(entry.checksums)
-        if not num_missing:
-            return ()
-        if checksums is None:
-            entry.checked = entry.checked[: len(entry.checksums)]
-            return self._advance(entry)
-        if _is_retransmission(checksums, entry.checksums):
-            return ()
-        if not 0 < len(checksums) <= num_missing:
-            why = f"expected 1 to {num_missing} more"
-            return self._end(entry, Event.BROKE, ProtocolError(f"received {len(checksums)} checksums", where=writer, why=why))
-        entry.checksums += tuple(checksums)
-        entry.writer = writer
-        return self._advance(entry)
+        try:
+            is_new = entry.arrivals.add_checksums(checksums, writer, source)
+        except ProtocolError as error:
+            return self._end(entry, Event.BROKE, error)
+        return self._advance(entry) if is_new else ()
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> tuple[Command, ...]:
         """Record that :class:`CloseWindow` has finished: the window is closed and no write is in progress."""
@@ -191,15 +185,22 @@ class GrantTable:
         self._transition(entry, Event.QUIET)
         if entry.state is GrantState.GONE:
             return (FreeBlocks(entry.owner),)
-        return (CheckPages(entry.grant),) if entry.checked else self._complete(entry)
+        return tuple(CheckPages(entry.grant, source) for source in entry.arrivals.list_unverified()) or self._complete(entry)
 
-    def checked(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int]) -> tuple[Command, ...]:
+    def checked(
+        self, grant: GrantId, epoch: Epoch, checksums: Sequence[int], source: Layout | None = None
+    ) -> tuple[Command, ...]:
         """Compare the result of :class:`CheckPages` with the writer's checksums. Does nothing if the grant has ended."""
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch:
             return ()
-        mismatches = differing(checksums, entry.checksums)
-        return self._end(entry, Event.DIFFERED, _mismatch_error(entry, mismatches)) if mismatches else self._complete(entry)
+        if entry.state is not GrantState.CHECKING:
+            raise InternalError(f"grant {grant} cannot be verified in state {entry.state.name}")
+        try:
+            entry.arrivals.verify(checksums, source)
+        except ChecksumMismatchError as error:
+            return self._end(entry, Event.DIFFERED, error)
+        return () if entry.arrivals.list_unverified() else self._complete(entry)
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> tuple[Command, ...]:
         """Record that the writer aborted or disconnected. Late and duplicate reports are ignored."""
@@ -244,13 +245,11 @@ class GrantTable:
         for key, entry in self._entries.items():
             state = entry.state
             hold_true(key == entry.grant.grant and state is not GrantState.GONE, "entries are live grants by id")
-            entry.arrived.check_invariants()
-            cells, expected = entry.arrived.cells, self._count_expected_cells(entry)
+            entry.arrivals.check_invariants()
             if state is not GrantState.REVOKING:
-                complete = cells == expected and len(entry.checksums) == len(entry.checked)
+                complete = entry.arrivals.is_complete
                 hold_true(complete == (state is not GrantState.GRANTED), "a grant completes when all expected data has arrived")
                 hold_true((entry.deadline, key) in self._deadlines, "every deadline is in the heap")
-            hold_true(cells <= expected and len(entry.checksums) <= len(entry.checked), "no excess data was accepted")
             blocks.update(self._find_writable_blocks(entry.grant))
         hold_true(all(count == 1 for count in blocks.values()), "no block is writable under two grants")
         hold_true(blocks.keys() == self._writable, "the writable set matches the live grants")
@@ -266,7 +265,7 @@ class GrantTable:
 
     def _advance(self, entry: _Entry) -> tuple[Command, ...]:
         """Advance the grant after pages or checksums arrive, and close its window if nothing is outstanding."""
-        if entry.arrived.cells < self._count_expected_cells(entry) or len(entry.checksums) < len(entry.checked):
+        if not entry.arrivals.is_complete:
             self._transition(entry, Event.PART_ARRIVED)
             return ()
         self._transition(entry, Event.ALL_ARRIVED)
@@ -276,23 +275,11 @@ class GrantTable:
         self._transition(entry, Event.AGREED)
         return (Completed(entry.grant),)
 
-    def _count_expected_cells(self, entry: _Entry) -> int:
-        return self._layout.layers * (entry.grant.tokens - entry.grant.cached_tokens)
-
     def _find_writable_blocks(self, grant: Grant) -> set[BlockId]:
         """Return the blocks that hold uncached tokens. Blocks of the cached prefix may be shared with other grants."""
         if grant.cached_tokens >= grant.tokens:
             return set()
         return set(grant.blocks[grant.cached_tokens // self._layout.block_tokens :])
-
-    def _claim(self, entry: _Entry, span: PagesReady, nbytes: int) -> None:
-        """Mark ``span`` as received. If it is invalid or a duplicate, raise ProtocolError and record nothing."""
-        # Spans use model-wide layer indices, whereas coverage uses indices local to this rank.
-        local_span = replace(span, first_layer=span.first_layer - self._layout.first_layer)
-        require_span(local_span, self._layout.layers, entry.grant.cached_tokens, entry.grant.tokens)
-        if nbytes != span_bytes(self._layout, span):
-            raise ProtocolError(f"write has the wrong size: {nbytes} bytes", why=f"expected {span_bytes(self._layout, span)}")
-        entry.arrived.claim(local_span)
 
     def _find_open_error(self, grant: Grant, blocks: set[BlockId]) -> str:
         """Return the reason why ``grant`` cannot be opened, or an empty string if it is valid."""
@@ -356,24 +343,4 @@ def _expired(grant: Grant) -> DeadlineExceededError:
         f"grant {grant.grant} of request {grant.request} expired",
         where=_HANDOFF,
         why="its deadline has passed and no worker has adopted its blocks",
-    )
-
-
-def _is_retransmission(checksums: Sequence[int], received: tuple[int, ...]) -> bool:
-    """Return whether ``checksums`` repeats a full frame that is already in ``received``.
-
-    Only the last frame can be partial. Distinct full frames never match, because KV values depend on token position.
-    """
-    starts = range(0, len(received), MAX_CHECKSUMS)
-    return len(checksums) == MAX_CHECKSUMS and any(received[i : i + MAX_CHECKSUMS] == tuple(checksums) for i in starts)
-
-
-def _mismatch_error(entry: _Entry, mismatches: list[int]) -> ChecksumMismatchError:
-    """Build the checksum error. ``mismatches`` holds indices into ``entry.checked``."""
-    first = entry.grant.blocks[entry.checked[mismatches[0]]]
-    return ChecksumMismatchError(
-        f"checksum mismatch in the KV pages of request {entry.grant.request}",
-        where=entry.writer,
-        why=f"{len(mismatches)} of {len(entry.checked)} checked blocks differ from the source, starting at block {first}",
-        hint="Check both hosts for memory and network errors.",
     )

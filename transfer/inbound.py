@@ -276,7 +276,7 @@ class InboundHandshake:
             raise ProtocolError("HELLO is not valid for this socket type", where=self._where(), why=why)
         self._path = hello.path
         require_compatible(self._identity.layout, hello.identity.layout, str(hello.identity.address))
-        _require_same_shard(self._identity.layout, hello.identity.layout, self._where())
+        _require_common_shard(self._identity.layout, hello.identity.layout, self._where())
         require_same_fingerprint(self._identity.fingerprint, hello.identity.fingerprint, str(hello.identity.address))
         if not hello.checksums:
             self._handle_missing_checksums(hello)
@@ -320,20 +320,15 @@ class InboundHandshake:
             return
 
 
-def _require_same_shard(ours: Layout, theirs: Layout, where: Where) -> None:
-    """Require both ranks to hold the same layers and heads, because a grant's single writer must supply all of its KV."""
-    if (ours.held_layers, ours.held_heads) != (theirs.held_layers, theirs.held_heads):
+def _require_common_shard(ours: Layout, theirs: Layout, where: Where) -> None:
+    """Require the peer to hold some of this rank's layers and heads."""
+    if not ours.shard & theirs.shard:
         raise LayoutMismatchError(
             "the peer's rank holds a different shard of the model",
             where=where,
-            why=f"layers {_format_range(ours.held_layers)}, heads {_format_range(ours.held_heads)} locally; "
-            f"layers {_format_range(theirs.held_layers)}, heads {_format_range(theirs.held_heads)} on the peer",
-            hint="Use the same tensor- and pipeline-parallel configuration on both sides.",
+            why=f"{ours.shard} locally; {theirs.shard} on the peer",
+            hint="Send each ticket only to ranks that hold some of its layers and KV heads.",
         )
-
-
-def _format_range(numbers: range) -> str:
-    return f"[{numbers.start}, {numbers.stop})"
 
 
 def _is_eventfd(fd: int) -> bool:

@@ -253,7 +253,7 @@ class Link:
             idle = not handoff.session.has_frames
             if not handoff.session.ready(span, self._clock.now()):
                 return False
-            if idle:
+            if idle and handoff.session.has_frames:
                 self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
             self._send()
             return True

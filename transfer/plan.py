@@ -14,8 +14,9 @@ from itertools import groupby
 import numpy as np
 
 from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError, Stage, Where
+from kvferry.formats import find_handoff_differences, suggest_fix
 from kvferry.handoff import PagesReady
-from kvferry.keys import Fingerprint, fingerprint_differences
+from kvferry.keys import Fingerprint
 from kvferry.layout import Layout, differences, render_differences
 from kvferry.transfer.runs import Blocks, Offsets, Part, Planes, Pools, Walk, joined_runs
 
@@ -109,8 +110,8 @@ def span_bytes(layout: Layout, span: PagesReady, other: Layout | None = None, to
     """Return the size in bytes of the part of ``span`` that ``layout`` holds, or that both it and ``other`` hold."""
     shard = _common_to(layout, other or layout)
     parts = shard.parts(span, tokens)
-    num_cells = sum(len(part.layers) * (part.end_token - part.first_token) for part in parts)
-    return num_cells * len(shard.heads) * layout.tensors * layout.row_bytes
+    head_bytes = sum(layout.sum_row_bytes(part.layers) * (part.end_token - part.first_token) for part in parts)
+    return head_bytes * len(shard.heads) * layout.tensors
 
 
 def require_span(span: PagesReady, layers: int, first_token: int, tokens: int) -> None:
@@ -163,14 +164,14 @@ def require_compatible(ours: Layout, theirs: Layout, peer: str) -> None:
 
 
 def require_same_fingerprint(ours: Fingerprint, theirs: Fingerprint, peer: str, stage: Stage = Stage.CONNECT) -> None:
-    """Raise FingerprintMismatchError, listing the conflicting fields, if the two fingerprints differ."""
-    mismatches = fingerprint_differences(ours, theirs)
+    """Raise FingerprintMismatchError, listing the conflicting fields, unless KV can move between the two ranks."""
+    mismatches = find_handoff_differences(ours, theirs)
     if mismatches:
         raise FingerprintMismatchError(
             "model fingerprints do not match",
             where=Where(stage=stage, peer=peer),
             why=render_differences(mismatches),
-            hint="Serve the same model, revision and dtype on both sides.",
+            hint=suggest_fix(mismatches, "Serve the same model, revision and dtype on both sides."),
         )
 
 
@@ -210,8 +211,35 @@ class _CommonShard:
 def _common_to(*layouts: Layout) -> _CommonShard:
     """Return the shard common to all layouts. Raises LayoutMismatchError if the first and last are incompatible."""
     require_compatible(layouts[-1], layouts[0], "the source of a plan")
-    heads = _intersect([layout.held_heads for layout in layouts])
-    return _CommonShard(_intersect([layout.held_layers for layout in layouts]), heads, layouts[-1], Pools(layouts, heads))
+    layers, heads = layouts[0].shard & layouts[-1].shard
+    return _CommonShard(layers, heads, layouts[-1], Pools(layouts, heads))
+
+
+@lru_cache(_LAYOUT_CACHE_SIZE)
+def _separate_layers(*layouts: Layout) -> dict[int, tuple[Pools, tuple[int, ...]]]:
+    """Return each common layer of layouts with ``layer_dims`` as single-layer pools and their byte offsets."""
+    layers, heads = layouts[0].shard & layouts[-1].shard
+    singles = [replace(each, layers=1, first_layer=0, windows=(), layer_dims=(), layer_order=()) for each in layouts]
+    pools = {dim: Pools(tuple(replace(each, head_dim=dim) for each in singles), heads) for dim in set(layouts[0].layer_dims)}
+    sides = [dict(zip(each.held_layers, each.locate_pages(), strict=True)) for each in layouts]
+    return {layer: (pools[layouts[0].get_head_dim(layer)], tuple(pages[layer][0] for pages in sides)) for layer in layers}
+
+
+class _MixedWalk:
+    """A :class:`Walk` over pools whose layers differ in size. Layers of equal size share their runs."""
+
+    def __init__(self, pools: Pools, tables: Sequence[Blocks], max_shapes: int, in_pools: bool) -> None:
+        self._layers = _separate_layers(*pools.layouts)
+        distinct = {single for single, _ in self._layers.values()}
+        self._walks = {single: Walk(single, tables, max_shapes, in_pools) for single in distinct}
+
+    def planes(self, part: Part) -> Planes:
+        layers = []
+        for layer in part.layers:
+            pools, offsets = self._layers[layer]
+            runs, steps = self._walks[pools].planes(part._replace(layers=range(1)))
+            layers.append(Planes(runs, tuple(step + offset for step, offset in zip(steps, offsets, strict=True))))
+        return _join(layers, len(layers[0].steps))
 
 
 class _SpanMapper:
@@ -224,7 +252,7 @@ class _SpanMapper:
         self._max_tokens = capacity if tokens is None else min(capacity, tokens)
         self._tokens = tokens
         self._shard = shard
-        self._walk = Walk(shard.pools, tables, max_shapes, in_pools)
+        self._walk = (_MixedWalk if shard.layout.layer_dims else Walk)(shard.pools, tables, max_shapes, in_pools)
 
     @property
     def whole(self) -> PagesReady:
@@ -234,10 +262,7 @@ class _SpanMapper:
         """Return the byte runs of ``span``, not necessarily coalesced. The arrays are cached and must not be modified."""
         require_span(span, self._shard.layout.total_layers, 0, self._max_tokens)
         parts = [self._walk.planes(part) for part in self._shard.parts(span, self._tokens)]
-        if len(parts) == 1:
-            return parts[0]
-        num_sides = len(self._shard.pools.layouts)
-        return Planes(joined_runs([part.one_by_one() for part in parts], num_sides), (np.zeros(1, np.int64),) * num_sides)
+        return _join(parts, len(self._shard.pools.layouts))
 
 
 class Plans(_SpanMapper):
@@ -260,5 +285,7 @@ class Plans(_SpanMapper):
         super().__init__(_common_to(src, dst), (src_blocks, dst_blocks), tokens, _SHAPE_CACHE_SIZE, in_pools)
 
 
-def _intersect(ranges: list[range]) -> range:
-    return range(max(each.start for each in ranges), min(each.stop for each in ranges))
+def _join(parts: Sequence[Planes], num_sides: int) -> Planes:
+    if len(parts) == 1:
+        return parts[0]
+    return Planes(joined_runs([part.one_by_one() for part in parts], num_sides), (np.zeros(1, np.int64),) * num_sides)

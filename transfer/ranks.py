@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from kvferry.errors import LayoutMismatchError, Stage, Where
-from kvferry.layout import Layout
+from kvferry.layout import Layout, Shard
 from kvferry.transfer.plan import require_compatible
 
 __all__ = ["source_ranks"]
@@ -24,11 +24,11 @@ def source_ranks(target: Layout, sources: Sequence[Layout]) -> tuple[int, ...]:
     Raises:
         LayoutMismatchError: A source is incompatible, or the distinct source shards leave a gap or overlap.
     """
-    replicas: dict[tuple[range, range], list[int]] = {}
+    replicas: dict[Shard, list[int]] = {}
     for index, source in enumerate(sources):
         require_compatible(target, source, f"rank {index} of the source")
-        if _intersect(target.held_layers, source.held_layers) and _intersect(target.held_heads, source.held_heads):
-            replicas.setdefault((source.held_layers, source.held_heads), []).append(index)
+        if common := target.shard & source.shard:
+            replicas.setdefault(common, []).append(index)
     counts = np.zeros((target.layers, target.heads), dtype=np.int64)
     for layers, heads in replicas:
         counts[_relative_slice(layers, target.held_layers), _relative_slice(heads, target.held_heads)] += 1
@@ -43,11 +43,5 @@ def source_ranks(target: Layout, sources: Sequence[Layout]) -> tuple[int, ...]:
     return tuple(sorted(ranks[target.tp_rank % len(ranks)] for ranks in replicas.values()))
 
 
-def _intersect(ours: range, theirs: range) -> range:
-    return range(max(ours.start, theirs.start), min(ours.stop, theirs.stop))
-
-
 def _relative_slice(part: range, whole: range) -> slice:
-    """Return the non-empty intersection of ``part`` and ``whole`` as a slice relative to the start of ``whole``."""
-    overlap = _intersect(part, whole)
-    return slice(overlap.start - whole.start, overlap.stop - whole.start)
+    return slice(part.start - whole.start, part.stop - whole.start)

@@ -27,7 +27,7 @@ from kvferry.layout import Layout
 from kvferry.logs import shown
 from kvferry.node import Port, Refusal
 from kvferry.refusals import Refusals
-from kvferry.transfer.inbound import InboundHandshake, Peers
+from kvferry.transfer.inbound import InboundHandshake, Peer, Peers
 from kvferry.transfer.native.status import Event, EventKind, Status
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.sockets import parse_host_port
@@ -61,13 +61,15 @@ class Gate(Protocol):
     """Handler for receiver events, implemented by the owner of the grant table.
 
     All methods are called from one thread and must return quickly. They must tolerate events for grants that have ended. A window
-    has the same ID as its grant.
+    has the same ID as its grant. ``source``, the writer's layout, is passed only if its shard differs from the receiver's.
     """
 
-    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int) -> None:
+    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
         """Handle a completed write of ``nbytes`` bytes that the writer tagged as ``span``."""
 
-    def vouched(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where) -> None:
+    def vouched(
+        self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
+    ) -> None:
         """Handle the writer's next checksums for a grant. None means that the writer does not support checksums."""
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
@@ -105,6 +107,7 @@ class Receiver:
         verify: Verify = Verify.OFF,
     ) -> None:
         self._identity = Identity(address, layout, fingerprint)
+        self._shard = layout.shard
         self._regions = regions
         self._peers = Peers(regions)
         self._gate = gate
@@ -242,8 +245,8 @@ class Receiver:
             case EventKind.ARRIVED:
                 peer = self._peers.find(event.link)
                 if peer is not None and not peer.checksums:
-                    self._gate.vouched(grant, epoch, None, peer.where())
-                self._gate.arrived(grant, epoch, PagesReady(*_TAG.unpack(event.tag)), event.nbytes)
+                    self._gate.vouched(grant, epoch, None, peer.where(), *self._get_source(peer))
+                self._gate.arrived(grant, epoch, PagesReady(*_TAG.unpack(event.tag)), event.nbytes, *self._get_source(peer))
             case EventKind.QUIET:
                 self._gate.quiet(grant, epoch)
             case EventKind.PEER_LOST:
@@ -257,6 +260,10 @@ class Receiver:
                 self._handle_control_message(event.link, event.data)
             case EventKind.LINK_ENDED:
                 self._handle_link_ended(event.link, Status(event.status), event.data.decode(errors="replace"))
+
+    def _get_source(self, peer: Peer | None) -> tuple[Layout, ...]:
+        """Return the gate's optional ``source`` argument, which gates written for version 0.1 do not accept."""
+        return () if peer is None or peer.identity.layout.shard == self._shard else (peer.identity.layout,)
 
     def _handle_control_message(self, link: int, data: bytes) -> None:
         """Handle a CHECKSUMS or FAIL control message. Any other message closes the link."""
@@ -287,7 +294,7 @@ class Receiver:
             self._gate.peer_failed(frame.grant, frame.epoch, frame.error)
         else:
             where = peer.where() if peer else Where(stage=Stage.HANDOFF)
-            self._gate.vouched(frame.grant, frame.epoch, frame.values, where)
+            self._gate.vouched(frame.grant, frame.epoch, frame.values, where, *self._get_source(peer))
 
     def _handle_link_ended(self, link: int, status: Status, why: str) -> None:
         self._ending.discard(link)

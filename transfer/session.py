@@ -90,8 +90,9 @@ class Session:
         self._path = path
         self._detail = detail
         self._frame_bytes = frame_bytes
-        self._cell_bytes = layout.tensors * layout.token_bytes
-        self._announced = Coverage(layout.layers)
+        self._layers, heads = layout.shard & ticket.layout.shard
+        self._cell_bytes = layout.tensors * len(heads) * layout.row_bytes
+        self._announced = Coverage(layout.total_layers)
         self._checksums_pending = bool(checked_blocks(ticket.layout, ticket.grant))
         self._queued: deque[PagesReady] = deque()
         self._next: tuple[PagesReady, int] | None = None
@@ -147,6 +148,8 @@ class Session:
     def ready(self, span: PagesReady, now: float) -> bool:
         """Queue the written pages of ``span``. Return False, and accept nothing, if the queue is full.
 
+        Its layer indices are local to this rank. Layers that the target does not hold are skipped.
+
         Raises:
             ProtocolError: The span is outside the grant, is a duplicate, or follows :meth:`finish`.
             KvferryError: The session has already failed with this error.
@@ -157,6 +160,12 @@ class Session:
             raise ProtocolError("cannot announce more pages", why="the worker has already marked the hand-off as finished")
         grant = self._ticket.grant
         require_span(span, self._layout.layers, grant.cached_tokens, grant.tokens)
+        if len(self._layers) < self._layout.total_layers:  # Frames have model-wide indices.
+            start = self._layout.first_layer + span.first_layer
+            first, end = max(start, self._layers.start), min(start + span.layers, self._layers.stop)
+            if first >= end:
+                return True
+            span = PagesReady(first, end - first, span.first_token, span.tokens)
         frames = [span] if self._size(span) <= self._frame_bytes else list(split(self._layout, span, self._frame_bytes))
         # An empty queue accepts any span. Otherwise a span larger than the limit could never be sent.
         if self._queued and len(self._queued) + len(frames) > MAX_WAITING_FRAMES:
@@ -273,7 +282,8 @@ class Session:
         """Return the next frame to send and the number of queued frames merged into it."""
         if self._next is None:
             first, layers, count = self._queued[0], 0, 0
-            max_layers = self._frame_bytes // max(1, self._size(first) // first.layers)
+            layer_bytes = first.tokens * self._cell_bytes if self._layout.layer_dims else self._size(first) // first.layers
+            max_layers = self._frame_bytes // max(1, layer_bytes)
             for frame in self._queued:
                 same_tokens = (frame.first_token, frame.tokens) == (first.first_token, first.tokens)
                 if count and not (
@@ -286,14 +296,14 @@ class Session:
         return self._next
 
     def _size(self, span: PagesReady) -> int:
-        """Return the size of ``span`` in bytes. Its position matters only if the layout has sliding windows."""
-        if self._layout.windows:
-            return span_bytes(self._layout, span)
+        """Return the size of ``span`` in bytes. Its position matters only with sliding windows or unequal layers."""
+        if self._layout.windows or self._layout.layer_dims:
+            return span_bytes(self._layout, span, self._ticket.layout)
         return span.layers * span.tokens * self._cell_bytes
 
     def _count_expected_cells(self) -> int:
         grant = self._ticket.grant
-        return self._layout.layers * (grant.tokens - grant.cached_tokens)
+        return len(self._layers) * (grant.tokens - grant.cached_tokens)
 
     def _count_pages(self, frame: PagesReady) -> int:
         """Count the target pages whose first uncached token is in ``frame``, so that each page is counted once."""

@@ -351,10 +351,21 @@ def read_fetch_blocks(message: daemon_pb2.FetchBlocksRequest) -> FetchBlocks:
 
 
 def read_open_rank(message: daemon_pb2.OpenRankRequest) -> OpenRank:
-    if not message.local_rank <= message.rank < message.tp_size or not message.num_shards:
-        raise ValueError("expected local_rank <= rank < tp_size, and at least one shard")
+    pp_size = message.pp_size or 1
+    num_ranks = message.tp_size * pp_size
+    if message.rank >= num_ranks or message.local_rank > message.dp_rank * num_ranks + message.rank or not message.num_shards:
+        raise ValueError("expected rank < tp_size * pp_size, local_rank <= the global rank, and at least one shard")
     kind = read_name(message.kind)
-    return OpenRank(kind, message.rank, message.local_rank, message.tp_size, message.num_shards, message.wants_store)
+    return OpenRank(
+        kind,
+        message.rank,
+        message.local_rank,
+        message.tp_size,
+        message.num_shards,
+        message.wants_store,
+        pp_size=pp_size,
+        dp_rank=message.dp_rank,
+    )
 
 
 def write_attached(value: Attached) -> daemon_pb2.AttachResponse:

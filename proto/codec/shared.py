@@ -148,6 +148,8 @@ def write_layout(value: Layout) -> types_pb2.Layout:
         first_layer=value.first_layer,
         layers_after=value.layers_after,
         windows=value.windows,
+        layer_dims=value.layer_dims,
+        layer_order=value.layer_order,
     )
 
 
@@ -170,6 +172,8 @@ def read_layout(raw: bytes) -> Layout:
         first_layer=message.first_layer,
         layers_after=message.layers_after,
         windows=tuple(message.windows),
+        layer_dims=tuple(message.layer_dims),
+        layer_order=tuple(message.layer_order),
     )
 
 

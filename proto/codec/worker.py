@@ -206,8 +206,26 @@ def write_hand_over(value: HandOver) -> worker_pb2.HandOverRequest:
         early=value.early,
         part=value.part,
         digest=value.digest,
+        rank=value.rank,
+        dp_rank=value.dp_rank,
+        reader=value.reader,
+        num_readers=value.num_readers,
+        is_redundant=value.is_redundant,
+        num_missing=value.num_missing,
     )
 
 
 def read_hand_over(message: worker_pb2.HandOverRequest) -> HandOver:
-    return HandOver(RequestId(message.request), read_ticket(message.ticket), message.early, message.part, message.digest)
+    return HandOver(
+        RequestId(message.request),
+        read_ticket(message.ticket),
+        message.early,
+        message.part,
+        message.digest,
+        rank=message.rank,
+        dp_rank=message.dp_rank,
+        reader=message.reader,
+        num_readers=message.num_readers,
+        is_redundant=message.is_redundant,
+        num_missing=tuple(message.num_missing),
+    )

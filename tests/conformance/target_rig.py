@@ -23,6 +23,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.refusals import Refusals
 from kvferry.transfer.checksummer import Checksummer
+from kvferry.transfer.checksums import narrow_target
 from kvferry.transfer.grants import (
     CheckPages,
     CloseWindow,
@@ -117,14 +118,16 @@ class TableGate:
         with self._changed:
             self._do(self.table.expire(self.clock.now()))
 
-    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int) -> None:
+    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
         with self._changed:
             self.arrivals.append((grant, span))
-            self._do(self.table.arrived(grant, epoch, span, nbytes, self.clock.now()))
+            self._do(self.table.arrived(grant, epoch, span, nbytes, self.clock.now(), source))
 
-    def vouched(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where) -> None:
+    def vouched(
+        self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
+    ) -> None:
         with self._changed:
-            self._do(self.table.vouched(grant, epoch, checksums, writer, self.clock.now()))
+            self._do(self.table.vouched(grant, epoch, checksums, writer, self.clock.now(), source))
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
         with self._changed:
@@ -158,9 +161,9 @@ class TableGate:
     def wait_all_free(self) -> None:
         self.wait(lambda: len(self.free) == self.layout.blocks and len(self.table) == 0)
 
-    def _checked(self, grant: Grant, checksums: Sequence[int]) -> None:
+    def _checked(self, grant: Grant, source: Layout | None, checksums: Sequence[int]) -> None:
         with self._changed:
-            self._do(self.table.checked(grant.grant, grant.epoch, checksums))
+            self._do(self.table.checked(grant.grant, grant.epoch, checksums, source))
 
     def _do(self, commands: Sequence[Command]) -> None:
         for command in commands:
@@ -171,8 +174,10 @@ class TableGate:
                 case CloseWindow(grant):
                     if self._endpoint.close_window(grant.grant):
                         self._do(self.table.quiet(grant.grant, grant.epoch))
-                case CheckPages(grant):
-                    self.checks.start(grant.blocks, self.layout, grant, partial(self._checked, grant))
+                case CheckPages(grant, source):
+                    self.checks.start(
+                        grant.blocks, narrow_target(self.layout, source), grant, partial(self._checked, grant, source)
+                    )
                 case Completed(grant):
                     self.completed.append(grant.grant)
                 case Failed(grant, error):

@@ -26,6 +26,7 @@ from kvferry.kvstore.daemon.pools.quarantines import Quarantines
 from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import Layout
 from kvferry.transfer.checksummer import Checks
+from kvferry.transfer.checksums import narrow_target
 from kvferry.transfer.grants import (
     CheckPages,
     CloseWindow,
@@ -97,7 +98,7 @@ class GrantLedger:
     windows: Windows
     region: int
     checks: Checks | None
-    on_checked: Callable[[Grant, Sequence[int]], None]
+    on_checked: Callable[[Grant, Layout | None, Sequence[int]], None]
     unadopted: dict[OwnerId, Grant] = field(default_factory=dict)
     failures: OrderedDict[GrantId, KvferryError] = field(default_factory=OrderedDict)
     quarantines: Quarantines = field(default_factory=Quarantines)
@@ -139,9 +140,11 @@ class GrantLedger:
                 case CloseWindow(grant):
                     if self.windows.close_window(grant.grant):
                         changed += self._execute(self.grants.quiet(grant.grant, grant.epoch))
-                case CheckPages(grant):
+                case CheckPages(grant, source):
                     assert self.checks is not None  # noqa: S101 - otherwise no grant requests checksums
-                    self.checks.start(grant.blocks, self.layout, grant, partial(self.on_checked, grant))
+                    self.checks.start(
+                        grant.blocks, narrow_target(self.layout, source), grant, partial(self.on_checked, grant, source)
+                    )
                 case Completed(grant):
                     changed.append(grant.grant)
                 case Failed(grant, reason):

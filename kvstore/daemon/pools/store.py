@@ -359,16 +359,18 @@ class Store:
 
     # The receiver's Gate protocol. Events for grants that have ended are ignored.
 
-    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int) -> None:
+    def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
         """Record a completed write."""
         with self._lock:
-            done = self._ledger.apply(self._grants.arrived(grant, epoch, span, nbytes, self._clock.now()))
+            done = self._ledger.apply(self._grants.arrived(grant, epoch, span, nbytes, self._clock.now(), source))
         self._notify([*done, grant] if grant in self._counted else done)
 
-    def vouched(self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where) -> None:
+    def vouched(
+        self, grant: GrantId, epoch: Epoch, checksums: Sequence[int] | None, writer: Where, source: Layout | None = None
+    ) -> None:
         """Record the writer's checksums. None means that it does not support them."""
         with self._lock:
-            done = self._ledger.apply(self._grants.vouched(grant, epoch, checksums, writer, self._clock.now()))
+            done = self._ledger.apply(self._grants.vouched(grant, epoch, checksums, writer, self._clock.now(), source))
         self._notify(done)
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> None:
@@ -419,10 +421,10 @@ class Store:
         """Return the checksum interval in blocks for a request. Probes verify every block."""
         return 1 if self._checks is not None and is_probe(request) else self._checksum_every
 
-    def _checked(self, grant: Grant, checksums: Sequence[int]) -> None:
+    def _checked(self, grant: Grant, source: Layout | None, checksums: Sequence[int]) -> None:
         """Compare the checksums of the received pages with the writer's."""
         with self._lock:
-            done = self._ledger.apply(self._grants.checked(grant.grant, grant.epoch, checksums))
+            done = self._ledger.apply(self._grants.checked(grant.grant, grant.epoch, checksums, source))
         self._notify(done)
 
     def _notify(self, grants: Iterable[GrantId]) -> None:

@@ -96,8 +96,9 @@ class ConnectorService:
         return await rpc.call(self._peers.to(peer), method, request, _get_timeout(call), f"engine at {peer}")
 
     async def _hand_over(self, request: HandOver, call: rpc.Call) -> HandoffReport:
-        shard = request.ticket.layout.tp_rank, request.part
-        rank = self._find_rank(*shard)
+        first = request.rank if request.num_readers else request.ticket.layout.tp_rank
+        rank = self._find_rank(first, request.part, request.dp_rank)
+        shard = rank.info.rank, request.part or request.reader
         future = self._outcomes.setdefault(request.request, {})[shard] = asyncio.get_running_loop().create_future()
         if len(self._outcomes) > _MAX_OUTCOMES:
             del self._outcomes[next(iter(self._outcomes))]
@@ -134,10 +135,10 @@ class ConnectorService:
     def _list_attached(self) -> list[_Rank]:
         return [rank for rank in self._ranks.values() if (worker := rank.node.worker_or_none) and worker.gives_blocks]
 
-    def _find_rank(self, tp_rank: int, shard: int) -> _Rank:
-        """Return the rank with the requested heads. With ``max_tp_size`` the ticket's rank is 0; without it the shard is."""
+    def _find_rank(self, first: int, shard: int, dp_rank: int = 0) -> _Rank:
+        """Return the rank with the requested heads. With ``max_tp_size``, ``first`` is 0; without it the shard is."""
         for rank in self._list_attached():
-            if rank.info.rank == tp_rank + shard // rank.info.num_shards:
+            if rank.info.dp_rank == dp_rank and rank.info.rank == first + shard // rank.info.num_shards:
                 return rank
         raise PeerUnavailableError(
             "no attached engine rank has the requested KV heads",

@@ -118,9 +118,10 @@ def test_a_peer_whose_pages_do_not_fit_is_refused_field_by_field(target: Target,
     ids=["heads", "layers"],
 )
 def test_a_rank_that_holds_another_part_of_the_model_is_refused(
-    target: Target, path: Path, share: dict[str, int], named: str
+    tmp_path: FilePath, path: Path, share: dict[str, int], named: str
 ) -> None:
-    with Writer(target, path) as writer:
+    layout = replace(LAYOUT, heads=1, tp_size=2, layers=1, layers_after=2)
+    with closing(Target.make(tmp_path, layout)) as target, Writer(target, path) as writer:
         writer.identity = replace(writer.identity, layout=replace(LAYOUT, **share))  # type: ignore[arg-type]
         writer.say()
         error = refused(writer)

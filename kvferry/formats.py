@@ -1,0 +1,59 @@
+"""Decides whether KV can be handed off between ranks whose fingerprints differ only in sharding or block size. Pure.
+
+A vLLM fingerprint names the rank's shard and block size, because block keys must distinguish them. A hand-off takes both from the
+layouts instead, unless the bytes of a page are arranged in a way that the layout does not describe.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from kvferry.keys import Fingerprint, fingerprint_differences
+from kvferry.layout import Axis, FieldDifference, Layout
+
+__all__ = ["find_handoff_differences", "suggest_fix", "with_token_order"]
+
+_BLOCK_SIZE_FLAG = "--block-size"
+_BLOCK_SIZE = re.compile(r", (\d+) tokens a block")
+_HEADS = re.compile(r", heads \d+ to \d+ of \d+")
+_LAYERS = re.compile(r", layers \d+ to \d+ of \d+")
+_UNPACKED = ", vLLM's, plain, "
+_UNKNOWN_BACKEND = ", --attention-backend "
+_NEEDS_WHOLE_BLOCKS = (_UNKNOWN_BACKEND, ", layers in ", ", opaque pages ")
+
+
+def find_handoff_differences(ours: Fingerprint, theirs: Fingerprint) -> list[FieldDifference]:
+    """Return the differences between two fingerprints that prevent a hand-off."""
+    found = fingerprint_differences(_strip_placement(ours), _strip_placement(theirs))
+    here, there = _BLOCK_SIZE.search(ours.dtype), _BLOCK_SIZE.search(theirs.dtype)
+    if here and there and here[1] != there[1] and not (_has_token_rows(ours) and _has_token_rows(theirs)):
+        found.insert(0, FieldDifference(_BLOCK_SIZE_FLAG, here[1], there[1]))
+    return found
+
+
+def suggest_fix(found: list[FieldDifference], default: str) -> str:
+    """Return a hint for the non-empty result of :func:`find_handoff_differences`."""
+    if found[0].field == _BLOCK_SIZE_FLAG:
+        return f"Use the same {_BLOCK_SIZE_FLAG} on both sides, because this KV format can be copied only in whole blocks."
+    return default
+
+
+def with_token_order(layout: Layout, fingerprint: Fingerprint) -> Layout:
+    """Return the layout to use for copying parts of blocks.
+
+    vLLM ranks announce that a head's keys precede its values, although unpacked pages interleave them by token. For whole blocks
+    the order is irrelevant, but it must be the one that version 0.1 announces.
+    """
+    if not _has_token_rows(fingerprint):
+        return layout
+    return replace(layout, order=(*(axis for axis in layout.order if axis is not Axis.TENSOR), Axis.TENSOR))
+
+
+def _has_token_rows(fingerprint: Fingerprint) -> bool:
+    return _UNPACKED in fingerprint.dtype and not any(trait in fingerprint.dtype for trait in _NEEDS_WHOLE_BLOCKS)
+
+
+def _strip_placement(fingerprint: Fingerprint) -> Fingerprint:
+    traits = _LAYERS.sub("", _BLOCK_SIZE.sub("", fingerprint.dtype))
+    return replace(fingerprint, dtype=traits if _UNKNOWN_BACKEND in traits else _HEADS.sub("", traits))
