@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -10,6 +11,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from kvferry.keys import namespace_label
 from kvferry.node import NodeStatus
+from kvferry.security import get_credentials
 
 __all__ = ["SIDECAR_PREFIX", "SIDECAR_TABLE", "TABLE", "Kind", "Metric", "Metrics"]
 
@@ -32,6 +34,7 @@ class Metric:
 
 
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120)
+_EXPIRY = Metric("certificate_expiry_timestamp_seconds", Kind.GAUGE, (), "Expiry of the mTLS certificate. +Inf without mTLS.")
 
 TABLE: tuple[Metric, ...] = (
     Metric(
@@ -95,6 +98,7 @@ TABLE: tuple[Metric, ...] = (
     Metric("rails_broken", Kind.COUNTER, ("node", "port"), "RDMA connections to peers that failed, by local RDMA port."),
     Metric("rail_sent_bytes", Kind.COUNTER, ("node", "port"), "KV bytes sent over RDMA, by local RDMA port."),
     Metric("replicas", Kind.COUNTER, ("node",), "Replicas of a node's hot prefixes that peers have stored."),
+    _EXPIRY,
 )
 
 _NODE_TABLE = tuple(row for row in TABLE if "node" in row.labels)
@@ -114,7 +118,7 @@ SIDECAR_TABLE: tuple[Metric, ...] = (
         "Finished outgoing transfers, by outcome: complete or an error reason. A hand-off has one per KV head shard.",
     ),
     Metric("transfers_in_flight", Kind.GAUGE, (), "Outgoing transfers in flight."),
-    Metric("transfer_bytes", Kind.COUNTER, ("traffic", "path"), "KV bytes sent."),
+    Metric("transfer_bytes", Kind.COUNTER, ("traffic", "path"), "KV bytes sent, by traffic class: handoff, store or background."),
     Metric(
         "transfer_seconds",
         Kind.HISTOGRAM,
@@ -138,8 +142,14 @@ SIDECAR_TABLE: tuple[Metric, ...] = (
     Metric("pool_capacity_blocks", Kind.GAUGE, ("pool",), "Blocks in a pool. 0 until an engine has attached."),
     Metric("disk_capacity_blocks", Kind.GAUGE, ("pool",), "Blocks that fit in a pool's disk tier. 0 without one."),
     Metric("oldest_hold_seconds", Kind.GAUGE, ("pool",), "Age of the oldest hold on a pool's blocks."),
+    _EXPIRY,
     *(replace(row, labels=tuple(_SIDECAR_LABELS.get(label, label) for label in row.labels)) for row in _NODE_TABLE),
 )
+
+
+def _get_certificate_expiry() -> float:
+    credentials = get_credentials()
+    return math.inf if credentials is None else credentials.get().expires_at
 
 
 class Metrics:
@@ -161,6 +171,7 @@ class Metrics:
                     self._histograms[row.name] = Histogram(
                         name, row.help, row.labels, buckets=row.buckets, registry=self.registry
                     )
+        self.gauge(_EXPIRY.name).set_function(_get_certificate_expiry)
 
     def counter(self, name: str) -> Counter:
         return self._counters[name]

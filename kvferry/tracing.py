@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import logging
 import os
+import secrets
 import socket
 import threading
 from collections import OrderedDict
@@ -75,7 +76,7 @@ def set_up(service: str, instance: str = "") -> None:
         if isinstance(provider, trace.ProxyTracerProvider):
             provider = _own_provider = _create_provider(service, instance, exporters)
             atexit.register(flush)
-        _tracer = provider.get_tracer("kvferry", __version__)
+        _tracer = _use_system_random(provider.get_tracer("kvferry", __version__))
     except ImportError as error:
         log.warning("tracing is disabled: %s. Install the SDK with: pip install 'kvferry[otel]'", error)
     except (ValueError, OSError) as error:
@@ -208,6 +209,23 @@ def _read_variable(name: str) -> str:
 
 def _read_otlp_variable(suffix: str) -> str:
     return _read_variable(f"OTEL_EXPORTER_OTLP_TRACES_{suffix}") or _read_variable(f"OTEL_EXPORTER_OTLP_{suffix}")
+
+
+def _use_system_random(tracer: Tracer) -> Tracer:
+    """Draw IDs from the OS. The SDK uses the global ``random``, which vLLM seeds identically on every rank and instance."""
+    from opentelemetry.sdk import trace as sdk
+    from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
+
+    class SystemIdGenerator(RandomIdGenerator):
+        def generate_span_id(self) -> int:
+            return secrets.randbits(64) or 1
+
+        def generate_trace_id(self) -> int:
+            return secrets.randbits(128) or 1
+
+    if isinstance(tracer, sdk.Tracer):
+        tracer.id_generator = SystemIdGenerator()
+    return tracer
 
 
 def _create_provider(service: str, instance: str, exporters: str) -> TracerProvider:

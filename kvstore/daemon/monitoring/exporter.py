@@ -36,9 +36,10 @@ class Exporter:
         ProcessCollector(registry=metrics.registry)
         metrics.gauge("build_info").labels(__version__).set(1)
         # increase() misses the first event of a series that does not start at 0.
+        for outcome in (_COMPLETE, Reason.CHECKSUM_MISMATCH.value):
+            metrics.counter("receives").labels(outcome)
         for traffic, path in product(TrafficClass, Path):
-            for outcome in (_COMPLETE, Reason.CHECKSUM_MISMATCH.value):
-                metrics.counter("transfers").labels(traffic.name.lower(), path.value, outcome)
+            metrics.counter("transfers").labels(traffic.name.lower(), path.value, _COMPLETE)
             metrics.counter("path_fallbacks").labels(path.value)
 
     def add_pool(self, node: Node) -> None:

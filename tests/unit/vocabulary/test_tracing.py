@@ -49,6 +49,12 @@ def test_spans_are_flushed_at_exit_without_error_messages(receiver):
     assert b"confidential" not in b"".join(receiver.payloads)
 
 
+def test_identically_seeded_engines_draw_different_ids(receiver):
+    for _ in range(2):
+        run(receiver.environment, "import random; random.seed(0)")
+    assert len({span.id for span in receiver.spans}) == len({span.trace_id for span in receiver.spans}) == 2
+
+
 def test_missing_sdk_only_warns(receiver):
     done = run(receiver.environment, "import sys; sys.modules['opentelemetry'] = None")
     assert done.stdout == "False False\n"

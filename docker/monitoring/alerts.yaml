@@ -1,0 +1,137 @@
+# Prometheus alert rules for kvferry. They need the metrics of the routers, the sidecars and vLLM.
+groups:
+  - name: kvferry
+    rules:
+      - alert: KvferryTargetDown
+        expr: |
+          up == 0 and on (job, instance)
+            (last_over_time(kvferry_sidecar_build_info[1d]) or last_over_time(kvferry_requests_running[1d]))
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The router or sidecar {{ $labels.instance }} cannot be scraped."
+          description: Check the process and its network policy.
+
+      - alert: KvferryNoDecodeInstance
+        expr: kvferry_requests_running unless on (job, instance) kvferry_nodes{role=~"decode|both", state="ready"} > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The router {{ $labels.instance }} has no ready decode instance."
+          description: The router's /ready gives the cause.
+
+      - alert: KvferryRequestErrors
+        expr: |
+          sum by (namespace, job) (rate(kvferry_requests_total{
+            outcome!~"ok|refused|cancelled|too_large|invalid_request|context_length_exceeded|unknown_model"}[5m]))
+            / sum by (namespace, job) (rate(kvferry_requests_total[5m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of requests fail."
+          description: Group kvferry_requests_total by outcome, and check the router's /ready.
+
+      - alert: KvferryChecksumMismatch
+        expr: increase(kvferry_sidecar_receives_total{outcome="checksum_mismatch"}[15m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "KV sent to {{ $labels.instance }} was corrupted in transit."
+          description: Run the sidecars with --verify full until you find the cause.
+
+      - alert: KvferryHandoffsFailing
+        expr: |
+          sum by (namespace, job, instance) (rate(kvferry_sidecar_transfers_total{traffic="handoff", outcome!~"complete|cancelled"}[5m]))
+            / sum by (namespace, job, instance) (rate(kvferry_sidecar_transfers_total{traffic="handoff"}[5m])) > 0.05
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the hand-offs from {{ $labels.instance }} fail."
+          description: The sidecar logs the peer and the cause of each failure.
+
+      - alert: KvferryPromptsRecomputed
+        expr: rate(vllm:kvferry_lost_prompts_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The vLLM {{ $labels.instance }} keeps failing to load KV."
+          description: Responses can still succeed, because vLLM recomputes the prompts. Its log gives the cause.
+
+      - alert: KvferryPrefillBypassed
+        expr: |
+          sum by (namespace, job) (rate(kvferry_undivided_requests_total{why=~"no_prefill_server|not_kept"}[5m]))
+            / sum by (namespace, job) (rate(kvferry_requests_total[5m])) > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of requests fall back to prefill on a decode instance."
+          description: Check the prefill instances and their sidecars in the router's /ready.
+
+      - alert: KvferrySlowPath
+        expr: rate(kvferry_sidecar_path_fallbacks_total[5m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} sends KV on a fallback or degraded path."
+          description: The sidecar logs the cause as slowed_by. Test the link with kvferry doctor --peer.
+
+      - alert: KvferryRdmaConnectionsFailing
+        expr: increase(kvferry_sidecar_rails_broken_total[15m]) > 10
+        labels:
+          severity: warning
+        annotations:
+          summary: "RDMA connections of {{ $labels.instance }} keep failing on {{ $labels.port }}."
+          description: Unless its peers are restarting, check the port and its switch.
+
+      - alert: KvferryEngineDetached
+        expr: kvferry_sidecar_state{state="starting"} == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No engine is attached to the sidecar {{ $labels.instance }}."
+          description: Check that the engine is running and uses the sidecar's socket directory.
+
+      - alert: KvferryPoolExhausted
+        expr: kvferry_sidecar_pool_blocks{state="free"} / ignoring (state) kvferry_sidecar_pool_capacity_blocks < 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Only {{ $value | humanizePercentage }} of the pool {{ $labels.pool }} is free or evictable."
+          description: List the holders with kvferry blocks --held. Add instances or enlarge the pool.
+
+      - alert: KvferryBlocksQuarantined
+        expr: kvferry_sidecar_pool_blocks{state="quarantined"} > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Blocks of {{ $labels.pool }} are stuck in quarantine."
+          description: A peer stalled during a transfer. kvferry blocks --held names it.
+
+      - alert: KvferryTierCorruption
+        expr: increase(kvferry_sidecar_tier_blocks_total{event="damaged"}[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The {{ $labels.tier }} tier of {{ $labels.pool }} returned corrupt blocks."
+          description: The blocks were not used. Check the disk or the object store.
+
+      - alert: KvferryCertificateExpiring
+        expr: |
+          (kvferry_certificate_expiry_timestamp_seconds or kvferry_sidecar_certificate_expiry_timestamp_seconds)
+            - time() < 6 * 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster certificate of {{ $labels.instance }} has less than 6 hours left."
+          description: Renew the certificate files.

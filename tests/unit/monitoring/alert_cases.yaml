@@ -1,0 +1,164 @@
+# Input for `promtool test rules`. In each test, the job `bad` must fire exactly one alert and the job `good` none.
+rule_files: [../../../docker/monitoring/alerts.yaml]
+tests:
+  - name: KvferryTargetDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="bad"}', values: "1 0x40"}
+      - {series: 'kvferry_sidecar_build_info{job="bad", version="1"}', values: "1 stale"}
+      - {series: 'up{job="good"}', values: "1x40"}
+      - {series: 'kvferry_sidecar_build_info{job="good", version="1"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryTargetDown", job="bad"}', value: 1}]
+
+  - name: KvferryNoDecodeInstance
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_requests_running{job="bad"}', values: "0x40"}
+      - {series: 'kvferry_nodes{job="bad", role="prefill", state="ready"}', values: "1x40"}
+      - {series: 'kvferry_nodes{job="bad", role="decode", state="ready"}', values: "1 stale"}
+      - {series: 'kvferry_requests_running{job="good"}', values: "0x40"}
+      - {series: 'kvferry_nodes{job="good", role="prefill", state="ready"}', values: "1x40"}
+      - {series: 'kvferry_nodes{job="good", role="decode", state="ready"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryNoDecodeInstance", job="bad"}', value: 1}]
+
+  - name: KvferryRequestErrors
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_requests_total{job="bad", outcome="ok"}', values: "0+60x40"}
+      - {series: 'kvferry_requests_total{job="bad", outcome="invalid_request"}', values: "0+60x40"}
+      - {series: 'kvferry_requests_total{job="bad", outcome="no_workers"}', values: "0+12x40"}
+      - {series: 'kvferry_requests_total{job="good", outcome="ok"}', values: "0+60x40"}
+      - {series: 'kvferry_requests_total{job="good", outcome="invalid_request"}', values: "0+60x40"}
+      - {series: 'kvferry_requests_total{job="good", outcome="no_workers"}', values: "0+1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryRequestErrors", job="bad"}', value: 1}]
+
+  - name: KvferryChecksumMismatch
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_receives_total{job="bad", outcome="checksum_mismatch"}', values: "0x30 1x10"}
+      - {series: 'kvferry_sidecar_receives_total{job="good", outcome="checksum_mismatch"}', values: "0 1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryChecksumMismatch", job="bad"}', value: 1}]
+
+  - name: KvferryHandoffsFailing
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_transfers_total{job="bad", traffic="handoff", outcome="complete"}', values: "0+60x40"}
+      - {series: 'kvferry_sidecar_transfers_total{job="bad", traffic="handoff", outcome="cancelled"}', values: "0+60x40"}
+      - {series: 'kvferry_sidecar_transfers_total{job="bad", traffic="handoff", outcome="peer_unavailable"}', values: "0+12x40"}
+      - {series: 'kvferry_sidecar_transfers_total{job="good", traffic="handoff", outcome="complete"}', values: "0+60x40"}
+      - {series: 'kvferry_sidecar_transfers_total{job="good", traffic="handoff", outcome="cancelled"}', values: "0+60x40"}
+      - {series: 'kvferry_sidecar_transfers_total{job="good", traffic="handoff", outcome="peer_unavailable"}', values: "0+1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryHandoffsFailing", job="bad"}', value: 1}]
+
+  - name: KvferryPromptsRecomputed
+    interval: 1m
+    input_series:
+      - {series: 'vllm:kvferry_lost_prompts_total{job="bad"}', values: "0+60x40"}
+      - {series: 'vllm:kvferry_lost_prompts_total{job="good"}', values: "0x32 1x8"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryPromptsRecomputed", job="bad"}', value: 1}]
+
+  - name: KvferryPrefillBypassed
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_requests_total{job="bad", outcome="ok"}', values: "0+60x40"}
+      - {series: 'kvferry_undivided_requests_total{job="bad", why="endpoint"}', values: "0+20x40"}
+      - {series: 'kvferry_undivided_requests_total{job="bad", why="no_prefill_server"}', values: "0+20x40"}
+      - {series: 'kvferry_requests_total{job="good", outcome="ok"}', values: "0+60x40"}
+      - {series: 'kvferry_undivided_requests_total{job="good", why="endpoint"}', values: "0+20x40"}
+      - {series: 'kvferry_undivided_requests_total{job="good", why="no_prefill_server"}', values: "0+1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryPrefillBypassed", job="bad"}', value: 1}]
+
+  - name: KvferrySlowPath
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_path_fallbacks_total{job="bad", path="tcp"}', values: "0+60x40"}
+      - {series: 'kvferry_sidecar_path_fallbacks_total{job="good", path="tcp"}', values: "0x32 1x8"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferrySlowPath", job="bad"}', value: 1}]
+
+  - name: KvferryRdmaConnectionsFailing
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_rails_broken_total{job="bad", port="mlx5_0:1"}', values: "0+1x40"}
+      - {series: 'kvferry_sidecar_rails_broken_total{job="good", port="mlx5_0:1"}', values: "0x32 2x8"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryRdmaConnectionsFailing", job="bad"}', value: 1}]
+
+  - name: KvferryEngineDetached
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_state{job="bad", state="starting"}', values: "1x40"}
+      - {series: 'kvferry_sidecar_state{job="good", state="starting"}', values: "0x20 1x20"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryEngineDetached", job="bad"}', value: 1}]
+
+  - name: KvferryPoolExhausted
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_pool_blocks{job="bad", pool="p", state="free"}', values: "4x40"}
+      - {series: 'kvferry_sidecar_pool_capacity_blocks{job="bad", pool="p"}', values: "100x40"}
+      - {series: 'kvferry_sidecar_pool_blocks{job="good", pool="p", state="free"}', values: "0x20 6x20"}
+      - {series: 'kvferry_sidecar_pool_capacity_blocks{job="good", pool="p"}', values: "0x20 100x20"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryPoolExhausted", job="bad"}', value: 1}]
+
+  - name: KvferryBlocksQuarantined
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_pool_blocks{job="bad", pool="p", state="quarantined"}', values: "4x40"}
+      - {series: 'kvferry_sidecar_pool_blocks{job="good", pool="p", state="quarantined"}', values: "0x32 4x8"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryBlocksQuarantined", job="bad"}', value: 1}]
+
+  - name: KvferryTierCorruption
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_tier_blocks_total{job="bad", tier="disk", event="damaged"}', values: "0x30 1x10"}
+      - {series: 'kvferry_sidecar_tier_blocks_total{job="bad", tier="disk", event="written"}', values: "0+60x40"}
+      - {series: 'kvferry_sidecar_tier_blocks_total{job="good", tier="disk", event="damaged"}', values: "0x40"}
+      - {series: 'kvferry_sidecar_tier_blocks_total{job="good", tier="disk", event="written"}', values: "0+60x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryTierCorruption", job="bad"}', value: 1}]
+
+  - name: KvferryCertificateExpiring
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_certificate_expiry_timestamp_seconds{job="bad"}', values: "7200x40"}
+      - {series: 'kvferry_sidecar_certificate_expiry_timestamp_seconds{job="good"}', values: "86400x40"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryCertificateExpiring", job="bad"}', value: 1}]
