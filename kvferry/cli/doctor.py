@@ -11,7 +11,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from kvferry import __version__
-from kvferry.cli.checks import memory, network, pair, rdma, software
+from kvferry.cli.checks import gpu, memory, network, pair, rdma, software
 from kvferry.cli.checks.row import Row, State
 from kvferry.config import DoctorConfig
 from kvferry.launch.status import EXIT_FAILED
@@ -60,7 +60,7 @@ def examine(config: DoctorConfig) -> list[Row]:
         *([network.directory(config.directory)] if config.directory else []),
         *rdma.examine(config.pool_bytes, needs_rdma),
         *peer_rows,
-        software.gpu(),
+        *(gpu.examine() if config.gpu else [software.gpu()]),
         software.cores(),
         software.packages("router", "the router"),
         software.packages("worker", "the reference worker"),

@@ -35,6 +35,12 @@ class DoctorConfig(Common):
         group="checks",
     )
     require: tuple[DataPath, ...] = option((), "Data paths that must work.", some_of(*PathPolicy.AUTO.paths), group="checks")
+    gpu: bool = option(
+        False,
+        "Copy KV pages to and from each GPU, and check their bytes, ordering and rate.",
+        variable="DOCTOR_GPU",
+        group="checks",
+    )
     listen: str = option(
         "",
         "Wait on this address for kvferry doctor --peer on another host, then test the link between the hosts.",

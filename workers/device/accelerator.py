@@ -10,7 +10,8 @@ import numpy as np
 import torch
 
 from kvferry.workers.device.base import Device, Event
-from kvferry.workers.device.pages import Bytes, PageCopy
+from kvferry.workers.device.dmabuf import export_cuda_memory
+from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
 
 __all__ = ["ADAPTERS", "CudaDevice", "TorchDevice"]
 
@@ -93,6 +94,9 @@ class CudaDevice(TorchDevice):
 
     def unpin(self, memory: Bytes) -> None:
         self._call_runtime("cudaHostUnregister", memory.ctypes.data)
+
+    def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
+        return export_cuda_memory(memory.data_ptr(), memory.nbytes)
 
     def _call_runtime(self, name: str, *arguments: int) -> None:
         """Call the CUDA runtime on a temporary thread: a failure sets the thread's last error and would fail its next kernel."""
