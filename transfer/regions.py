@@ -19,6 +19,7 @@ import numpy.typing as npt
 from kvferry.errors import InternalError, ProtocolError
 from kvferry.node import RailUse
 from kvferry.transfer import native
+from kvferry.transfer.native.verbs import register_iova
 from kvferry.transfer.verbs.adapters import Adapters
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.wire import MAX_REGIONS, RegionInfo, RegionKind
@@ -79,6 +80,16 @@ class Regions:
             self.adapters.register(region, memory, readable=readable)
             info = RegionInfo(len(memory), kind, memory.ctypes.data, readable)
             self._regions[region] = _Region(info, _NO_DESCRIPTOR if fd is None else fd, memory)
+        return region
+
+    def register_dma_buf(self, fd: int, offset: int, nbytes: int) -> int:
+        """Register device memory and return its region ID. The CPU cannot read it, so use these regions only to send by RDMA."""
+        with self._lock:
+            region = register_iova(self.endpoint, offset, nbytes)
+            self.adapters.register_dma_buf(region, fd, offset, nbytes)
+            self._regions[region] = _Region(
+                RegionInfo(nbytes, RegionKind.PROCESS, 0, False), _NO_DESCRIPTOR, _EMPTY_REGION.memory
+            )
         return region
 
     def deregister(self, region: int, seconds: float) -> bool:

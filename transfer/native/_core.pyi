@@ -48,6 +48,9 @@ class VerbsLink(Link, metaclass=ABCMeta):
 
 def connect_verbs(endpoint: Endpoint) -> VerbsLink: ...
 
+# Adds a region that only an RDMA device can address, and returns its ID. The endpoint may then have outgoing RDMA links only.
+def register_iova(endpoint: Endpoint, iova: int, size: int) -> int: ...
+
 # Adds a rail to the inbound `link`, or to a new link if that is 0, and returns (link ID, rail ID). `regions` holds the
 # local pyverbs MRs by region ID, and `mailbox` consists of 128-byte slots. They and the queue pair must stay valid
 # while served_rails() lists the rail. Raises ValueError if the link has ended.

@@ -24,6 +24,10 @@ public:
     ~Endpoint() { close(); }
 
     uint32_t add_region(uint8_t* base, uint64_t size, bool remote_read);
+    // Adds memory that only an RDMA device can address. The endpoint may then have outgoing RDMA links only.
+    uint32_t add_device_region(uint64_t iova, uint64_t size) {
+        return context_->regions.insert(reinterpret_cast<uint8_t*>(iova), size, false);
+    }
     // Rejects new transfers on the region and waits for current ones. Returns false if it is still in use after
     // `seconds`.
     bool remove_region(uint32_t region, double seconds, bool& known);

@@ -19,6 +19,10 @@ uint32_t Regions::add(uint8_t* base, uint64_t size, bool remote_read) {
              last = (reinterpret_cast<uint64_t>(base) + size) / page * page;
     if (first < last) madvise(reinterpret_cast<void*>(first), last - first, MADV_POPULATE_WRITE);
 #endif
+    return insert(base, size, remote_read);
+}
+
+uint32_t Regions::insert(uint8_t* base, uint64_t size, bool remote_read) {
     std::lock_guard lock(mutex_);
     uint32_t id = next_++;
     regions_[id] = std::make_unique<Region>(Region{id, base, size, remote_read});

@@ -31,6 +31,8 @@ struct Region {
 class Regions {
 public:
     uint32_t add(uint8_t* base, uint64_t size, bool remote_read);
+    // Like add(), but never touches the address range.
+    uint32_t insert(uint8_t* base, uint64_t size, bool remote_read);
 
     // Takes a reference that keeps the region registered. Returns null if the region is unknown or closed.
     Region* acquire(uint32_t id);

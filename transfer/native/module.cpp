@@ -299,6 +299,10 @@ void bind_verbs(nb::module_& m) {
         "connect_verbs", [](PyEndpoint& self) { return PyVerbsLink{{self.endpoint.connect_verbs()}}; }, nb::keep_alive<0, 1>(),
         "endpoint"_a);
     m.def(
+        "register_iova",
+        [](PyEndpoint& self, uint64_t iova, uint64_t size) { return self.endpoint.add_device_region(iova, size); },
+        "endpoint"_a, "iova"_a, "size"_a);
+    m.def(
         "serve_verbs",
         [](PyEndpoint& self, uint64_t link, int sock, nb::handle qp, nb::list regions, Bytes mailbox) {
             std::vector<ibv_mr*> found;

@@ -11,14 +11,39 @@ from kvferry.errors import ConfigError
 from kvferry.transfer import native
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import VerbsLink, connect_verbs, post_writes, serve_verbs, served_rails, try_pair
+    from kvferry.transfer.native._core import (
+        VerbsLink,
+        connect_verbs,
+        post_writes,
+        register_iova,
+        serve_verbs,
+        served_rails,
+        try_pair,
+    )
 else:
     try:
-        from kvferry.transfer.native._core import VerbsLink, connect_verbs, post_writes, serve_verbs, served_rails, try_pair
+        from kvferry.transfer.native._core import (
+            VerbsLink,
+            connect_verbs,
+            post_writes,
+            register_iova,
+            serve_verbs,
+            served_rails,
+            try_pair,
+        )
     except ImportError:  # The core is missing or was built without the libibverbs headers.
-        VerbsLink = connect_verbs = post_writes = serve_verbs = served_rails = try_pair = None
+        VerbsLink = connect_verbs = post_writes = register_iova = serve_verbs = served_rails = try_pair = None
 
-__all__ = ["VerbsLink", "connect_verbs", "post_writes", "require_core", "serve_verbs", "served_rails", "try_pair"]
+__all__ = [
+    "VerbsLink",
+    "connect_verbs",
+    "post_writes",
+    "register_iova",
+    "require_core",
+    "serve_verbs",
+    "served_rails",
+    "try_pair",
+]
 
 
 def require_core() -> None:

@@ -149,6 +149,10 @@ class Adapters:
     def __len__(self) -> int:
         return len(self._opened)
 
+    @property
+    def ports(self) -> tuple[Port, ...]:
+        return tuple(self._opened)
+
     def register(self, region: int, memory: npt.NDArray[np.uint8], *, readable: bool) -> None:
         """Register ``memory`` on every device. Raises MemoryUnavailableError at the locked-memory limit."""
         address = memory.ctypes.data
@@ -159,6 +163,14 @@ class Adapters:
         if region == _POOL and len(found) > 1:  # NUMA locality matters only when there is a choice of ports.
             with translate_errors("cannot find the NUMA node of the KV pool"):
                 self._numa_node = node_of_memory(address)
+        with self._lock:
+            self._regions[region] = found
+
+    def register_dma_buf(self, region: int, fd: int, offset: int, nbytes: int) -> None:
+        """Register part of a dma-buf on every device, at the address ``offset``. Raises KvferryError if one refuses."""
+        found = {
+            port: Registered(each.register_dma_buf(fd, offset, nbytes), offset, False) for port, each in self._opened.items()
+        }
         with self._lock:
             self._regions[region] = found
 
