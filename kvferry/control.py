@@ -363,6 +363,7 @@ class PushOpen:
         push: ID under which the worker's doorbell announces the pages. The worker chooses it, uniquely per attachment.
         owner: Owner of the source blocks in the sending daemon's pool.
         blocks: The source blocks in token order, if the engine manages allocation. It keeps them until the push ends.
+        from_device: Whether ``blocks`` are in the device memory that the worker has exported, instead of the arena.
         namespace: The request's namespace, if the engine manages allocation.
         prompt_tokens: Number of tokens to report, if the ticket counts whole blocks. Otherwise 0.
     """
@@ -373,6 +374,7 @@ class PushOpen:
     blocks: tuple[BlockId, ...] = ()
     namespace: Namespace = NO_NAMESPACE
     prompt_tokens: int = 0
+    from_device: bool = False
 
 
 @dataclass(frozen=True, slots=True)

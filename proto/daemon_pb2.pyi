@@ -2028,6 +2028,7 @@ class PushRequest(_message.Message):
     BLOCKS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
+    FROM_DEVICE_FIELD_NUMBER: _builtins.int
     push: _builtins.int
     """Chosen by the worker, and unique within its session."""
     owner: _builtins.str
@@ -2036,6 +2037,8 @@ class PushRequest(_message.Message):
     """The request's namespace, if the engine manages allocation."""
     prompt_tokens: _builtins.int
     """Number of tokens to report, if the ticket counts whole blocks."""
+    from_device: _builtins.bool
+    """The blocks are in the device memory that the worker has exported over device.sock, instead of the arena."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket: ...
     @_builtins.property
@@ -2051,10 +2054,11 @@ class PushRequest(_message.Message):
         blocks: _abc.Iterable[_builtins.int] | None = ...,
         namespace: _builtins.str = ...,
         prompt_tokens: _builtins.int = ...,
+        from_device: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "namespace", b"namespace", "owner", b"owner", "prompt_tokens", b"prompt_tokens", "push", b"push", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "from_device", b"from_device", "namespace", b"namespace", "owner", b"owner", "prompt_tokens", b"prompt_tokens", "push", b"push", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

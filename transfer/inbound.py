@@ -287,7 +287,7 @@ class InboundHandshake:
             raise VersionMismatchError(
                 "the peer does not send page checksums",
                 where=self._where(),
-                why="its version does not support them, but this daemon runs with --verify=full",
+                why="it uses GPUDirect or its version does not support them, but this daemon runs with --verify=full",
                 hint="Run the same version of kvferry on both sides, or use --verify=sampled on this daemon.",
             )
         if self._verify is Verify.SAMPLED and hello.stream == 0:  # Warn once per link.

@@ -56,6 +56,7 @@ class Regions:
     def __init__(self, copy_threads: int = 0, ports: Sequence[Port] = ()) -> None:
         self.adapters = Adapters(ports)
         self.endpoint = native.Endpoint(copy_threads)
+        self.has_device_memory = False
         self._lock = threading.Lock()
         self._regions: dict[int, _Region] = {}
         self._deregistered: set[int] = set()
@@ -85,6 +86,7 @@ class Regions:
     def register_dma_buf(self, fd: int, offset: int, nbytes: int) -> int:
         """Register device memory and return its region ID. The CPU cannot read it, so use these regions only to send by RDMA."""
         with self._lock:
+            self.has_device_memory = True
             region = register_iova(self.endpoint, offset, nbytes)
             self.adapters.register_dma_buf(region, fd, offset, nbytes)
             self._regions[region] = _Region(

@@ -15,6 +15,7 @@ from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import DataEndpoint
 from kvferry.kvstore.arena import Arena
+from kvferry.kvstore.daemon.attachment.device_socket import DeviceSocket
 from kvferry.kvstore.daemon.attachment.evictions import EvictionFeed
 from kvferry.kvstore.daemon.attachment.memory_socket import MemorySocket
 from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
@@ -87,6 +88,7 @@ class Pool:
         )
         node = self.node
         stack.push_async_callback(node.close)
+        self._device_socket = stack.enter_context(contextlib.closing(DeviceSocket(sockets.device, node, memory)))
         self._announcer = Announcer(shared.directory, node.describe)
         node.changed = self._announcer.changed
         self.migration = Migration(node, shared.directory, SystemRandom())
@@ -134,6 +136,7 @@ class Pool:
         reporter = Reporter(self._shared.directory, self.node.address, self._get_contents)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._memory_socket.run(self.node.doorbell))
+            group.create_task(self._device_socket.run())
             group.create_task(self.node.sweep())
             for part in (self._announcer, reporter, self.node.lookups, self._replicator, self._disk, self._objects):
                 if part is not None:

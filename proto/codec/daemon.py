@@ -465,6 +465,7 @@ def write_push(value: PushOpen) -> daemon_pb2.PushRequest:
         blocks=value.blocks,
         namespace=value.namespace,
         prompt_tokens=value.prompt_tokens,
+        from_device=value.from_device,
     )
 
 
@@ -476,6 +477,7 @@ def read_push(message: daemon_pb2.PushRequest) -> PushOpen:
         read_blocks(message.blocks),
         Namespace(message.namespace),
         message.prompt_tokens,
+        message.from_device,
     )
 
 

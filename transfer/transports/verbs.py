@@ -87,7 +87,15 @@ class RdmaTransport(NativeTransport):
             ):
                 queue = sending_queue(way.adapter, token)
                 try:
-                    hello = Hello(self._identity, Path.RDMA, token, num_attempts, (), queue.address(way.gid))
+                    hello = Hello(
+                        self._identity,
+                        Path.RDMA,
+                        token,
+                        num_attempts,
+                        (),
+                        queue.address(way.gid),
+                        checksums=not self._regions.has_device_memory,
+                    )
                     num_attempts += 1
                     welcome, stray = greet(sock, hello, [], target, timeout)
                     close_all(stray)

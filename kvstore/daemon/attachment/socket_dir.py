@@ -8,6 +8,7 @@ import stat
 from pathlib import Path
 
 from kvferry.errors import ConfigError
+from kvferry.kvstore import device_export
 
 __all__ = ["SocketDir"]
 
@@ -21,6 +22,7 @@ class SocketDir:
     Attributes:
         control: The gRPC socket for the worker.
         memory: The socket that passes the arena to the worker.
+        device: The socket on which the worker passes device memory for GPUDirect.
         data: The data-plane socket for peers on this host.
         engine: The socket on which an engine rank serves hand-off requests. The engine creates and removes it.
     """
@@ -30,6 +32,7 @@ class SocketDir:
         self.path = path.absolute()
         self.control = self.path / "control.sock"
         self.memory = self.path / "memory.sock"
+        self.device = self.path / device_export.SOCKET_NAME
         self.data = self.path / "data.sock"
         self.engine = self.path / "engine.sock"
         self._require_short_names()
@@ -79,7 +82,7 @@ class SocketDir:
             ) from error
 
     def _remove_sockets(self) -> None:
-        for path in (self.control, self.memory, self.data):
+        for path in (self.control, self.memory, self.device, self.data):
             if path.is_socket():
                 path.unlink()
             elif path.exists():

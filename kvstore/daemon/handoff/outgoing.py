@@ -79,6 +79,8 @@ class OutgoingTransfers:
     clock: Clock
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
     on_end: Callable[[TrafficClass, HandoffReport, KvferryError | None], None] = lambda traffic, report, error: None
+    device_engine: tuple[PoolGeneration, Engine] | None = field(default=None, init=False)
+    """The sender for the device memory that a generation's worker has exported."""
     _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
     _ended: deque[_Ended] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
     _connect_locks: WeakValueDictionary[NodeAddress, asyncio.Lock] = field(default_factory=WeakValueDictionary)
@@ -94,7 +96,13 @@ class OutgoingTransfers:
         """
         bells.expect(opening.push, opening.ticket.grant)  # Do this first: records may already have arrived.
         try:
-            transfer = self._start(life, opening.owner, opening.ticket, timeout, TrafficClass.HANDOFF, opening.blocks)
+            ticket = opening.ticket
+            if opening.from_device:
+                if self.device_engine is None or self.device_engine[0] is not life:
+                    raise ProtocolError("the worker has not exported its device memory", where=Where(stage=Stage.HANDOFF))
+                life = replace(life, engine=self.device_engine[1])
+                ticket = replace(ticket, grant=replace(ticket.grant, checksum_every=0))  # as its links declare in the handshake
+            transfer = self._start(life, opening.owner, ticket, timeout, TrafficClass.HANDOFF, opening.blocks)
             return await self._run(transfer, partial(bells.feed, opening.push))
         finally:
             bells.forget(opening.push)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import mmap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import SystemRandom
 
 from kvferry.clock import SystemClock
 from kvferry.config import DaemonConfig, PathPolicy
-from kvferry.errors import KvferryError
+from kvferry.errors import ConfigError, KvferryError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.arena import Arena, create_arena
 from kvferry.kvstore.daemon.pools.generation import PoolGeneration
@@ -64,12 +64,7 @@ class PoolMemory:
         store = Store(
             layout, fingerprint, self._numbers, clock, regions.endpoint, _REGION, settled, config.verify, checks, policy, quotas
         )
-        sources = tuple(source.strip() for source in config.data_from.split(",") if source.strip())
-        paths = transports(Identity(address, layout, fingerprint), regions, clock, TcpOptions(config.streams, sources))
-        weights = {each.namespace: each.weight for each in config.bandwidth}
-        engine = Engine(
-            address, layout, paths, config.path, node.endpoint.host, clock, SystemRandom(), checks=checks, weights=weights
-        )
+        engine = self._open_engine(node, Identity(address, layout, fingerprint), regions, config.path, checks)
         with contextlib.ExitStack() as stack:
             stack.callback(engine.close)
             unix = Path(node.endpoint.unix)
@@ -77,9 +72,39 @@ class PoolMemory:
             stack.pop_all()
         return PoolGeneration(regions, store, engine, receiver)
 
+    @contextlib.contextmanager
+    def open_device_engine(self, node: Node, layout: Layout, fingerprint: Fingerprint, fd: int, offset: int) -> Iterator[Engine]:
+        """Yield a sender that reads a KV cache at ``offset`` in the dma-buf ``fd`` by RDMA. Raises KvferryError if it cannot."""
+        if not (ports := self._regions.adapters.ports):
+            raise ConfigError("the sidecar uses no RDMA device", hint="Check its --path, and run kvferry doctor.")
+        with contextlib.closing(Regions(ports=ports)) as regions:
+            regions.register_dma_buf(fd, offset, layout.pool_bytes)
+            identity = Identity(node.address, layout, fingerprint)
+            with contextlib.closing(self._open_engine(node, identity, regions, PathPolicy((DataPath.RDMA,)), None)) as engine:
+                yield engine
+
     def close(self) -> None:
         self._regions.close()
         self.arena.close()
+
+    def _open_engine(
+        self, node: Node, identity: Identity, regions: Regions, policy: PathPolicy, checks: Checksummer | None
+    ) -> Engine:
+        config, clock = self._config, SystemClock()
+        sources = tuple(source.strip() for source in config.data_from.split(",") if source.strip())
+        paths = transports(identity, regions, clock, TcpOptions(config.streams, sources))
+        weights = {each.namespace: each.weight for each in config.bandwidth}
+        return Engine(
+            node.address,
+            identity.layout,
+            paths,
+            policy,
+            node.endpoint.host,
+            clock,
+            SystemRandom(),
+            checks=checks,
+            weights=weights,
+        )
 
     def _allocate(self, nbytes: int) -> tuple[Arena, Regions]:
         with contextlib.ExitStack() as stack:
