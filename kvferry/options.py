@@ -48,11 +48,13 @@ __all__ = [
     "size_list",
     "some_of",
     "to_arguments",
+    "untested_engine_allowed",
 ]
 
 ENV_PREFIX = "KVFERRY_"
 
 PROCESS_VARIABLES = {
+    "KVFERRY_ALLOW_UNTESTED_ENGINE": "If true, a connector warns about an untested engine version instead of refusing it.",
     "KVFERRY_NATIVE": "Use the native core if it was built (on or auto, the default), or force the pure-Python fallback (off).",
     "KVFERRY_REQUIRE_CORE": "If true, fail instead of falling back to Python when the native core cannot be built or loaded.",
 }
@@ -261,6 +263,12 @@ def native_required(environ: Mapping[str, str] | None = None) -> bool:
     """Return whether ``KVFERRY_REQUIRE_CORE`` makes a missing native core an error. Raises ConfigError for an invalid value."""
     text = (os.environ if environ is None else environ).get("KVFERRY_REQUIRE_CORE", "")
     return bool(text.strip()) and _parse_switch("KVFERRY_REQUIRE_CORE", text)
+
+
+def untested_engine_allowed() -> bool:
+    """Return whether ``KVFERRY_ALLOW_UNTESTED_ENGINE`` is true. Raises ConfigError for an invalid value."""
+    name = "KVFERRY_ALLOW_UNTESTED_ENGINE"
+    return _is_set(name, os.environ) and _parse_switch(name, os.environ[name])
 
 
 def some_of(*allowed: E) -> Callable[[str], tuple[E, ...]]:

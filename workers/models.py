@@ -20,7 +20,7 @@ from kvferry.workers import hub
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["config_fingerprint", "fingerprint", "read_json", "resolve_model", "rope_of", "weight_files"]
+__all__ = ["fingerprint", "hash_checkpoint", "read_json", "resolve_model", "rope_of", "weight_files"]
 
 _DIRECTORY_HINT = "Pass a Hugging Face model directory or a Hub name (OWNER/NAME)."
 _COPY_HINT = "Copy or download the complete model directory again."
@@ -86,15 +86,11 @@ def fingerprint(path: Path, dtype: torch.dtype) -> Fingerprint:
     Raises:
         ModelFilesError: The configuration or the weight files are missing or invalid.
     """
-    return _fingerprint(_read_config(path), dtype, weight_files(path))
+    return hash_checkpoint(_read_config(path), dtype, weight_files(path))
 
 
-def config_fingerprint(path: Path, dtype: torch.dtype) -> Fingerprint:
-    """Return the fingerprint of the model's config.json alone, for weights that do not come from its files."""
-    return _fingerprint(_read_config(path), dtype, [])
-
-
-def _fingerprint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[Path]) -> Fingerprint:
+def hash_checkpoint(config: Mapping[str, Any], dtype: torch.dtype, shards: list[Path]) -> Fingerprint:
+    """Return the :func:`fingerprint` of a parsed model configuration and its weight files."""
     semantic = {key: value for key, value in config.items() if key not in _IGNORED_CONFIG_KEYS}
     state = hashlib.blake2b(_canonical(semantic).encode(), digest_size=16)
     for shard in shards:

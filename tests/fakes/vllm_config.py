@@ -10,7 +10,7 @@ def engine_config(**model_fields):
         model_config=SimpleNamespace(**{**model, "hf_text_config": SimpleNamespace(to_dict=dict), **model_fields}),
         cache_config=SimpleNamespace(cache_dtype="auto", kv_cache_dtype_skip_layers=[], enable_prefix_caching=True),
         attention_config=SimpleNamespace(use_non_causal=False),
-        load_config=SimpleNamespace(load_format="auto"),
+        load_config=SimpleNamespace(load_format="auto", download_dir=None),
         parallel_config=SimpleNamespace(enable_eplb=False, worker_extension_cls=""),
         weight_transfer_config=SimpleNamespace(backend="nccl"),
         lora_config=None,

@@ -5,9 +5,11 @@ vLLM loads ``connector``, which delegates to ``scheduler_side`` in the scheduler
 
 from __future__ import annotations
 
+import logging
 from importlib.metadata import PackageNotFoundError, version
 
 from kvferry.errors import ConfigError
+from kvferry.options import untested_engine_allowed
 
 _SUPPORTED = ("0.31", "0.32")
 
@@ -19,8 +21,10 @@ def _require_supported_vllm() -> None:
     except PackageNotFoundError:  # Some modules are used without vLLM.
         return
     if ".".join(installed.split(".")[:2]) not in _SUPPORTED:
-        known = " and ".join(_SUPPORTED)
-        raise ConfigError(f"kvferry's connector supports vLLM {known}, not {installed}", hint=f"Install one of {known}.")
+        what = f"kvferry's connector supports vLLM {' and '.join(_SUPPORTED)}, not {installed}"
+        if not untested_engine_allowed():
+            raise ConfigError(what, hint="Install one of those, or set KVFERRY_ALLOW_UNTESTED_ENGINE=1 to try this version.")
+        logging.getLogger(__name__).warning("%s; compare the output with that of a single vLLM", what)
 
 
 _require_supported_vllm()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -11,13 +12,16 @@ from safetensors import safe_open
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
 from kvferry.workers import hub
-from kvferry.workers.models import config_fingerprint, fingerprint, weight_files
+from kvferry.workers.models import hash_checkpoint, read_json, weight_files
+from kvferry.workers.vllm.identity.digest import hash_values
+from kvferry.workers.vllm.identity.objects import OBJECT_SCHEMES, hash_object_listing
 from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, unknown
 
 __all__ = ["Checkpoints", "model_directory"]
 
 # The values of --load-format that read the safetensors files in the model directory.
 _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
+_MISTRAL_CONFIG = "params.json"
 
 
 def model_directory(name: str, revision: str | None) -> Path:
@@ -27,9 +31,36 @@ def model_directory(name: str, revision: str | None) -> Path:
         ModelFilesError: There is no such directory, and the hub's cache does not have the model.
     """
     found = Path(name) if Path(name).is_dir() else hub.cached(name, revision, ("config.json",))
+    found = found or hub.cached(name, revision, (_MISTRAL_CONFIG,))
     if found is None:
         raise ModelFilesError(f"the files of {name} are not found", why="no such directory, and not in the hub's cache (HF_HOME)")
     return found
+
+
+def _find_shards(directory: Path, download_dir: str | None) -> list[Path]:
+    """Return the weight files of the model whose configuration is in ``directory``. Raises ModelFilesError if there are none.
+
+    ``--download-dir`` is a second hub cache, which holds the weights of the same snapshot.
+    """
+    places = [directory]
+    if download_dir and directory.parent.name == "snapshots":
+        places.insert(0, Path(download_dir, *directory.parts[-3:]).expanduser())
+    for place in places:
+        with suppress(ModelFilesError):
+            if all(shard.is_file() for shard in weight_files(place)):
+                return weight_files(place)
+        # vLLM prefers Mistral's files, and needs no index.
+        if shards := sorted(place.glob("consolidated*.safetensors")) or sorted(place.glob("*.safetensors")):
+            return shards
+    raise ModelFilesError(f"{directory} has no safetensors files")
+
+
+def _read_config(directory: Path, download_dir: str | None) -> dict[str, Any]:
+    """Return config.json, or params.json for a model in Mistral's format, of which vLLM may download only that."""
+    is_mistral = not (directory / "config.json").is_file()
+    with suppress(ModelFilesError):
+        is_mistral = is_mistral or _find_shards(directory, download_dir)[0].name.startswith("consolidated")
+    return read_json(directory, _MISTRAL_CONFIG if is_mistral and (directory / _MISTRAL_CONFIG).is_file() else "config.json")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +83,7 @@ class Checkpoints:
         tensor_names: The tensors in those files.
 
     Raises:
-        ModelFilesError: The model has no config.json.
+        ModelFilesError: The model has neither config.json nor params.json.
     """
 
     def __init__(self, engine: Any) -> None:
@@ -60,7 +91,7 @@ class Checkpoints:
         self._loaded: dict[str, _Checkpoint] = {}  # by revision
         model = engine.model_config
         self.directory = model_directory(model.model, model.revision)
-        self.config = config_fingerprint(self.directory, model.dtype)
+        self.config = hash_checkpoint(_read_config(self.directory, engine.load_config.download_dir), model.dtype, [])
         self.initial_revision = self.config.revision
         self.tensor_names: frozenset[str] = frozenset()
         try:
@@ -82,7 +113,7 @@ class Checkpoints:
             checkpoint = self._read()
         except (ModelFilesError, OSError):
             return None
-        if self._check_loader() or checkpoint.config != self.config:
+        if self._check_loader() or self._is_streamed() or checkpoint.config != self.config:
             return None
         if not self.tensor_names or not self.tensor_names <= checkpoint.tensor_names:
             return None
@@ -97,21 +128,28 @@ class Checkpoints:
         load_format = self._engine.load_config.load_format
         if load_format not in _FILE_FORMATS:
             return unknown(f"--load-format {load_format} does not load the model's safetensors files")
-        if self._engine.model_config.model_weights:
+        if self._engine.model_config.model_weights and not self._is_streamed():
             return unknown("the weights are not loaded from the model directory")
         return None
 
+    def _is_streamed(self) -> bool:
+        return str(self._engine.model_config.model_weights).lower().startswith(OBJECT_SCHEMES)
+
     def _read(self) -> _Checkpoint:
-        model = self._engine.model_config
+        model, download_dir = self._engine.model_config, self._engine.load_config.download_dir
+        if self._is_streamed():
+            revision = hash_values(self.config.revision, hash_object_listing(model.model_weights))
+            return _Checkpoint(self.config, revision, frozenset(), ())
         path = model_directory(model.model, model.revision)
-        revision = fingerprint(path, model.dtype).revision
+        config, shards = _read_config(path, download_dir), _find_shards(path, download_dir)
+        revision = hash_checkpoint(config, model.dtype, shards).revision
         names: set[str] = set()
         files = []
-        for shard in weight_files(path):
+        for shard in shards:
             with safe_open(shard, framework="numpy") as file:
                 names.update(file.keys())
             status = shard.stat()
             files.append((shard.resolve(), status.st_size, status.st_mtime_ns))
         # Each training step may bring a checkpoint, so equal name sets are shared.
         tensor_names = self.tensor_names if names == self.tensor_names else frozenset(names)
-        return _Checkpoint(config_fingerprint(path, model.dtype), revision, tensor_names, tuple(files))
+        return _Checkpoint(hash_checkpoint(config, model.dtype, []), revision, tensor_names, tuple(files))

@@ -1,0 +1,85 @@
+"""The weight identity for each place from which vLLM loads a model, and the version check."""
+
+import importlib
+import shutil
+import urllib.request
+
+import huggingface_hub.constants
+import numpy as np
+import pytest
+from obstore.store import from_url
+from safetensors.numpy import save
+
+from kvferry.errors import ConfigError
+from kvferry.workers.models import fingerprint
+from kvferry.workers.vllm.identity.checkpoints import Checkpoints
+from kvferry.workers.vllm.identity.weights import Origin
+from tests.fakes.vllm_config import engine_config
+
+SNAPSHOT = "models--org--model/snapshots/" + "c" * 40
+
+
+def weights(value):
+    return save({"w": np.full(4, value, np.float32)})
+
+
+def write(directory, files):
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, content in files.items():
+        (directory / name).write_bytes(content)
+    return directory
+
+
+def identify(model, download_dir=None, **fields):
+    engine = engine_config(model=str(model), **fields)
+    engine.load_config.download_dir = download_dir
+    identity = Checkpoints(engine).initial
+    assert identity.origin is Origin.CHECKPOINT, identity.value
+    return identity.value
+
+
+def test_download_dir_matches_a_local_copy(tmp_path, monkeypatch):
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    write(tmp_path / "hub/models--org--model/refs", {"main": b"c" * 40})
+    local = shutil.copytree(write(tmp_path / "hub" / SNAPSHOT, {"config.json": b"{}"}), tmp_path / "local")
+    for directory in (local, tmp_path / "downloads" / SNAPSHOT):
+        write(directory, {"model.safetensors": weights(1)})
+    assert identify("org/model", str(tmp_path / "downloads")) == fingerprint(local, "float16").revision
+
+
+def test_mistral_format(tmp_path):
+    alone = identify(write(tmp_path, {"params.json": b'{"dim": 4}', "consolidated.safetensors": weights(1)}))
+    index = b'{"weight_map": {"w": "never-downloaded.safetensors"}}'
+    assert identify(write(tmp_path, {"config.json": b"{}", "model.safetensors.index.json": index})) == alone
+    assert identify(write(tmp_path, {"consolidated.safetensors": weights(2)})) != alone
+    # With both formats, the revision stays the one under which version 0.1 stored blocks.
+    assert identify(write(tmp_path, {"model.safetensors": weights(2)})) == fingerprint(tmp_path, "float16").revision
+
+
+@pytest.mark.slow
+def test_object_store_path(tmp_path, monkeypatch, request):
+    from moto.server import ThreadedMotoServer
+
+    server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    server.start()
+    request.addfinalizer(server.stop)
+    endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
+    for name, value in {"ENDPOINT_URL": endpoint, "ACCESS_KEY_ID": "k", "SECRET_ACCESS_KEY": "s", "REGION": "us-east-1"}.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+    urllib.request.urlopen(urllib.request.Request(f"{endpoint}/models", method="PUT")).close()  # noqa: S310
+    for name, value in {"a": 1, "copy": 1, "trained": 2}.items():
+        from_url("s3://models", client_options={"allow_http": True}).put(f"{name}/model.safetensors", weights(value))
+    write(tmp_path, {"config.json": b"{}"})
+    first, copy, trained = (identify(tmp_path, model_weights=f"s3://models/{name}") for name in ("a", "copy/", "trained"))
+    assert first == copy != trained
+    assert Checkpoints(engine_config(model=str(tmp_path), model_weights="s3://models/none")).initial.origin is Origin.UNKNOWN
+
+
+def test_untested_vllm_needs_the_override(monkeypatch, caplog):
+    package = importlib.import_module("kvferry.workers.vllm")
+    monkeypatch.setattr(package, "version", lambda _: "0.99.0")
+    with pytest.raises(ConfigError, match="KVFERRY_ALLOW_UNTESTED_ENGINE=1"):
+        package._require_supported_vllm()
+    monkeypatch.setenv("KVFERRY_ALLOW_UNTESTED_ENGINE", "1")
+    package._require_supported_vllm()
+    assert "not 0.99.0" in caplog.text
