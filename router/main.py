@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from kvferry import logs, tracing
+from kvferry import logs, security, tracing
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.control import Announce, Empty
@@ -73,6 +73,7 @@ def run(config: RouterConfig) -> int:
     """Serve until SIGTERM or SIGINT. Raises ConfigError if an address or the directory cannot be used."""
     logs.set_up("router", config.log_level, config.log_format)
     tracing.set_up("kvferry-router")
+    security.configure(config.mtls_dir, security.PeerRole.ROUTER)
     if config.die_with_parent:
         die_with_parent()
     if bool(config.prefill) != bool(config.decode):

@@ -11,7 +11,6 @@ from kvferry import values
 from kvferry.config.choices import Placement, SharePrompts
 from kvferry.config.common import (
     NO_TIMEOUT_SECONDS,
-    Common,
     cluster_option,
     host_option,
     http_option,
@@ -21,6 +20,7 @@ from kvferry.config.common import (
     request_timeout_option,
     routing_option,
 )
+from kvferry.config.mtls import MtlsOptions
 from kvferry.options import option
 from kvferry.values import parse_duration, parse_size
 
@@ -38,7 +38,7 @@ def _parse_router_directory(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class RouterConfig(Common):
+class RouterConfig(MtlsOptions):
     """Serve the OpenAI-compatible API and route each request to a prefill and a decode instance."""
 
     host: str = host_option()

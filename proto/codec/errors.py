@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import grpc
@@ -26,6 +27,11 @@ __all__ = ["CODES", "from_rpc_error", "to_status"]
 
 # Limit per text field, which may quote caller input. A status repeats each three times, and clients reject more than 8 KiB.
 _MAX_TEXT_BYTES = 512
+# A gRPC server sends no TLS alert, so a client that it rejects sees only a connection that closes before it is ready.
+_HANDSHAKE_FAILURE = re.compile(
+    r"failed to connect.* ipv[46]:.*(handshake failed|closed|reset|broken pipe|verification)", re.IGNORECASE
+)
+_HANDSHAKE_HINT = "If either side sets --mtls-dir, both need a current certificate from a trusted CA. The peer logs the reason."
 
 CODES: dict[Reason, grpc.StatusCode] = {
     Reason.INVALID_REQUEST: grpc.StatusCode.INVALID_ARGUMENT,
@@ -101,7 +107,8 @@ def _from_code(error: grpc.aio.AioRpcError, method: str, where: Where) -> Kvferr
     why = error.details() or error.code().name
     match error.code():
         case grpc.StatusCode.UNAVAILABLE:
-            return PeerUnavailableError(f"{method} did not reach its peer", where=where, why=why)
+            hint = _HANDSHAKE_HINT if _HANDSHAKE_FAILURE.search(why[:_MAX_TEXT_BYTES]) else ""
+            return PeerUnavailableError(f"{method} did not reach its peer", where=where, why=why, hint=hint)
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return DeadlineExceededError(f"{method} timed out", where=where, why=why)
         case grpc.StatusCode.CANCELLED:
