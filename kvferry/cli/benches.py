@@ -11,6 +11,7 @@ from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.eviction.config import BenchEvictionConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
+from kvferry.bench.security.config import BenchSecurityConfig
 from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.vllm.config import BenchVllmConfig
 from kvferry.config import Common
@@ -46,6 +47,7 @@ _BENCHES = {
     "router": _Benchmark(
         "Prefix hit ratio, CPU time and scaling of the router.", BenchRouterConfig, ("--vllm-router vllm-router",)
     ),
+    "security": _Benchmark("Cost of mTLS, HTTPS and API keys in TTFT and throughput.", BenchSecurityConfig, ("--path shm",)),
     "vllm": _Benchmark(
         "Serving latency of vLLM with different KV connectors.",
         BenchVllmConfig,

@@ -1,0 +1,1 @@
+"""The cost of mTLS, HTTPS and API keys."""
