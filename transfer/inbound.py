@@ -11,15 +11,17 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv6Address
 from zlib import crc32
 
+from kvferry import security
 from kvferry.errors import (
     InternalError,
     KvferryError,
     LayoutMismatchError,
     PeerUnavailableError,
+    PermissionDeniedError,
     ProtocolError,
     Stage,
     VersionMismatchError,
@@ -29,6 +31,7 @@ from kvferry.layout import Layout
 from kvferry.logs import shown
 from kvferry.node import Refusal
 from kvferry.refusals import Refused
+from kvferry.transfer.authentication import MIXED_HINT, authenticate_client
 from kvferry.transfer.native.verbs import serve_verbs, served_rails
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.regions import Memory, Regions, peer_memories
@@ -37,6 +40,7 @@ from kvferry.transfer.sockets import (
     close_all,
     discard,
     hang_up,
+    read_frame,
     read_frame_with_descriptors,
     send_all,
     send_with_descriptors,
@@ -45,7 +49,7 @@ from kvferry.transfer.sockets import (
 from kvferry.transfer.transports.shm import peer_process
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.transfer.verbs.served import ServedRail
-from kvferry.transfer.wire import MAX_REGIONS, Hello, Identity, RailInfo, Refuse, Welcome, encode
+from kvferry.transfer.wire import MAX_REGIONS, Hello, Identity, RailInfo, Refuse, StartTls, Welcome, encode
 from kvferry.types import Path, Verify
 
 __all__ = ["InboundHandshake", "Peer", "Peers"]
@@ -220,12 +224,15 @@ class InboundHandshake:
         self._verify = verify
         self._peer_name: str | None = None
         self._is_served = False
+        self._credentials = security.get_credentials()
+        self._disclosed = None if self._credentials else ours  # the identity that REFUSE may carry
 
     def run(self) -> None:
         """Perform the handshake, then attach the connection to a link or reject it."""
         try:
             set_options(self._sock)
-            self._handshake()
+            if self._credentials is None or self._authenticate(self._credentials):
+                self._handshake()
         except OSError as error:
             log.debug("connection lost during handshake %s", shown(where=self._where(), why=error))
             if not self._is_served:  # Otherwise the failure is counted when the link ends.
@@ -251,11 +258,28 @@ class InboundHandshake:
     def _where(self) -> Where:
         return Where(stage=Stage.CONNECT, peer=self._peer_name, path=self._path)
 
+    def _authenticate(self, credentials: security.Credentials) -> bool:
+        """Require the peer to be a sidecar. Return False for a port probe. The kernel discards descriptors sent this early."""
+        frame, address = read_frame(self._sock, first_seconds=FRAME_SECONDS), self._identity.address
+        if frame is None:
+            return False
+        self._peer_name = None if self._path is Path.SHM else self._sock.getpeername()[0]
+        if not isinstance(frame, StartTls):
+            if isinstance(frame, Hello):  # Echo its layout and fingerprint, which reveals nothing about the local model.
+                self._disclosed = replace(frame.identity, address=address)
+            raise PermissionDeniedError("the data port requires mTLS", why="no certificate was presented", hint=MIXED_HINT)
+        name = f"{address.node}@{address.incarnation}"
+        authenticate_client(self._sock, credentials.get(), [security.PeerRole.SIDECAR], name, FRAME_SECONDS)
+        self._disclosed = self._identity
+        return True
+
     def _handshake(self) -> None:
         frame, fds = read_frame_with_descriptors(self._sock, FRAME_SECONDS, _RING_DESCRIPTORS + MAX_REGIONS)
         try:
             if frame is None:  # A port probe: the client closed without sending data.
                 return
+            if isinstance(frame, StartTls):
+                raise ProtocolError("unexpected request for mTLS", where=self._where(), hint=MIXED_HINT)
             if not isinstance(frame, Hello):
                 raise ProtocolError("the first frame on a data connection must be HELLO", where=self._where())
             self._peer_name = str(frame.identity.address)
@@ -313,10 +337,11 @@ class InboundHandshake:
         """Count the rejection, send REFUSE and drain the socket. Closing with unread data could discard the REFUSE frame."""
         self._count_refusal(error.reason)
         try:
-            send_all(self._sock, [memoryview(encode(Refuse(self._identity, error)))])
+            if self._disclosed is not None:
+                send_all(self._sock, [memoryview(encode(Refuse(self._disclosed, error)))])
             self._sock.shutdown(socket.SHUT_WR)
             discard(self._sock, _MAX_LINGER_BYTES, _LINGER_SECONDS)
-        except OSError:  # The peer disconnected or the linger time expired.
+        except (OSError, ProtocolError):  # The peer disconnected, the linger time expired, or an echoed identity is too large.
             return
 
 

@@ -11,7 +11,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from kvferry import __version__
-from kvferry.cli.checks import gpu, memory, network, pair, rdma, software
+from kvferry.cli.checks import gpu, memory, mtls, network, pair, rdma, software
 from kvferry.cli.checks.row import Row, State
 from kvferry.config import DoctorConfig
 from kvferry.launch.status import EXIT_FAILED
@@ -40,7 +40,9 @@ def examine(config: DoctorConfig) -> list[Row]:
     Raises ConfigError if --listen, --peer or --wait is invalid.
     """
     needs_rdma = Path.RDMA in config.require
-    has_peer = config.listen or config.peer
+    credentials = mtls.examine(config.mtls_dir, [config.host, config.directory, config.listen, config.peer])
+    may_connect = not credentials.prevents_serving  # Never fall back to plaintext.
+    has_peer = may_connect and (config.listen or config.peer)
     peer_rows = list(pair.examine(config.listen, config.peer, config.wait, needs_rdma)) if has_peer else []
     shared = memory.shared()
     in_dev_shm = shared.state is not State.OK
@@ -57,7 +59,8 @@ def examine(config: DoctorConfig) -> list[Row]:
         network.open_files(),
         network.http_port(config.host, config.port),
         network.ipv6(),
-        *([network.directory(config.directory)] if config.directory else []),
+        credentials,
+        *([network.directory(config.directory)] if config.directory and may_connect else []),
         *rdma.examine(config.pool_bytes, needs_rdma),
         *peer_rows,
         *(gpu.examine() if config.gpu else [software.gpu()]),

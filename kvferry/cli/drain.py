@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from kvferry import security
 from kvferry.config import DrainConfig
 from kvferry.control import Drain, DrainProgress
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
@@ -37,6 +38,7 @@ class Outcome:
 
 def run(config: DrainConfig) -> int:
     """Drain the nodes and return 0 if all of them finished, otherwise 1. Raises ConfigError for an unknown node."""
+    security.configure(config.mtls_dir)
     targets = _resolve_nodes(config.nodes, config.router)
     show: Callable[[str], None] = (lambda line: None) if config.json else (lambda line: print(line, flush=True))
     outcomes = asyncio.run(_drain_all(targets, config.timeout, show))

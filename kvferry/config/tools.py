@@ -8,9 +8,9 @@ from dataclasses import MISSING, dataclass
 from kvferry import values
 from kvferry.config.choices import PathPolicy
 from kvferry.config.common import (
-    Common,
     parse_timeout,
 )
+from kvferry.config.mtls import MtlsOptions
 from kvferry.options import option, some_of
 from kvferry.types import Path as DataPath
 from kvferry.values import parse_size
@@ -22,7 +22,7 @@ def _parse_node(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class DoctorConfig(Common):
+class DoctorConfig(MtlsOptions):
     """Check this host's memory, network, RDMA devices and packages, and suggest a fix for each problem."""
 
     host: str = option("127.0.0.1", "Address on which the HTTP API will listen.", values.parse_host, group="checks")
@@ -71,7 +71,7 @@ class DoctorConfig(Common):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class DrainConfig(Common):
+class DrainConfig(MtlsOptions):
     """Take nodes out of service. Each finishes its requests, migrates its cached blocks to a peer, and exits."""
 
     nodes: tuple[str, ...] = option(

@@ -12,6 +12,7 @@ from kvferry.security.exposure import format_time, list_certificate_warnings
 __all__ = ["examine"]
 
 _WHAT = "mTLS"
+_HINT = "Run `kvferry certs` and set --mtls-dir. The HTTP API also needs --http-cert-file and --api-keys-file."
 
 
 def examine(directory: Path | None, addresses: list[str]) -> Row:
@@ -26,4 +27,4 @@ def examine(directory: Path | None, addresses: list[str]) -> Row:
         return Row(_WHAT, State.OK, why, " ".join(list_certificate_warnings(credentials)), needed=True)
     is_exposed = any(address and not security.is_loopback(address) for address in addresses)
     why = "any host that reaches the cluster can control it and read or inject KV" if is_exposed else "keep listeners on loopback"
-    return Row(_WHAT, State.MISSING, f"off, so {why}", "Create certificates with `kvferry certs`, and set --mtls-dir.")
+    return Row(_WHAT, State.MISSING, f"off, so {why}", _HINT)
