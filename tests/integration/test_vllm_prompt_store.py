@@ -17,9 +17,11 @@ from kvferry.keys import Namespace, block_keys
 from kvferry.layout import Axis, Layout
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, RequestId, Role
+from kvferry.workers.device.copier import Copier
 from kvferry.workers.vllm.events import EvictedBlock, blocks_of
-from kvferry.workers.vllm.store_client import Fetched, StoreClient, pages_of
+from kvferry.workers.vllm.store_client import Fetched, StoreClient
 from kvferry.workers.vllm.store_planner import BlockSpan, StoreLookup
+from tests.fakes.device import EmulatedDevice
 from tests.integration.daemons import FINGERPRINT, LAYOUT, Daemon, all_free, directory_server, eventually, worker_info
 
 T = TypeVar("T")
@@ -40,12 +42,21 @@ def layout(request: pytest.FixtureRequest) -> Layout:
 class Engine:
     """The KV cache of one, with random content, and its store."""
 
-    def __init__(self, layout: Layout, store: Daemon, seed: int) -> None:
+    def __init__(self, layout: Layout, store: Daemon, seed: int, on_device: bool = False) -> None:
         self.memory = np.random.default_rng(seed).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
-        self.pages = pages_of(self.memory, layout)
+        pages = self.memory.reshape(*layout.pool_shape[:2], -1)
+        self.pages = pages if layout.order[0] is Axis.LAYER else pages.swapaxes(0, 1)
+        self.device = EmulatedDevice([self.memory])
         self.copying = threading.Lock()
         info = replace(worker_info(Role.STORE, layout), target="an engine")
-        self.store = StoreClient(store.socket_dir, info, asyncio.get_running_loop(), self.copying, follows=True)
+        self.store = StoreClient(
+            store.socket_dir,
+            info,
+            asyncio.get_running_loop(),
+            self.copying,
+            follows=True,
+            copier=Copier(self.device) if on_device else None,
+        )
         with self.copying:
             self.store.use(self.memory)
 
@@ -201,3 +212,34 @@ async def test_without_its_store_an_engine_finds_nothing_and_goes_on(tmp_path: F
         assert np.array_equal(engine.memory, before)
         assert await engine.find("later", range(SIZE)) is None
         engine.store.close()
+
+
+async def test_device_blocks_are_sealed_and_reported_only_after_their_copies(tmp_path, layout):
+    async with stores(tmp_path) as (a, _):
+        engine = Engine(layout, a, seed=1, on_device=True)
+        store, device = engine.store, engine.device
+        await attached(engine)
+        store.pin()
+        for index, (writing, reading) in enumerate([(device.compute, device.compute), (device.downloads, device.uploads)]):
+            prompt = range(index, index + 2 * SIZE)
+            engine.memory += 1
+            with writing.paused():
+                await engine.compute(f"write{index}", prompt, [3, 9])
+                await asyncio.sleep(0.05)
+                assert not store.take_changes()
+            await told(store.take_changes)
+            assert await engine.find(f"read{index}", prompt) == 2
+            with reading.paused():
+                engine.pages[:, [0, 1]] = 0
+                store.fetch([part(f"read{index}", 0, [0, 1])])
+                await asyncio.sleep(0.05)
+                assert not store.take_fetched().requests
+            assert not (await told(store.take_fetched)).lost
+            assert np.array_equal(engine.pages[:, [0, 1]], engine.pages[:, [3, 9]])
+        assert not device.num_pageable_copies
+
+        device.failure = "uncorrectable ECC error"
+        await engine.compute("fails", range(9, 9 + SIZE), [5])
+        assert await told(store.take_found) == {"fails": None}
+        assert await engine.find("misses", range(9, 9 + SIZE)) == 0
+        store.close()

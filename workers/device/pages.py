@@ -9,7 +9,9 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["Bytes", "DevicePages", "Indices", "PageArray", "PageCopy"]
+from kvferry.layout import Layout
+
+__all__ = ["Bytes", "DevicePages", "Indices", "PageArray", "PageCopy", "view_pages"]
 
 Bytes = npt.NDArray[np.uint8]
 Indices = npt.NDArray[np.int64]
@@ -31,6 +33,11 @@ class PageArray:
         if isinstance(memory, np.ndarray):
             return np.ndarray(shape, np.uint8, memory, self.offset, strides)
         return memory[self.offset :].as_strided(shape, strides)
+
+
+def view_pages(memory: Any, layout: Layout) -> list[Any]:
+    """Return each layer's pages in the pool at the start of ``memory``. Layer and block must be its outermost axes."""
+    return [PageArray(*location).view(memory, layout.blocks) for location in layout.locate_pages()]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """One rank's client for the KV store, which copies blocks between the engine's KV cache and the sidecar's store pool.
 
-While a request runs, the store holds its cached prefix and room for the rest of the prompt. Each block is copied and cached at
-the end of the step that fills it. If the store is unavailable or full, requests run without it.
+While a request runs, the store holds its cached prefix and room for the rest of the prompt. Each block is copied and cached
+after the step that fills it. A device copies directly to and from the store's arena, without staging. If the store is unavailable
+or full, requests run without it.
 """
 
 from __future__ import annotations
@@ -10,47 +11,39 @@ import asyncio
 import logging
 import threading
 from collections.abc import Coroutine, Iterable, Sequence
+from concurrent.futures import Future, wait
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-import numpy as np
-import numpy.typing as npt
-
 from kvferry import logs, tracing
 from kvferry.control import Acquire, Empty, Seal
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint, block_keys
-from kvferry.layout import Axis, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, prefill_owner
 from kvferry.workers.attachment import Attachment, keep_attached
+from kvferry.workers.device.base import Event, HostDevice
+from kvferry.workers.device.copier import Copier
+from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy, view_pages
 from kvferry.workers.vllm.events import Change, RankBlockTracker, StoredBlock, blocks_of
 from kvferry.workers.vllm.store_planner import BlockSpan, StoreLookup, StorePlan
 
-__all__ = ["NOTHING_FETCHED", "Fetched", "StoreClient", "pages_of"]
+__all__ = ["NOTHING_FETCHED", "Fetched", "StoreClient"]
 
 log = logging.getLogger(__name__)
 
 R = TypeVar("R")
-Pages = npt.NDArray[np.uint8]
-"""A view of a pool with the shape [layers, blocks, bytes per layer and block]."""
 
 # Longer than the 4 s that the store may spend restoring blocks from disk or peers.
 _CALL_SECONDS = 6.0
 # How long an idle step waits for pending calls, which normally take 1 to 2 ms.
 _SETTLE_SECONDS = 0.005
 _FOLLOW_AGAIN_SECONDS = 1.0
-
-
-def pages_of(memory: npt.NDArray[np.uint8], layout: Layout) -> Pages:
-    """Return a view of the pool at the start of ``memory``."""
-    sizes = {Axis.LAYER: layout.layers, Axis.BLOCK: layout.blocks}
-    outer = [axis for axis in layout.order if axis in sizes]
-    pages = memory[: layout.pool_bytes].reshape(*(sizes[axis] for axis in outer), -1)
-    return pages if outer[0] is Axis.LAYER else pages.swapaxes(0, 1)
+# Reads are split so that they delay the uploads of hand-offs by only a few milliseconds.
+_MAX_READ_BYTES = 128 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +69,14 @@ class _Held:
 
 
 class StoreClient:
-    """The store client. The engine thread calls its public methods; within a step only :meth:`keep` blocks for a copy.
+    """The store client. The engine thread calls its public methods.
 
     Args:
         worker: The description to attach with.
         loop: The event loop for RPCs.
-        copying: Held during each block copy. Hold it to move the KV cache.
+        copying: Held while a copy starts. To move the KV cache, hold it and call :meth:`wait_for_copies` first.
         follows: Whether to track the store's contents for KV events.
+        copier: The copier of the engine's device, or None if its KV cache is in host memory.
     """
 
     def __init__(
@@ -93,6 +87,7 @@ class StoreClient:
         copying: threading.Lock,
         *,
         follows: bool = False,
+        copier: Copier | None = None,
     ) -> None:
         self._socket_dir = socket_dir
         self._worker = worker
@@ -100,8 +95,13 @@ class StoreClient:
         self._copying = copying
         self._lock = threading.Lock()  # Guards the results that the loop passes to the engine thread.
         self._session: Attachment | None = None
-        self._pages: Pages | None = None  # the store's pool
-        self._engine: Pages | None = None
+        self._copier = copier or Copier(HostDevice())
+        self._is_synchronous = copier is None
+        self._copies: list[Future[None]] = []  # includes all unfinished copies
+        self._arena: Bytes | None = None
+        self._pinned: Bytes | None = None
+        self._pages: list[Bytes] = []  # the store's pool
+        self._engine: list[DevicePages] = []
         self._held: dict[RequestId, _Held] = {}
         self._found: dict[RequestId, int | None] = {}
         self._fetched: set[RequestId] = set()
@@ -143,9 +143,22 @@ class StoreClient:
         for request in (*fetches, *(find.request for find in orders.finds), *(part.request for part in orders.keeps)):
             self._mark_lost(request)
 
-    def use(self, memory: npt.NDArray[np.uint8]) -> None:
-        """Set the memory of the engine's KV cache. The caller must hold ``copying``."""
-        self._engine = pages_of(memory, self._worker.layout)
+    def use(self, memory: Any) -> None:
+        """Set the engine's KV cache, a flat uint8 array or tensor. The caller must hold ``copying``."""
+        self._engine = view_pages(memory, self._worker.layout)
+
+    def wait_for_copies(self) -> None:
+        """Block until no copy is running. The caller must hold ``copying``."""
+        wait([copy for copy in self._copies if not copy.done()])
+
+    def pin(self) -> None:
+        """Pin the store's arena if it has changed. The event loop cannot, because the engine may be capturing a CUDA graph."""
+        if (arena := self._arena) is not self._pinned:
+            if self._pinned is not None:
+                self._copier.unpin(self._pinned)
+            if arena is not None:
+                self._copier.pin(arena)
+            self._pinned = arena
 
     def find(self, wanted: Iterable[StoreLookup]) -> None:
         """Start lookups. :meth:`take_found` returns the results."""
@@ -155,16 +168,28 @@ class StoreClient:
     def fetch(self, parts: Iterable[BlockSpan]) -> None:
         """Start copying stored blocks into the engine's cache. :meth:`take_fetched` returns the results."""
         for part in parts:
-            self._call(part.request, tracing.run_resumed("kv.store.read", part.request, self._fetch(part)))
+            self._call(
+                part.request,
+                tracing.run_resumed("kv.store.read", part.request, self._fetch(part, self._copier.device.record_event())),
+            )
 
-    def keep(self, parts: Iterable[BlockSpan]) -> None:
-        """Copy computed blocks into the store. The engine may reuse them when this returns."""
+    def keep(self, parts: Sequence[BlockSpan]) -> list[Future[None]]:
+        """Copy computed blocks into the store. The engine must keep them until the returned copies are done.
+
+        Copies from host memory are done when this returns.
+        """
+        if not parts:
+            return []
+        copies, after = [], self._copier.device.record_event()
         for part in parts:
-            blocks = self._copy(part, to_engine=False)
-            if blocks is None:
+            if (started := self._start_copy(part, after, to_engine=False)) is None:
                 self._mark_lost(part.request)
-            elif blocks:
-                self._call(part.request, self._seal(part, blocks))
+            else:
+                copies.append(started[0])
+                self._call(part.request, self._seal(part, *started))
+        if self._is_synchronous:
+            wait(copies)
+        return copies
 
     def let_go(self, requests: Iterable[RequestId]) -> None:
         """Release the store blocks of finished requests."""
@@ -236,7 +261,8 @@ class StoreClient:
 
     async def _on_attached(self, attachment: Attachment) -> None:
         with self._copying:
-            self._session, self._pages = attachment, pages_of(attachment.arena.array, attachment.attached.layout)
+            self._session, self._arena = attachment, attachment.arena.array
+            self._pages = view_pages(self._arena, attachment.attached.layout)
         self._attached.set()
         self._is_followed = self._follows
         if self._follows:
@@ -286,16 +312,21 @@ class StoreClient:
             with self._lock:
                 self._found[find.request] = stored
 
-    async def _fetch(self, part: BlockSpan) -> None:
-        copied: tuple[BlockId, ...] | None = None
+    async def _fetch(self, part: BlockSpan, after: Event) -> None:
+        is_complete, max_blocks = False, max(1, _MAX_READ_BYTES // self._worker.layout.block_bytes)
         try:
-            copied = await asyncio.to_thread(self._copy, part, to_engine=True)
+            for first in range(0, len(part.blocks), max_blocks):
+                span = BlockSpan(part.request, part.first + first, part.blocks[first : first + max_blocks])
+                started = self._start_copy(span, after, to_engine=True)
+                if started is None or not await self._finish_copy(part.request, started[0]):
+                    return
+            is_complete = True
         finally:  # The request cannot be scheduled without a result.
-            if copied is None:
+            if not is_complete:
                 self._mark_lost(part.request)
             with self._lock:
                 self._fetched.add(part.request)
-                if copied is None:
+                if not is_complete:
                     self._lost.add(part.request)
 
     def _mark_lost(self, request: RequestId) -> None:
@@ -303,9 +334,12 @@ class StoreClient:
         with self._lock:
             self._found[request] = None
 
-    async def _seal(self, part: BlockSpan, blocks: tuple[BlockId, ...]) -> None:
+    async def _seal(self, part: BlockSpan, copy: Future[None], blocks: tuple[BlockId, ...]) -> None:
+        if not await self._finish_copy(part.request, copy):
+            self._mark_lost(part.request)
+            return
         session, held = self._session, self._held.get(part.request)
-        if session is None or held is None:
+        if session is None or held is None or not blocks:
             return
         end = part.first + len(part.blocks)
         keys = held.keys[end - len(blocks) : end]
@@ -340,36 +374,39 @@ class StoreClient:
     async def _unmap(self) -> None:
         """Unmap the store. No copy accesses its memory after this returns."""
         with self._copying:
-            session, self._session, self._pages = self._session, None, None
+            session, self._session, self._arena, self._pages = self._session, None, None, []
             self._held.clear()
+            for copy in self._copies:
+                copy.cancel()
+            self.wait_for_copies()
         with self._lock:
             self._tracker.lost()
         if session is not None:
             session.arena.close()
 
-    def _copy(self, part: BlockSpan, *, to_engine: bool) -> tuple[BlockId, ...] | None:
-        """Copy blocks one at a time, and return the store blocks copied, or None if they are no longer held.
+    def _start_copy(self, part: BlockSpan, after: Event, *, to_engine: bool) -> tuple[Future[None], tuple[BlockId, ...]] | None:
+        """Start a copy and return it with its store blocks, or None if they are no longer held. Thread-safe.
 
         Writes skip blocks that this rank already stores, which happens when another rank had a shorter prefix.
         """
-        copied: list[BlockId] = []
-        for index, ours in enumerate(part.blocks, part.first):
-            with self._copying:
-                held = self._held.get(part.request)
-                if held is None or self._pages is None or self._engine is None:
-                    return None
-                theirs, is_stored = held.blocks[index], index < held.written
-                if index > held.written or (to_engine and not is_stored):
-                    return None
-                if to_engine:
-                    self._engine[:, ours] = self._pages[:, theirs]
-                elif is_stored:
-                    continue
-                else:
-                    self._pages[:, theirs] = self._engine[:, ours]
-                    held.written += 1
-            copied.append(theirs)
-        return tuple(copied)
+        with self._copying:
+            held, end = self._held.get(part.request), part.first + len(part.blocks)
+            if held is None or not self._engine or (end if to_engine else part.first) > held.written:
+                return None
+            first = part.first if to_engine else held.written
+            held.written = max(held.written, end)
+            stored = held.blocks[first:end]
+            start = self._copier.upload if to_engine else self._copier.download
+            copy = start(PageCopy(self._engine, part.blocks[first - part.first :], self._pages, stored), after)
+            self._copies = [*(other for other in self._copies if not other.done()), copy]
+        return copy, stored
+
+    async def _finish_copy(self, request: RequestId, copy: Future[None]) -> bool:
+        """Wait for a copy, and return whether it succeeded while the store held the request's blocks."""
+        [error] = await asyncio.gather(asyncio.wrap_future(copy), return_exceptions=True)
+        if isinstance(error, KvferryError):
+            log.warning("a request continues without the KV store: %s", logs.shown(request=request, why=error))
+        return error is None and request in self._held
 
     def _call(self, request: RequestId, call: Coroutine[Any, Any, None]) -> None:
         """Schedule ``call`` after the request's earlier calls. Thread-safe."""
