@@ -6,20 +6,22 @@ import json
 import logging
 import math
 import sys
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from enum import Enum
 
-from kvferry import tracing
 from kvferry.errors import ConfigError
 from kvferry.redact import redact
 from kvferry.values import parse_choice
 
-__all__ = ["LEVELS", "LogFormat", "parse_level", "set_up", "shown"]
+__all__ = ["LEVELS", "LogFormat", "add_context", "parse_level", "set_up", "shown"]
 
 LEVELS = ("debug", "info", "warning", "error", "critical")
 
 # These libraries log every request, and their debug output includes headers and signed URLs.
 _HTTP_CLIENTS = ("httpx", "httpx2", "httpcore", "httpcore2", "huggingface_hub", "urllib3")
+
+_context_sources: list[Callable[[], Mapping[str, str]]] = []
 
 
 class LogFormat(Enum):
@@ -47,7 +49,7 @@ class _JsonFormatter(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
             "request_id": fields.pop("request", None),
-            **tracing.get_ids(),
+            **{name: value for source in _context_sources for name, value in source().items()},
             "exception": self.formatException(record.exc_info) if record.exc_info else None,
             "fields": fields or None,
         }
@@ -94,6 +96,11 @@ def set_up(process: str, level: str, log_format: LogFormat = LogFormat.TEXT) -> 
     root.handlers[:] = [handler]
     for name in _HTTP_CLIENTS:
         logging.getLogger(name).setLevel(max(root.level, logging.WARNING))
+
+
+def add_context(source: Callable[[], Mapping[str, str]]) -> None:
+    """Add the keys that ``source`` returns to every JSON record. It is called in the task that logs."""
+    _context_sources.append(source)
 
 
 def shown(**fields: object) -> str:

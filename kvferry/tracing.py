@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Literal, TypeVar
 
-from kvferry import __version__
+from kvferry import __version__, logs
 from kvferry.errors import KvferryError
 
 if TYPE_CHECKING:
@@ -32,7 +32,6 @@ __all__ = [
     "annotate",
     "flush",
     "get_headers",
-    "get_ids",
     "is_enabled",
     "mark_failed",
     "remember",
@@ -77,6 +76,7 @@ def set_up(service: str, instance: str = "") -> None:
             provider = _own_provider = _create_provider(service, instance, exporters)
             atexit.register(flush)
         _tracer = _use_system_random(provider.get_tracer("kvferry", __version__))
+        logs.add_context(_get_ids)
     except ImportError as error:
         log.warning("tracing is disabled: %s. Install the SDK with: pip install 'kvferry[otel]'", error)
     except (ValueError, OSError) as error:
@@ -161,7 +161,7 @@ def get_headers() -> dict[str, str]:
     return headers
 
 
-def get_ids() -> dict[str, str]:
+def _get_ids() -> dict[str, str]:
     """Return the ``trace_id`` and ``span_id`` of the current span in hex, or nothing outside a trace."""
     if (span := _current.get()) is None:
         return {}

@@ -1,3 +1,3 @@
-# The slow suite checks the alert rules and dashboard queries in docker/monitoring.
-PACKAGES.test-slow += promtool
-PACKAGES.system-packages += promtool
+# The slow suite runs promtool on the alert rules and dashboard queries in docker/monitoring.
+PACKAGES.test-slow += prometheus
+PACKAGES.system-packages += prometheus

@@ -1,6 +1,7 @@
 """Tracing set-up, tested in a subprocess because it changes global state."""
 
 import os
+import socket
 import subprocess
 import sys
 
@@ -13,7 +14,7 @@ import contextlib, sys
 from kvferry import tracing
 from kvferry.errors import InvalidRequestError
 
-tracing._FLUSH_SECONDS = 30
+tracing._FLUSH_SECONDS = float(sys.argv[1])
 tracing.set_up("kvferry-router")
 with contextlib.suppress(InvalidRequestError), tracing.start_server("request", {}, {}):
     raise InvalidRequestError("confidential")
@@ -27,9 +28,9 @@ def receiver():
         yield running
 
 
-def run(environment, prelude=""):
+def run(environment, prelude="", flush_seconds=30):
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
-    command = [sys.executable, "-c", prelude + SCRIPT]
+    command = [sys.executable, "-c", prelude + SCRIPT, str(flush_seconds)]
     return subprocess.run(command, env=inherited | environment, capture_output=True, text=True, timeout=90, check=True)
 
 
@@ -53,6 +54,13 @@ def test_identically_seeded_engines_draw_different_ids(receiver):
     for _ in range(2):
         run(receiver.environment, "import random; random.seed(0)")
     assert len({span.id for span in receiver.spans}) == len({span.trace_id for span in receiver.spans}) == 2
+
+
+def test_silent_collector_does_not_block_the_exit():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": endpoint, "OTEL_EXPORTER_OTLP_TIMEOUT": "3600", "no_proxy": "127.0.0.1"}
+        assert run(environment, flush_seconds=0.2).stdout == "True True\n"
 
 
 def test_missing_sdk_only_warns(receiver):
