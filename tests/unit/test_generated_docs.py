@@ -8,7 +8,7 @@ import pytest
 from prometheus_client import generate_latest
 
 from kvferry.cli import main
-from kvferry.metrics import Metrics
+from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
 
 generate = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "generate.py"))["main"]
 
@@ -36,6 +36,7 @@ def test_every_flag_in_the_help_is_documented(tmp_path, capsys):
 
 def test_metric_names_and_types_match_the_exposition(tmp_path):
     generate([], tmp_path)
-    exposed = re.findall(r"^# TYPE (\w+)(?<!_created) (\w+)", generate_latest(Metrics().registry).decode(), re.MULTILINE)
+    text = generate_latest(Metrics().registry) + generate_latest(Metrics(SIDECAR_TABLE, SIDECAR_PREFIX).registry)
+    exposed = re.findall(r"^# TYPE (\w+)(?<!_created) (\w+)", text.decode(), re.MULTILINE)
     assert ("kvferry_requests_total", "counter") in exposed
     assert re.findall(r"^\| `(kvferry_\w+)` \| (\w+)", (tmp_path / "metrics.md").read_text(), re.MULTILINE) == exposed

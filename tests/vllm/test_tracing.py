@@ -18,17 +18,17 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="n
 
 TRACE = "1" * 32
 PREFILL, DECODE = "router:completions > router:prefill", "router:completions > router:decode"
-PUSH = f"{DECODE} > vllm:kv.load > d:HandOver > p:HandOver > engine:HandOver > p:Push"
+PUSH = f"{DECODE} > d-vllm:kv.load > d:HandOver > p:HandOver > p-vllm:HandOver > p:Push"
 CHAINS = {
-    f"{PREFILL} > engine:kv.store.lookup > p:Acquire",
-    f"{DECODE} > vllm:llm_request",
-    f"{DECODE} > vllm:kv.load > d:Receive",
+    f"{PREFILL} > p-vllm:llm_request",
+    f"{PREFILL} > p-vllm:kv.store.lookup > p:Acquire",
+    f"{DECODE} > d-vllm:llm_request",
+    f"{DECODE} > d-vllm:kv.load > d:Receive",
     PUSH,
 }
 
 
 async def test_one_trace_covers_the_router_both_vllms_and_both_sidecars(tmp_path, monkeypatch):
-    """The decode connector shares vLLM's tracer provider. The prefill vLLM has none, so its connector creates one."""
     model, port = tiny_llama(tmp_path / "tiny", head_dim=32), free_port()
     async with contextlib.AsyncExitStack() as stack:
         receiver, enter = stack.enter_context(receiving()), stack.enter_async_context
@@ -36,9 +36,9 @@ async def test_one_trace_covers_the_router_both_vllms_and_both_sidecars(tmp_path
             monkeypatch.setenv(name, value)
         pair = await enter(processes(tmp_path, "--store-bytes=16MiB", "--metrics-listen=127.0.0.1:0", pool_bytes=64 << 20))
         flag = f"--otlp-traces-endpoint={receiver.environment['OTEL_EXPORTER_OTLP_ENDPOINT']}"
-        named = ("env", "OTEL_SERVICE_NAME=vllm")
-        prefill = await enter(serving(model, tmp_path / "prefill.log", kvferry_of(pair.source)))
-        decode = await enter(serving(model, tmp_path / "decode.log", kvferry_of(pair.target), flag, within=named))
+        as_prefill, as_decode = (("env", f"OTEL_SERVICE_NAME={name}-vllm") for name in "pd")
+        prefill = await enter(serving(model, tmp_path / "prefill.log", kvferry_of(pair.source), flag, within=as_prefill))
+        decode = await enter(serving(model, tmp_path / "decode.log", kvferry_of(pair.target), flag, within=as_decode))
         await ready([prefill, decode])
         flags = f"--port={port}", f"--prefill={prefill}", f"--decode={decode}"
         router = await asyncio.create_subprocess_exec(PYTHON, "-m", "kvferry.cli", "router", *flags)

@@ -1,0 +1,21 @@
+"""The gauge behind the certificate alert."""
+
+import math
+from datetime import timedelta
+
+import pytest
+
+from kvferry import metrics
+from kvferry.security import Credentials
+from kvferry.security.authority import Authority
+
+NAME = "kvferry_certificate_expiry_timestamp_seconds"
+
+
+def test_expiry_is_that_of_the_certificate_or_infinite(tmp_path, monkeypatch):
+    registry, authority = metrics.Metrics().registry, Authority.create()
+    assert registry.get_sample_value(NAME) == math.inf
+    expires_at = authority.issue(tmp_path, "kvferry-sidecar", ["sidecar.kvferry.internal"], timedelta(days=1))
+    (tmp_path / "ca.crt").write_bytes(authority.pem)
+    monkeypatch.setattr(metrics, "get_credentials", lambda: Credentials(tmp_path, None))
+    assert registry.get_sample_value(NAME) == pytest.approx(expires_at.timestamp(), abs=1)
