@@ -15,7 +15,7 @@ from typing import Any
 import redis.asyncio
 from redis.asyncio.cluster import ClusterNode, RedisCluster
 from redis.asyncio.retry import Retry
-from redis.asyncio.sentinel import Sentinel
+from redis.asyncio.sentinel import MasterNotFoundError, Sentinel
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisClusterException, RedisError
 
@@ -73,42 +73,43 @@ class RedisLink:
             raise ConfigError(f"{self.peer} cannot be used", why=why, hint=hint) from None
         except (ValueError, RedisError, RedisClusterException) as error:
             raise ConfigError(f"{self.peer} cannot be used", why=str(error), hint=_URL_HINT) from None
+        self._in_flight: list[Any] = []  # The client of each running call. The last call on a replaced client closes it.
         self.is_cluster = parsed.mode == "cluster"
         self._connection_limit = asyncio.Semaphore(_MAX_CONNECTIONS)
 
     async def run(self, scripts: Sequence[Script]) -> list[Any]:
         """Run the scripts in one concurrent round trip per server and return their results. Raises PeerUnavailableError."""
-        client = self._client
+        client, close = self._client, self._close
+        self._in_flight.append(client)
         try:
-            return await self._run_once(scripts)
+            return await self._run_once(client, scripts)
         except PeerUnavailableError:
-            await self._reload_files()
+            self._reload_files()
             if self._client is client:
                 raise
-        return await self._run_once(scripts)
+        finally:
+            self._in_flight.remove(client)
+            if client is not self._client and client not in self._in_flight:
+                with contextlib.suppress(RedisError, OSError):
+                    await close()
+        return await self.run(scripts)
 
-    async def _reload_files(self) -> None:
+    def _reload_files(self) -> None:
         """Replace the client if a password or certificate file has changed, because redis-py caches their content.
 
         Only a failed call triggers this. Established connections stay valid, and the server may not have the new secret yet.
         """
-        close = self._close
-        try:
-            if (files := _read_files(self._url)) == self._files:
-                return
-            self._client, self._close = _create_client(self._url, files, self._call_seconds)
-        except ValueError:  # The files are being replaced. The next failed call tries again.
-            return
-        self._files = files
-        with contextlib.suppress(RedisError, OSError):
-            await close()
+        with contextlib.suppress(ValueError):  # The files are being replaced. The next failed call tries again.
+            if (files := _read_files(self._url)) != self._files:
+                self._client, self._close = _create_client(self._url, files, self._call_seconds)
+                self._files = files
 
-    async def _run_once(self, scripts: Sequence[Script]) -> list[Any]:
+    async def _run_once(self, client: Any, scripts: Sequence[Script]) -> list[Any]:
         task = asyncio.current_task()
         num_cancellations = task.cancelling() if task is not None else 0
         try:
             async with asyncio.timeout(self._call_seconds), self._connection_limit:
-                pipeline = self._client.pipeline(transaction=False)
+                pipeline = client.pipeline(transaction=False)
                 for script in scripts:
                     pipeline.execute_command("EVAL", script.text, len(script.keys), *script.keys, *script.arguments)
                 results: list[Any] = await pipeline.execute()
@@ -169,7 +170,13 @@ def _create_cluster_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any,
     # Keep the configured host names, so that the cluster is found again after all of its addresses have changed.
     cluster = RedisCluster(startup_nodes=nodes, dynamic_startup_nodes=False, **options)
     cluster.commands_parser = _NoCommands()  # type: ignore[assignment]
-    return cluster, cluster.aclose
+
+    async def close() -> None:
+        await cluster.aclose()
+        for nodes in ("nodes_cache", "startup_nodes"):  # aclose() does nothing after a failure to fetch the slot map.
+            await cluster.nodes_manager.aclose(nodes)
+
+    return cluster, close
 
 
 def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any, Close]:
@@ -178,7 +185,7 @@ def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any
     discovery = {**_make_timeouts(options["socket_timeout"] / (len(url.hosts) + 1)), "retry": Retry(NoBackoff(), 0)}
     discovery |= {name: value for name, value in options.items() if name.startswith("ssl")}
     discovery |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
-    sentinel = Sentinel(url.hosts, sentinel_kwargs=discovery, **options)  # type: ignore[no-untyped-call]
+    sentinel = _Sentinel(url.hosts, sentinel_kwargs=discovery, **options)  # type: ignore[no-untyped-call]
     primary = sentinel.master_for(url.path)
     pool = primary.connection_pool
     pool.connection_class(**pool.connection_kwargs)  # Validates the options without connecting.
@@ -192,6 +199,21 @@ def _create_sentinel_client(url: RedisUrl, options: dict[str, Any]) -> tuple[Any
 
 def _make_timeouts(seconds: float) -> dict[str, Any]:
     return {"socket_timeout": seconds, "socket_connect_timeout": seconds}
+
+
+class _Sentinel(Sentinel):
+    """Reports why discovery failed. redis-py's message omits the cause and lists the connection options, which are secret."""
+
+    async def discover_master(self, service_name: str) -> Any:
+        try:
+            return await super().discover_master(service_name)
+        except MasterNotFoundError:
+            why = f"no Sentinel reports a healthy primary named {service_name!r}"
+        try:
+            await self.sentinels[0].ping()
+        except RedisError as error:
+            why += f"; the first Sentinel failed: {error}"
+        raise MasterNotFoundError(why)
 
 
 class _NoCommands:
