@@ -244,6 +244,7 @@ class NodeStatus:
         replicas: Number of replicas of this node's hot prefixes that peers have stored since it started.
         objects: Object tier usage, or None without an object store.
         key_salt: The extra key that the engine last hashed into its block keys, or "".
+        engine_managed: Whether an engine that allocates its own blocks is attached.
     """
 
     info: NodeInfo
@@ -258,3 +259,4 @@ class NodeStatus:
     objects: TierUse | None = None
     rails: tuple[RailUse, ...] = ()
     key_salt: str = ""
+    engine_managed: bool = False

@@ -506,10 +506,13 @@ class GetStatusResponse(_message.Message):
     OBJECTS_FIELD_NUMBER: _builtins.int
     RAILS_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
+    ENGINE_MANAGED_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of hot prefixes replicated to peers since the daemon started."""
     key_salt: _builtins.str
     """The latest AcquireRequest.key_salt."""
+    engine_managed: _builtins.bool
+    """An engine that allocates its own blocks is attached. `info.worker` is absent for such an engine."""
     @_builtins.property
     def info(self) -> _types_pb2.NodeInfo: ...
     @_builtins.property
@@ -559,10 +562,11 @@ class GetStatusResponse(_message.Message):
         objects: Global___TierUse | None = ...,
         rails: _abc.Iterable[Global___RailUse] | None = ...,
         key_salt: _builtins.str = ...,
+        engine_managed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "info", b"info", "objects", b"objects", "pool", b"pool"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,8 +36,8 @@ from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.yielding import with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
-from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.kvstore.key_links import RankGroup
+from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -120,7 +120,8 @@ class Sidecar:
             pool = await self._ensure_pool(transfer, replace(_without_tiers(config), pool_bytes=nbytes))
             pool.node.require_vacant()
             if store:
-                await self._ensure_store(store, request)
+                links = (await self._ensure_store(store, request)).node.links
+                links.join(self._store_ranks, request.local_rank, request.tp_size)
         if transfer == _PRIMARY:
             self._first_rank = request
             if not config.store_bytes and (config.disk_dir or config.object_url):

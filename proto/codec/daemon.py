@@ -144,6 +144,7 @@ def write_status(value: NodeStatus) -> daemon_pb2.GetStatusResponse:
         replicas=value.replicas,
         objects=daemon_pb2.TierUse(**asdict(value.objects)) if value.objects else None,
         rails=[daemon_pb2.RailUse(**asdict(each)) for each in value.rails],
+        engine_managed=value.engine_managed,
         key_salt=value.key_salt,
     )
 
@@ -172,6 +173,7 @@ def read_status(message: daemon_pb2.GetStatusResponse) -> NodeStatus:
         replicas=message.replicas,
         objects=TierUse(**_moved(message.objects)) if message.HasField("objects") else None,
         rails=tuple(RailUse(each.port, each.rails, each.broken, each.sent_bytes) for each in message.rails),
+        engine_managed=message.engine_managed,
         key_salt=message.key_salt,
     )
 

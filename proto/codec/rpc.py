@@ -121,6 +121,11 @@ class Call:
         routes = (value for key, value in self._context.invocation_metadata() or () if key == _ROUTE_KEY)
         return next((value.decode(errors="replace") for value in routes if isinstance(value, bytes)), "")
 
+    @property
+    def headers(self) -> dict[str, str]:
+        """The call's text metadata."""
+        return {key: value for key, value in self._context.invocation_metadata() or () if isinstance(value, str)}
+
     def remaining_seconds(self) -> float | None:
         """Return the time left for the handler, or None without a deadline.
 

@@ -53,6 +53,8 @@ HTTP: dict[Reason, HttpShape] = {
     Reason.INVALID_REQUEST: HttpShape(400, _USER),
     Reason.CONTEXT_LENGTH: HttpShape(400, _USER),
     Reason.UNKNOWN_MODEL: HttpShape(404, _USER, code="model_not_found"),
+    Reason.NOT_FOUND: HttpShape(404, _USER),
+    Reason.UNAUTHENTICATED: HttpShape(401, _USER),
     Reason.CONFIG: HttpShape(500, _SERVER),
     Reason.MODEL_FILES: HttpShape(500, _SERVER),
     Reason.PEER_UNAVAILABLE: HttpShape(502, _SERVER, again=True),

@@ -20,7 +20,7 @@ from kvferry.clock import Clock
 from kvferry.control import PushOpen
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, OverloadedError, ProtocolError, Stage, Where
 from kvferry.handoff import HandoffOutcome, HandoffRecord, HandoffReport, PagesReady, Ticket
-from kvferry.keys import Namespace
+from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.pools.generation import PoolGeneration
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -66,6 +66,7 @@ class _Transfer:
     traffic: TrafficClass
     opening: asyncio.Future[Handoff]
     abort_task: asyncio.Task[None] | None = None
+    prompt_tokens: int = 0
 
 
 @dataclass(slots=True)
@@ -102,7 +103,8 @@ class OutgoingTransfers:
                     raise ProtocolError("the worker has not exported its device memory", where=Where(stage=Stage.HANDOFF))
                 life = replace(life, engine=self.device_engine[1])
                 ticket = replace(ticket, grant=replace(ticket.grant, checksum_every=0))  # as its links declare in the handshake
-            transfer = self._start(life, opening.owner, ticket, timeout, TrafficClass.HANDOFF, opening.blocks)
+            transfer = self._start(life, opening.owner, ticket, timeout, TrafficClass.HANDOFF, opening.blocks, opening.namespace)
+            transfer.prompt_tokens = opening.prompt_tokens
             return await self._run(transfer, partial(bells.feed, opening.push))
         finally:
             bells.forget(opening.push)
@@ -191,6 +193,7 @@ class OutgoingTransfers:
         except BaseException:
             self._abort(transfer, CancelledByCallerError("the sender cancelled the hand-off", where=Where(stage=Stage.HANDOFF)))
             raise
+        report = replace(report, tokens=transfer.prompt_tokens or report.tokens)
         self._close(transfer, report, None)
         return report
 
@@ -202,6 +205,7 @@ class OutgoingTransfers:
         timeout: float,
         traffic: TrafficClass,
         chosen: tuple[BlockId, ...] = (),
+        namespace: Namespace = NO_NAMESPACE,
     ) -> _Transfer:
         """Register a transfer and start opening it. ``chosen`` gives the source blocks if the engine manages allocation."""
         if owner in self._live:
@@ -215,7 +219,7 @@ class OutgoingTransfers:
                 where=Where(stage=Stage.HANDOFF),
                 why=f"it holds {len(blocks)} blocks, and {ticket.grant.tokens} tokens need {needed}",
             )
-        namespace = life.store.namespace_of(owner)
+        namespace = namespace or life.store.namespace_of(owner)
         deadline, engine = self.clock.now() + timeout, life.engine
 
         def begin() -> Handoff:

@@ -138,6 +138,7 @@ class Node:
             replicas=self.replicas,
             objects=self.objects(),
             key_salt=self.links.salt,
+            engine_managed=self._is_engine_managed and self._session is not None,
             rails=self._generation.regions.rails() if self._generation is not None else (),
         )
 
