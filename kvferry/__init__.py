@@ -1,13 +1,37 @@
 """KV-cache transfer for prefill/decode disaggregation.
 
 The top-level modules define the types, errors and configuration that the subpackages share. They import no subpackage.
+The Python client (docs/client.md) is imported when one of its names is first used.
 """
 
+import importlib
 import sys
+from typing import TYPE_CHECKING
 
 from kvferry.aliases import MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, AliasFinder
 
-__all__ = ["__version__"]
+if TYPE_CHECKING:
+    from kvferry.errors import KvferryError
+    from kvferry.workers.client import AsyncClient, Client, IncomingHandoff, KVSpec, OutgoingHandoff, PagedCache, Weights
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module 'kvferry' has no attribute {name!r}")
+        return getattr(importlib.import_module("kvferry.errors" if name == "KvferryError" else "kvferry.workers.client"), name)
+
+
+__all__ = [
+    "AsyncClient",
+    "Client",
+    "IncomingHandoff",
+    "KVSpec",
+    "KvferryError",
+    "OutgoingHandoff",
+    "PagedCache",
+    "Weights",
+    "__version__",
+]
 
 __version__ = "0.2.0.dev0"
 

@@ -40,6 +40,8 @@ __all__ = [
     "PrefillOutput",
     "PrefillWork",
     "PromptKeys",
+    "Pull",
+    "Pulled",
     "PushOpen",
     "RankPools",
     "ReadBlocks",
@@ -418,6 +420,28 @@ class HandOver:
     num_readers: int = 0
     is_redundant: bool = False
     num_missing: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Pull:
+    """A client's request for blocks [first_block, end_block) of a hand-off. Without a ticket it only waits for them."""
+
+    name: RequestId
+    local_rank: int = 0
+    num_blocks: int = 0
+    first_block: int = 0
+    end_block: int = 0
+    ticket: Ticket | None = None
+    weight_version: str = ""
+    abort: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Pulled:
+    """The response to :class:`Pull`. The last segment carries the sender's ``metadata``."""
+
+    report: HandoffReport | None = None
+    metadata: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,6 +40,80 @@ FINISH_REASON_LENGTH: FinishReason.ValueType  # 2
 Global___FinishReason: _TypeAlias = FinishReason  # noqa: Y015
 
 @_typing.final
+class PullRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LOCAL_RANK_FIELD_NUMBER: _builtins.int
+    NUM_BLOCKS_FIELD_NUMBER: _builtins.int
+    FIRST_BLOCK_FIELD_NUMBER: _builtins.int
+    END_BLOCK_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    WEIGHT_VERSION_FIELD_NUMBER: _builtins.int
+    ABORT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name that both sides gave the hand-off."""
+    local_rank: _builtins.int
+    """The sender's index among the ranks of its sidecar."""
+    num_blocks: _builtins.int
+    """Length of the whole hand-off."""
+    first_block: _builtins.int
+    """The segment is [first_block, end_block)."""
+    end_block: _builtins.int
+    weight_version: _builtins.str
+    abort: _builtins.bool
+    """End the hand-off instead."""
+    @_builtins.property
+    def ticket(self) -> _types_pb2.Ticket:
+        """Without a ticket, the call only waits until the segment has been computed."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        local_rank: _builtins.int = ...,
+        num_blocks: _builtins.int = ...,
+        first_block: _builtins.int = ...,
+        end_block: _builtins.int = ...,
+        ticket: _types_pb2.Ticket | None = ...,
+        weight_version: _builtins.str = ...,
+        abort: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "end_block", b"end_block", "first_block", b"first_block", "local_rank", b"local_rank", "name", b"name", "num_blocks", b"num_blocks", "ticket", b"ticket", "weight_version", b"weight_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PullRequest: _TypeAlias = PullRequest  # noqa: Y015
+
+@_typing.final
+class PullResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORT_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    metadata: _builtins.bytes
+    """The sender's opaque metadata, with the last segment."""
+    @_builtins.property
+    def report(self) -> _types_pb2.HandoffReport:
+        """Absent if nothing was sent."""
+
+    def __init__(
+        self,
+        *,
+        report: _types_pb2.HandoffReport | None = ...,
+        metadata: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "report", b"report"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PullResponse: _TypeAlias = PullResponse  # noqa: Y015
+
+@_typing.final
 class GetHandoffRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -263,6 +263,11 @@ class ConnectorServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffResponse.FromString,
                 _registered_method=True)
+        self.Pull = channel.unary_unary(
+                '/kvferry.v1.ConnectorService/Pull',
+                request_serializer=kvferry_dot_proto_dot_worker__pb2.PullRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_worker__pb2.PullResponse.FromString,
+                _registered_method=True)
 
 
 class ConnectorServiceServicer(object):
@@ -297,6 +302,13 @@ class ConnectorServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Pull(self, request, context):
+        """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ConnectorServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -319,6 +331,11 @@ def add_ConnectorServiceServicer_to_server(servicer, server):
                     servicer.GetHandoff,
                     request_deserializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_worker__pb2.GetHandoffResponse.SerializeToString,
+            ),
+            'Pull': grpc.unary_unary_rpc_method_handler(
+                    servicer.Pull,
+                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.PullRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_worker__pb2.PullResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -430,6 +447,33 @@ class ConnectorService(object):
             '/kvferry.v1.ConnectorService/GetHandoff',
             kvferry_dot_proto_dot_worker__pb2.GetHandoffRequest.SerializeToString,
             kvferry_dot_proto_dot_worker__pb2.GetHandoffResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Pull(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.ConnectorService/Pull',
+            kvferry_dot_proto_dot_worker__pb2.PullRequest.SerializeToString,
+            kvferry_dot_proto_dot_worker__pb2.PullResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -108,6 +108,8 @@ class ConnectorServiceStub:
     """Wait for the last prefill step of a prompt to start, and return its split point."""
     GetHandoff: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetHandoffRequest, _worker_pb2.GetHandoffResponse]
     """Wait for the requested shards of a recent hand-off, and return their combined report or first error. Sidecars only."""
+    Pull: _grpc.UnaryUnaryMultiCallable[_worker_pb2.PullRequest, _worker_pb2.PullResponse]
+    """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived."""
 
 @_typing.type_check_only
 class ConnectorServiceAsyncStub(ConnectorServiceStub):
@@ -122,6 +124,8 @@ class ConnectorServiceAsyncStub(ConnectorServiceStub):
     """Wait for the last prefill step of a prompt to start, and return its split point."""
     GetHandoff: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetHandoffRequest, _worker_pb2.GetHandoffResponse]  # type: ignore[assignment]
     """Wait for the requested shards of a recent hand-off, and return their combined report or first error. Sidecars only."""
+    Pull: _aio.UnaryUnaryMultiCallable[_worker_pb2.PullRequest, _worker_pb2.PullResponse]  # type: ignore[assignment]
+    """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived."""
 
 class ConnectorServiceServicer(metaclass=_abc_1.ABCMeta):
     """Hand-off requests to a prefill engine that has its own HTTP API. Its sidecar serves them and relays them to its ranks."""
@@ -157,5 +161,13 @@ class ConnectorServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.GetHandoffResponse, _abc.Awaitable[_worker_pb2.GetHandoffResponse]]:
         """Wait for the requested shards of a recent hand-off, and return their combined report or first error. Sidecars only."""
+
+    @_abc_1.abstractmethod
+    def Pull(
+        self,
+        request: _worker_pb2.PullRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_worker_pb2.PullResponse, _abc.Awaitable[_worker_pb2.PullResponse]]:
+        """Send one segment of a Python client's hand-off, waiting for its sender if necessary. Responds when the pages have arrived."""
 
 def add_ConnectorServiceServicer_to_server(servicer: ConnectorServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -18,8 +18,10 @@ from typing import Any, TypeVar
 import grpc.aio
 
 from kvferry import tracing
+from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Seal
 from kvferry.errors import (
+    ConfigError,
     DeadlineExceededError,
     KvferryError,
     MemoryUnavailableError,
@@ -38,7 +40,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.transfer.native import Doorbell
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId
 
-__all__ = ["Attachment", "DaemonBlocks", "attach_memory", "keep_attached"]
+__all__ = ["Attachment", "DaemonBlocks", "attach_memory", "keep_attached", "request_pool"]
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +51,8 @@ _CALL_SECONDS = 8.0
 # How long an engine step waits for an allocation. This covers the p99 latency for 2,048 blocks; a slower one misses the step.
 _STEP_WAIT_SECONDS = 0.025
 _RETRY_SECONDS = 0.2
+# The sidecar zeroes and pins the pools of one rank after another.
+_OPEN_SECONDS = 1800.0
 # A restarted worker may reconnect before the daemon has noticed that its predecessor is gone.
 _STILL_TAKEN_SECONDS = 5.0
 
@@ -85,14 +89,15 @@ class Attachment:
     async def release(self, owner: OwnerId) -> None:
         await self.ask(api.RELEASE, owner)
 
-    async def ask(self, method: rpc.Rpc[Any, R], request: object) -> R:
+    async def ask(self, method: rpc.Rpc[Any, R], request: object, seconds: float | None = None) -> R:
         """Make a short call to the daemon. A timeout ends the session, because the daemon's state is then unknown."""
+        seconds = seconds or _CALL_SECONDS
         try:
-            return await rpc.call(self.channel, method, request, _CALL_SECONDS, self.daemon)
+            return await rpc.call(self.channel, method, request, seconds, self.daemon)
         except DeadlineExceededError as error:
             await self.channel.close()
             raise PeerUnavailableError(
-                f"{method.method} timed out after {_CALL_SECONDS:g} s", where=error.where, why=error.why, hint="Retry."
+                f"{method.method} timed out after {seconds:g} s", where=error.where, why=error.why, hint="Retry."
             ) from error
 
 
@@ -153,6 +158,24 @@ def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple
     finally:
         os.close(memory.ring_fd)
         os.close(memory.event_fd)
+
+
+async def request_pool(socket_dir: Path, method: rpc.Rpc[Any, R], request: object) -> R:
+    """Call OpenRank or OpenPool on the sidecar at ``socket_dir``, as the ``locate`` step of :func:`keep_attached`."""
+    if socket_dir == DEFAULT_SOCKET_DIR:
+        _require_own(socket_dir)
+    async with rpc.connect(f"unix:{socket_dir / 'control.sock'}") as channel:
+        return await rpc.call(channel, method, request, _OPEN_SECONDS, f"daemon at {socket_dir}")
+
+
+def _require_own(directory: Path) -> None:
+    """Reject a directory under /tmp that another user created. That user's daemon would see the whole KV cache."""
+    try:
+        owner = directory.lstat().st_uid
+    except OSError as error:
+        raise PeerUnavailableError(f"cannot use {directory}", why=str(error)) from error
+    if owner != os.getuid():
+        raise ConfigError(f"{directory} belongs to user {owner}", hint="Set socket_dir, and the daemon's --socket-dir.")
 
 
 async def keep_attached(

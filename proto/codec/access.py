@@ -17,6 +17,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "ConnectorService/Decline": (_ROUTER, _SIDECAR),
     "ConnectorService/GetHandoff": (_ROUTER,),
     "ConnectorService/HandOver": (_SIDECAR,),
+    "ConnectorService/Pull": (_SIDECAR,),
     "DaemonService/CopyPrompt": (_ADMIN, _ROUTER),
     "DaemonService/Drain": (_ADMIN, _ROUTER),
     "DaemonService/EvictPrompt": (_ADMIN, _ROUTER),

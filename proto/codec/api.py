@@ -35,6 +35,8 @@ from kvferry.control import (
     PrefillOutput,
     PrefillWork,
     PromptKeys,
+    Pull,
+    Pulled,
     PushOpen,
     RankPools,
     ReadBlocks,
@@ -89,6 +91,7 @@ __all__ = [
     "OPEN_RANK",
     "PIN_PROMPT",
     "PREFILL",
+    "PULL",
     "PUSH",
     "READ_BLOCKS",
     "RECEIVE",
@@ -358,6 +361,7 @@ OPEN_POOL: Rpc[OpenPool, OpenedPool] = Rpc(_ATTACHMENT, "OpenPool", client.OPEN_
 LEASE: Rpc[Lease, tuple[BlockId, ...]] = Rpc(_ATTACHMENT, "Lease", client.LEASE, client.LEASED)
 RESERVE: Rpc[Acquire, Acquired] = Rpc(_ATTACHMENT, "Reserve", client.RESERVE, client.RESERVED)
 COMMIT: Rpc[Seal, Empty] = Rpc(_ATTACHMENT, "Commit", client.COMMIT, _empty(daemon_pb2.CommitResponse))
+PULL: Rpc[Pull, Pulled] = Rpc(_CONNECTOR, "Pull", client.PULL, client.PULLED, stage=Stage.HANDOFF)
 HAND_OVER: Rpc[HandOver, HandoffReport] = Rpc(
     _CONNECTOR,
     "HandOver",

@@ -1,10 +1,10 @@
-"""Encodes and decodes the AttachmentService messages that the Python client uses."""
+"""Encodes and decodes the messages that only the Python client uses."""
 
 from __future__ import annotations
 
-from kvferry.control import Acquire, Acquired, Lease, OpenedPool, OpenPool, PoolPurpose, Seal
+from kvferry.control import Acquire, Acquired, Lease, OpenedPool, OpenPool, PoolPurpose, Pull, Pulled, Seal
 from kvferry.keys import Namespace
-from kvferry.proto import daemon_pb2
+from kvferry.proto import daemon_pb2, worker_pb2
 from kvferry.proto.codec.rpc import Wire
 from kvferry.proto.codec.shared import (
     inverse,
@@ -13,12 +13,16 @@ from kvferry.proto.codec.shared import (
     read_keys,
     read_layout,
     read_name,
+    read_report,
+    read_ticket,
     write_fingerprint,
     write_layout,
+    write_report,
+    write_ticket,
 )
-from kvferry.types import BlockId, OwnerId
+from kvferry.types import BlockId, OwnerId, RequestId
 
-__all__ = ["COMMIT", "LEASE", "LEASED", "OPENED_POOL", "OPEN_POOL", "RESERVE", "RESERVED"]
+__all__ = ["COMMIT", "LEASE", "LEASED", "OPENED_POOL", "OPEN_POOL", "PULL", "PULLED", "RESERVE", "RESERVED"]
 
 _PURPOSES = {PoolPurpose.STORE: daemon_pb2.POOL_PURPOSE_STORE, PoolPurpose.WEIGHTS: daemon_pb2.POOL_PURPOSE_WEIGHTS}
 
@@ -55,6 +59,38 @@ def _read_reserve(message: daemon_pb2.ReserveRequest) -> Acquire:
     return Acquire(OwnerId(read_name(message.owner)), read_keys(message.keys), len(message.keys), Namespace(message.namespace))
 
 
+def _write_pull(value: Pull) -> worker_pb2.PullRequest:
+    return worker_pb2.PullRequest(
+        name=value.name,
+        local_rank=value.local_rank,
+        num_blocks=value.num_blocks,
+        first_block=value.first_block,
+        end_block=value.end_block,
+        ticket=write_ticket(value.ticket) if value.ticket else None,
+        weight_version=value.weight_version,
+        abort=value.abort,
+    )
+
+
+def _read_pull(message: worker_pb2.PullRequest) -> Pull:
+    return Pull(
+        name=RequestId(read_name(message.name)),
+        local_rank=message.local_rank,
+        num_blocks=message.num_blocks,
+        first_block=message.first_block,
+        end_block=message.end_block,
+        ticket=read_ticket(message.ticket) if message.HasField("ticket") else None,
+        weight_version=message.weight_version,
+        abort=message.abort,
+    )
+
+
+PULL = Wire(worker_pb2.PullRequest, _write_pull, _read_pull)
+PULLED: Wire[Pulled] = Wire(
+    worker_pb2.PullResponse,
+    lambda value: worker_pb2.PullResponse(report=write_report(value.report) if value.report else None, metadata=value.metadata),
+    lambda message: Pulled(read_report(message.report) if message.HasField("report") else None, message.metadata),
+)
 OPEN_POOL = Wire(daemon_pb2.OpenPoolRequest, _write_open_pool, _read_open_pool)
 OPENED_POOL = Wire(daemon_pb2.OpenPoolResponse, _write_opened_pool, _read_opened_pool)
 LEASE: Wire[Lease] = Wire(

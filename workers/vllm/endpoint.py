@@ -5,7 +5,6 @@ The rank listens on TCP and calls peers itself only if ``listen`` is set or its 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -14,12 +13,12 @@ import grpc.aio
 
 from kvferry import security
 from kvferry.clock import SystemClock
-from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.control import OpenRank, RankPools
-from kvferry.errors import ConfigError, PeerUnavailableError, ProtocolError
+from kvferry.errors import ConfigError, ProtocolError
 from kvferry.kvstore.socket_paths import allow_sidecar, resolve_socket_dir
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.workers.attachment import request_pool
 from kvferry.workers.vllm.settings import Settings
 
 __all__ = ["ConnectorEndpoint"]
@@ -27,8 +26,6 @@ __all__ = ["ConnectorEndpoint"]
 Q = TypeVar("Q")
 A = TypeVar("A")
 
-# The sidecar zeroes and pins the pools of one rank after another.
-_OPEN_SECONDS = 1800.0
 # Idle time after which a peer's channel is closed. It is longer than any call.
 _IDLE_SECONDS = 600.0
 
@@ -63,11 +60,8 @@ class ConnectorEndpoint:
 
     async def open_pools(self, socket_dir: Path) -> Path:
         """Register this rank with the sidecar, and return the socket directory of its transfer pool."""
-        if socket_dir == DEFAULT_SOCKET_DIR:
-            _require_own(socket_dir)
         try:
-            async with rpc.connect(self._sidecar) as channel:
-                pools = await rpc.call(channel, api.OPEN_RANK, self._rank, _OPEN_SECONDS, f"daemon at {socket_dir}")
+            pools = await request_pool(socket_dir, api.OPEN_RANK, self._rank)
         except ProtocolError as error:
             if self._rank.local_rank:
                 hint = "Upgrade it, or run one daemon per rank and put {rank} in socket_dir."
@@ -106,13 +100,3 @@ class ConnectorEndpoint:
         target = rpc.bind(server, address)
         await server.start()
         return target
-
-
-def _require_own(directory: Path) -> None:
-    """Reject a directory under /tmp that another user created. That user's daemon would see the whole KV cache."""
-    try:
-        owner = directory.lstat().st_uid
-    except OSError as error:
-        raise PeerUnavailableError(f"cannot use {directory}", why=str(error)) from error
-    if owner != os.getuid():
-        raise ConfigError(f"{directory} belongs to user {owner}", hint="Set socket_dir, and the daemon's --socket-dir.")

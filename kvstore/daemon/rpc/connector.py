@@ -7,7 +7,8 @@ call to the rank that holds the requested KV heads. Errors, deadlines and cancel
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any, TypeVar
 
 import grpc.aio
 
-from kvferry.control import Empty, HandOver, OpenRank
+from kvferry.control import Empty, HandOver, OpenRank, Pull, Pulled
 from kvferry.errors import (
     CancelledByCallerError,
     KvferryError,
@@ -57,12 +58,13 @@ class ConnectorService:
     def __init__(self, peers: Channels) -> None:
         self._peers = peers
         self._ranks: dict[int, _Rank] = {}  # by local rank
-        self._outcomes: dict[RequestId, dict[tuple[int, int], asyncio.Future[HandoffReport | KvferryError]]] = {}
+        self._outcomes: dict[RequestId, dict[tuple[int, ...], asyncio.Future[HandoffReport | KvferryError]]] = {}
 
     def inbound_handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
         """Return the handlers for peers and routers."""
         return [
             (api.HAND_OVER, self._hand_over),
+            (api.PULL, self._pull),
             (api.DECLINE, self._decline),
             (api.AWAIT_PROMPT, self._await_prompt),
             (api.GET_HANDOFF, self._get_handoff),
@@ -70,7 +72,7 @@ class ConnectorService:
 
     def outbound_handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
         """Return the handlers for the local engine. They call any address, so serve them only on private sockets."""
-        methods: list[rpc.Rpc[Any, Any]] = [api.HAND_OVER, api.DECLINE, api.AWAIT_PROMPT]
+        methods: list[rpc.Rpc[Any, Any]] = [api.HAND_OVER, api.PULL, api.DECLINE, api.AWAIT_PROMPT]
         return [(method, partial(self._call_peer, method)) for method in methods]
 
     async def register(self, rank: OpenRank, node: Node, socket: Path) -> None:
@@ -99,17 +101,34 @@ class ConnectorService:
         first = request.rank if request.num_readers else request.ticket.layout.tp_rank
         rank = self._find_rank(first, request.part, request.dp_rank)
         shard = rank.info.rank, request.part or request.reader
-        future = self._outcomes.setdefault(request.request, {})[shard] = asyncio.get_running_loop().create_future()
+        with self._record_outcome(request.request, shard) as outcome:
+            outcome.set_result(report := await rank.call(api.HAND_OVER, request, _get_timeout(call)))
+        return report
+
+    async def _pull(self, request: Pull, call: rpc.Call) -> Pulled:
+        if (rank := self._ranks.get(request.local_rank)) is None:
+            raise PeerUnavailableError(
+                f"no cache is registered as local rank {request.local_rank}", where=Where(stage=Stage.HANDOFF)
+            )
+        if request.ticket is None:
+            return await rank.call(api.PULL, request, _get_timeout(call))
+        with self._record_outcome(request.name, (request.local_rank, request.ticket.grant.grant)) as outcome:
+            pulled = await rank.call(api.PULL, request, _get_timeout(call))
+            outcome.set_result(pulled.report or CancelledByCallerError("the hand-off was aborted"))
+        return pulled
+
+    @contextmanager
+    def _record_outcome(self, name: RequestId, shard: tuple[int, ...]) -> Iterator[asyncio.Future[HandoffReport | KvferryError]]:
+        """Yield the future that GetHandoff reads. The caller sets its report, and an exception becomes its error."""
+        future = self._outcomes.setdefault(name, {})[shard] = asyncio.get_running_loop().create_future()
         if len(self._outcomes) > _MAX_OUTCOMES:
             del self._outcomes[next(iter(self._outcomes))]
         try:
-            report = await rank.call(api.HAND_OVER, request, _get_timeout(call))
+            yield future
         except BaseException as error:
             known = error if isinstance(error, KvferryError) else CancelledByCallerError("the hand-off was cancelled")
             future.set_result(_copy_error(known))
             raise
-        future.set_result(report)
-        return report
 
     async def _decline(self, name: RequestId, call: rpc.Call) -> Empty:
         await asyncio.gather(*(rank.call(api.DECLINE, name, _get_timeout(call)) for rank in self._list_attached()))

@@ -1,0 +1,36 @@
+"""Hand three blocks from a prefill process to a decode process, layer by layer."""
+
+import multiprocessing
+
+import numpy as np
+
+import kvferry
+
+SPEC = kvferry.KVSpec("my-model", layers=4, heads=2, head_dim=64, dtype="float16")
+SHAPE = (4, 2, 32, 16, 2, 64)  # layers, K and V, blocks, block_tokens, heads, head_dim
+
+
+def decode(source: str) -> None:
+    kv = np.zeros(SHAPE, np.float16)
+    with kvferry.Client(SPEC) as client:
+        (report,) = client.register(kv).receive("request-1", [0, 1, 2], source).result()
+    assert all((kv[layer, :, :3] == layer + 1).all() for layer in range(SPEC.layers))
+    print(f"received {report.bytes} bytes over {report.path.value}")
+
+
+def prefill() -> None:
+    kv, blocks = np.zeros(SHAPE, np.float16), [7, 20, 9]
+    with kvferry.Client(SPEC) as client:
+        cache = client.register(kv)
+        peer = multiprocessing.get_context("spawn").Process(target=decode, args=(cache.address,))
+        peer.start()
+        handoff = cache.send("request-1", len(blocks))
+        for layer in range(SPEC.layers):
+            kv[layer, :, blocks] = layer + 1  # The model computes a layer here.
+            handoff.write(blocks, layer)  # It is sent while the next one is computed.
+        handoff.result()
+        peer.join()
+
+
+if __name__ == "__main__":
+    prefill()

@@ -1,0 +1,52 @@
+"""The examples, and the embedded sidecar on which they run."""
+
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import kvferry
+from kvferry import errors
+from tests.client.conftest import SPEC
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("name", "output"),
+    [("transformers_prefix_cache", "64 of 95 tokens were cached"), ("weight_update", "the worker runs run-7/step-3")],
+)
+def test_torch_example(name, output, capsys):
+    runpy.run_path(str(ROOT / "examples" / f"{name}.py"))
+    assert capsys.readouterr().out.splitlines()[-1] == output
+
+
+def test_handoff_example():
+    ran = subprocess.run([sys.executable, ROOT / "examples/handoff.py"], capture_output=True, text=True, check=True)
+    assert ran.stdout == "received 98304 bytes over shm\n", ran.stderr
+
+
+def test_sidecar_of_an_unclosed_client_ends_with_the_interpreter():
+    code = """
+import kvferry, numpy
+client = kvferry.Client()
+client.publish_weights("v", {"a": numpy.zeros(1)})
+print(f"/proc/{client._embedded._process.pid}", client._embedded.socket_dir)
+"""
+    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert [Path(path).exists() for path in ran.stdout.split()] == [False, False]
+    assert not ran.stderr
+
+
+def test_invalid_sidecar_option_is_named():
+    with kvferry.Client(SPEC, sidecar={"store_bytes": "lots"}) as client, pytest.raises(errors.ConfigError, match="store-bytes"):
+        client.lookup([1])
+
+
+def test_missing_sidecar_is_named(tmp_path):
+    with kvferry.Client(SPEC, tmp_path, timeout=2) as client, pytest.raises(errors.PeerUnavailableError, match=str(tmp_path)):
+        client.lookup([1])

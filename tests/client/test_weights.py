@@ -1,0 +1,127 @@
+import asyncio
+
+import numpy as np
+import pytest
+import torch
+
+import kvferry
+from kvferry import errors
+from kvferry.kvstore.daemon.rpc.yielding import with_low_priority
+from kvferry.proto.codec import api
+from kvferry.workers.client import manifest
+from kvferry.workers.client.session import Hold
+from kvferry.workers.client.weights import _Stream
+from tests.client.conftest import random_kv, wait_until
+
+
+@pytest.fixture(autouse=True)
+def _small_segments(monkeypatch):
+    monkeypatch.setattr(manifest, "_SEGMENT_BLOCKS", 1)
+
+
+def make_state(seed, rows=600):
+    generator = torch.Generator().manual_seed(seed)
+    embedding = torch.rand(rows, 1001, generator=generator)
+    return {
+        "empty": torch.zeros(0, 3),
+        "odd": torch.rand(3, generator=generator).bfloat16().requires_grad_(),
+        "embedding": embedding,
+        "tied": embedding.detach(),
+        "transposed": torch.rand(5, 7, generator=generator).T,
+        "step": torch.tensor(seed),
+        "numpy": (np.arange(12) + seed)[::2],
+    }
+
+
+def assert_equal(state, expected):
+    torch.testing.assert_close(dict(state), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("path", ["shm", "tcp"])
+def test_fetch_updates_the_tensors_and_the_kv_identity(connect, start_sidecar, path):
+    sidecar, state = start_sidecar(), make_state(0)
+    trainer, worker = connect(None, start_sidecar(path=path)), connect(sidecar=sidecar)
+    for step in 1, 2, 3:
+        assert worker.put(range(4), random_kv(4)) == worker.lookup(range(4)) == 4
+        worker.fetch_weights(trainer.publish_weights(f"run/{step}", make_state(step)), state)
+        assert_equal(state, make_state(step))
+        assert (worker.weight_version, worker.lookup(range(4))) == (f"run/{step}", 0)
+    assert [(read.path.value, read.blocks) for read in sidecar.status("weights0").reads] == [(path, 9)]  # Tied tensors move once.
+
+
+def test_publisher_keeps_two_versions_and_grows(connect):
+    trainer, worker, state = connect(None), connect(None), make_state(0)
+    handles = [trainer.publish_weights("same name", make_state(step)) for step in (1, 2, 3)]
+    with pytest.raises(errors.PeerUnavailableError, match="later version"):
+        worker.fetch_weights(handles[0], state)
+    for step in 2, 3:
+        worker.fetch_weights(handles[step - 1], state)
+        assert_equal(state, make_state(step))
+    with worker.open_weights(trainer.publish_weights("larger", make_state(4, 1200))) as weights:
+        assert_equal(weights, make_state(4, 1200))
+    wait_until(lambda: weights._stream is None)
+    with pytest.raises(errors.InvalidRequestError, match="closed"):
+        weights["step"]
+
+
+async def test_fetchers_relay_and_fall_back(connect, start_sidecar):
+    origin, relay, state = start_sidecar(), start_sidecar(), make_state(0)
+    handle = connect(None, relay).fetch_weights(connect(None, origin).publish_weights("v1", make_state(1)), make_state(0))
+    async with kvferry.AsyncClient(address=start_sidecar().path) as client, client.open_weights(handle) as weights:
+        assert_equal(weights, make_state(1))
+    assert len(origin.status("weights0").handoffs) == len(relay.status("weights0").handoffs) == 3
+    relay.stop()
+    connect(None).fetch_weights(handle, state)
+    assert_equal(state, make_state(1))
+
+
+def test_losing_the_publisher_midway_changes_nothing(connect, start_sidecar, monkeypatch):
+    origin, sidecar, state, lease = start_sidecar(), start_sidecar(), make_state(0), Hold.lease
+    handle, worker = connect(None, origin).publish_weights("v1", make_state(1)), connect(None, sidecar, weight_version="v0")
+
+    async def lease_and_stop(hold, source):
+        blocks = await lease(hold, source)
+        await asyncio.to_thread(origin.stop)
+        return blocks
+
+    monkeypatch.setattr(Hold, "lease", lease_and_stop)
+    with pytest.raises(errors.PeerUnavailableError, match="v1"):
+        worker.fetch_weights(handle, state)
+    assert sidecar.status("weights0").reads[0].blocks
+    assert_equal(state, make_state(0))
+    assert worker.weight_version == "v0"
+    wait_until(lambda: not sidecar.status("weights0").holdings)
+
+
+def test_mismatches_are_named_and_change_nothing(connect):
+    client, state = connect(None), make_state(0)
+    handle = client.publish_weights("v1", make_state(1))
+    for name, tensor in ("step", torch.tensor(0.5)), ("step", torch.tensor([0])), ("extra", torch.zeros(1)):
+        with pytest.raises(errors.LayoutMismatchError, match=f"{name}: "):
+            client.fetch_weights(handle, state | {name: tensor})
+    for tensor in None, torch.zeros(1, device="meta"), torch.zeros(1).expand(2):
+        with pytest.raises(errors.InvalidRequestError, match="step"):
+            client.fetch_weights(handle, state | {"step": tensor})
+    for text in "v1", "[]", handle[:-1], None:
+        with pytest.raises(errors.InvalidRequestError, match="handle"):
+            client.fetch_weights(text, state)
+    assert_equal(state, make_state(0))
+
+
+def test_stream_spans_scattered_blocks():
+    memory, data = np.zeros((5, 1 << 20), np.uint8), np.random.default_rng(0).integers(0, 256, 3 << 20, np.uint8)
+    stream = _Stream(memory.ravel(), [4, 1, 2, 0])
+    stream.copy(100, data, to_stream=True)
+    assert np.array_equal(memory[[4, 1, 2, 0]].ravel()[100:][: len(data)], data)
+    assert np.array_equal(stream.read(100, len(data)), data)
+
+
+async def test_reads_yield_to_kv_transfers_without_starving():
+    busy = [False, True, True]
+
+    async def read(*_):
+        return len(busy)
+
+    for is_busy in busy.pop, lambda: True:
+        ((_, handler),) = with_low_priority([(api.READ_BLOCKS, read)], is_busy)
+        assert await handler(None, None) == 0

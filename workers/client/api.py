@@ -1,0 +1,140 @@
+"""The blocking and asyncio clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from typing import Self
+
+from kvferry.workers.client.arrays import Array
+from kvferry.workers.client.base import BaseClient, Engine, Keys
+from kvferry.workers.client.handoff.cache import PagedCache
+from kvferry.workers.client.tensors import KV, Integers
+from kvferry.workers.client.weights import Weights
+
+__all__ = ["AsyncClient", "Client"]
+
+
+class Client(BaseClient):
+    """Stores KV, hands it to peers and distributes weights. Thread-safe. Failures are subclasses of KvferryError."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Abort all operations and detach. An embedded sidecar exits."""
+        self._close_and_wait()
+
+    def put(self, tokens: Integers, kv: KV, *, timeout: float | None = None) -> int:
+        """Store the full blocks of ``kv``, all or none, and return the number of tokens in them.
+
+        ``kv`` is ``[layers, 2, len(tokens), heads, head_dim]`` with any strides, or a list of (K, V) pairs.
+        """
+        return self._copy_tokens(tokens, kv, timeout, put=True).result()
+
+    def get(self, tokens: Integers, *, timeout: float | None = None) -> Array:
+        """Return the KV of the longest stored prefix as ``[layers, 2, n, heads, head_dim]``. On a miss, ``n`` is 0.
+
+        The result is a CPU torch tensor if the spec's dtype is a torch dtype or unknown to numpy, and otherwise a numpy array.
+        """
+        return self._get(tokens, timeout).result()
+
+    def get_into(self, tokens: Integers, out: KV, *, timeout: float | None = None) -> int:
+        """Copy the longest stored prefix to the start of ``out``, shaped as for :meth:`put`, and return its length."""
+        return self._copy_tokens(tokens, out, timeout, put=False).result()
+
+    def lookup(self, tokens: Integers, *, timeout: float | None = None) -> int:
+        """Return the length of the longest stored prefix, after prefetching it from disk, peers or the object store."""
+        return self._lookup(tokens, timeout).result()
+
+    def put_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
+        """Store one block per key, all or none, and return their number. A key must always stand for the same content.
+
+        ``cache`` is ``[layers, 2, num_blocks, block_tokens, heads, head_dim]``, and ``blocks`` defaults to all of its blocks.
+        """
+        return self._copy_blocks(keys, cache, blocks, timeout, put=True).result()
+
+    def get_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
+        """Copy stored blocks into ``cache``, up to the first missing key, and return their number."""
+        return self._copy_blocks(keys, cache, blocks, timeout, put=False).result()
+
+    def lookup_blocks(self, keys: Keys, *, timeout: float | None = None) -> int:
+        """Return the number of keys before the first missing one, after prefetching their blocks."""
+        return self._lookup_blocks(keys, timeout).result()
+
+    def register(
+        self, cache: KV, *, staging_bytes: int | str = "1GiB", engine: Engine | None = None, timeout: float | None = None
+    ) -> PagedCache:
+        """Prepare a paged cache, shaped as for :meth:`put_blocks`, for hand-offs through ``staging_bytes`` of host memory."""
+        return self._register(cache, staging_bytes, engine or Engine(), timeout).result()
+
+    def publish_weights(self, version: str, state_dict: Mapping[str, Array], *, timeout: float | None = None) -> str:
+        """Copy ``state_dict`` to the sidecar, and return the handle with which other clients fetch it."""
+        return self._publish_weights(version, state_dict, timeout).result()
+
+    def fetch_weights(self, handle: str, state_dict: Mapping[str, Array], *, timeout: float | None = None) -> str:
+        """Overwrite all tensors of ``state_dict`` or none, and adopt the published version as :attr:`weight_version`.
+
+        Returns a handle with which further clients fetch from this sidecar, which takes load off the publisher.
+        """
+        return self._fetch_weights(handle, state_dict, timeout).result()
+
+    @contextmanager
+    def open_weights(self, handle: str, *, timeout: float | None = None) -> Iterator[Weights]:
+        """Fetch complete weights and yield them without a further copy, for a loader that shards or converts them."""
+        with self._open_weights(handle, timeout) as job:
+            yield job.result()
+
+
+class AsyncClient(BaseClient):
+    """The methods of :class:`Client` as coroutines. A cancelled call returns once it has stopped accessing its tensors."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        await asyncio.shield(asyncio.wrap_future(self._close()))
+
+    async def put(self, tokens: Integers, kv: KV, *, timeout: float | None = None) -> int:
+        return await self._copy_tokens(tokens, kv, timeout, put=True)
+
+    async def get(self, tokens: Integers, *, timeout: float | None = None) -> Array:
+        return await self._get(tokens, timeout)
+
+    async def get_into(self, tokens: Integers, out: KV, *, timeout: float | None = None) -> int:
+        return await self._copy_tokens(tokens, out, timeout, put=False)
+
+    async def lookup(self, tokens: Integers, *, timeout: float | None = None) -> int:
+        return await self._lookup(tokens, timeout)
+
+    async def put_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
+        return await self._copy_blocks(keys, cache, blocks, timeout, put=True)
+
+    async def get_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
+        return await self._copy_blocks(keys, cache, blocks, timeout, put=False)
+
+    async def lookup_blocks(self, keys: Keys, *, timeout: float | None = None) -> int:
+        return await self._lookup_blocks(keys, timeout)
+
+    async def register(
+        self, cache: KV, *, staging_bytes: int | str = "1GiB", engine: Engine | None = None, timeout: float | None = None
+    ) -> PagedCache:
+        return await self._register(cache, staging_bytes, engine or Engine(), timeout)
+
+    async def publish_weights(self, version: str, state_dict: Mapping[str, Array], *, timeout: float | None = None) -> str:
+        return await self._publish_weights(version, state_dict, timeout)
+
+    async def fetch_weights(self, handle: str, state_dict: Mapping[str, Array], *, timeout: float | None = None) -> str:
+        return await self._fetch_weights(handle, state_dict, timeout)
+
+    @asynccontextmanager
+    async def open_weights(self, handle: str, *, timeout: float | None = None) -> AsyncIterator[Weights]:
+        with self._open_weights(handle, timeout) as job:
+            yield await job

@@ -1,0 +1,134 @@
+"""Treats numpy arrays and torch tensors alike, and copies between them and pool memory."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from typing import Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+from numpy.lib.stride_tricks import as_strided
+
+from kvferry.errors import InvalidRequestError
+from kvferry.transfer import native
+from kvferry.workers.device.base import Event
+from kvferry.workers.device.pages import Bytes, Indices
+
+__all__ = [
+    "Array",
+    "as_integers",
+    "copy_bytes",
+    "copy_rows",
+    "from_bytes",
+    "is_array",
+    "record_events",
+    "require_writable",
+    "wait_for",
+]
+
+Array: TypeAlias = Any
+"""A numpy array or a torch tensor."""
+
+# Below this run length, numpy's strided loop beats building one extent per run.
+_MIN_RUN_BYTES = 512
+_BYTES_PER_THREAD = 4 << 20
+_MAX_THREADS = 4
+
+
+def is_array(value: object) -> bool:
+    return isinstance(value, (np.ndarray, getattr(sys.modules.get("torch"), "Tensor", ())))
+
+
+def as_integers(array: Array) -> Array:
+    """View an array as integers of its item size: as a numpy array if it is in host memory, otherwise as a tensor."""
+    name = f"int{8 * array.itemsize}"
+    if isinstance(array, np.ndarray):
+        return array.view(name)
+    integers = array.detach().view(getattr(sys.modules["torch"], name))
+    return integers.numpy() if integers.is_cpu else integers
+
+
+def from_bytes(data: Bytes, dtype: str, shape: tuple[int, ...], *, as_torch: bool) -> Array:
+    """View contiguous bytes as an array."""
+    if not as_torch:
+        return data.view(dtype).reshape(shape)
+    import torch
+
+    if not data.size:
+        return torch.empty(shape, dtype=getattr(torch, dtype))
+    return torch.from_numpy(data).view(getattr(torch, dtype)).reshape(shape)
+
+
+def require_writable(array: Array, name: str) -> None:
+    """Raise InvalidRequestError if an array is read-only or broadcast."""
+    is_numpy = isinstance(array, np.ndarray)
+    strides = zip(array.shape, array.strides if is_numpy else array.stride(), strict=True)
+    if (is_numpy and not array.flags.writeable) or (array.nbytes and any(size > 1 and not step for size, step in strides)):
+        raise InvalidRequestError(f"{name} is read-only or broadcast, so it cannot be written", field=name)
+
+
+def record_events(arrays: Iterable[Array]) -> list[Event]:
+    """Return events behind the work that this thread has queued on the devices of ``arrays``."""
+    devices = {array.device for array in arrays if not isinstance(array, np.ndarray) and not array.is_cpu}
+    return [sys.modules["torch"].accelerator.current_stream(device).record_event() for device in devices]
+
+
+def wait_for(events: Iterable[Event]) -> None:
+    for event in events:
+        event.synchronize()
+
+
+def copy_bytes(dst: Bytes, src: Bytes) -> None:
+    """Copy between flat arrays of one length."""
+    offsets = np.arange(0, len(src), 1 << 20)
+    native.copy(dst, src, offsets, offsets, np.diff(offsets, append=len(src)), _count_threads(len(src)))
+
+
+def copy_rows(dst: Array, dst_rows: Indices, src: Array, src_rows: Indices) -> None:
+    """Do ``dst[dst_rows] = src[src_rows]`` for results of :func:`as_integers`, of which one may be on a device."""
+    if isinstance(dst, np.ndarray) and isinstance(src, np.ndarray):
+        _copy_host_rows(dst, dst_rows, src, src_rows)
+        return
+    import torch
+
+    step = max(1, (16 << 20) // src[0].nbytes)  # Engines leave little device memory for the temporary tensor.
+    with torch.inference_mode():
+        for first in range(0, len(src_rows), step):
+            rows = src[src_rows[first : first + step].tolist()]
+            moved = torch.from_numpy(rows).to(dst.device) if isinstance(rows, np.ndarray) else rows.cpu().numpy()
+            dst[dst_rows[first : first + step].tolist()] = moved
+    wait_for(record_events([dst]))
+
+
+def _copy_host_rows(dst: npt.NDArray[Any], dst_rows: Indices, src: npt.NDArray[Any], src_rows: Indices) -> None:
+    run, axes = src.itemsize, [axis for axis in range(1, src.ndim) if src.shape[axis] > 1]
+    while axes and dst.strides[axes[-1]] == src.strides[axes[-1]] == run:
+        run *= src.shape[axes.pop()]
+    if run < _MIN_RUN_BYTES or min(*dst.strides, *src.strides) < 0:
+        for dst_row, src_row in zip(dst_rows.tolist(), src_rows.tolist(), strict=True):
+            dst[dst_row] = src[src_row]
+        return
+    dst_offsets, src_offsets = _list_offsets(dst, dst_rows, axes), _list_offsets(src, src_rows, axes)
+    lengths = np.full(len(src_offsets), run)
+    native.copy(_view_span(dst), _view_span(src), dst_offsets, src_offsets, lengths, _count_threads(run * len(lengths)))
+
+
+def _list_offsets(array: npt.NDArray[Any], rows: Indices, axes: list[int]) -> Indices:
+    offsets = rows * array.strides[0]
+    for axis in axes:
+        offsets = np.add.outer(offsets, np.arange(array.shape[axis]) * array.strides[axis])
+    return offsets.ravel()
+
+
+def _view_span(array: npt.NDArray[Any]) -> Bytes:
+    """View the bytes from the first element of ``array`` to its last, including the gaps."""
+    if array.flags.c_contiguous:
+        return array.reshape(-1).view(np.uint8)
+    nbytes = array.itemsize + sum((size - 1) * stride for size, stride in zip(array.shape, array.strides, strict=True))
+    return as_strided(array[(slice(1),) * array.ndim].view(np.uint8), (nbytes,), (1,))
+
+
+def _count_threads(nbytes: int) -> int:
+    return max(1, min(nbytes // _BYTES_PER_THREAD, _MAX_THREADS, len(os.sched_getaffinity(0))))

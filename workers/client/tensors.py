@@ -1,0 +1,113 @@
+"""Checks a caller's KV tensors against a spec, and addresses them by block."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from kvferry.errors import InvalidRequestError
+from kvferry.workers.client.arrays import Array, as_integers, copy_rows, is_array, record_events, require_writable, wait_for
+from kvferry.workers.client.spec import KVSpec, get_dtype_name
+from kvferry.workers.device.pages import DevicePages, Indices
+
+__all__ = ["KV", "Integers", "KVTensors"]
+
+KV: TypeAlias = Any
+"""One array ``[layers, 2, ...]``, or nested sequences in place of those axes, such as a list of (K, V) pairs."""
+
+Integers: TypeAlias = Sequence[int] | Array
+
+
+class KVTensors:
+    """A validated view of the argument ``name``. Create it on the thread that queued the kernels which use the tensors.
+
+    Args:
+        num_tokens: If given, each K and V must be ``[num_tokens, heads, head_dim]``. Otherwise it is a paged cache,
+            ``[blocks, block_tokens, heads, head_dim]``.
+
+    Raises:
+        InvalidRequestError: An axis or the dtype differs from the spec. ``field`` names it.
+    """
+
+    def __init__(self, spec: KVSpec, kv: KV, name: str, num_tokens: int | None = None, *, writable: bool = False) -> None:
+        self._spec = spec
+        layout = spec.layout
+        middle = {"blocks": None, "block_tokens": layout.block_tokens} if num_tokens is None else {"tokens": num_tokens}
+        self._axes = {
+            "layers": layout.layers,
+            "tensors": layout.tensors,
+            **middle,
+            "heads": layout.heads,
+            "head_dim": layout.head_dim,
+        }
+        self._parts: dict[tuple[int, ...], Array] = {}  # by index into [layers, tensors], with the block axis first
+        for index, array in self._walk(kv, (), name):
+            if writable:
+                require_writable(array, name)
+            part = as_integers(array)
+            if num_tokens is not None:
+                count, size = num_tokens // layout.block_tokens, layout.block_tokens
+                part = part[..., : count * size, :, :].reshape(*part.shape[:-3], count, size, *part.shape[-2:])
+            for axis in range(part.ndim - 4, 0, -1):
+                part = part.swapaxes(axis, axis - 1)
+            self._parts[index] = part
+        self.num_blocks = min(map(len, self._parts.values()))
+        self.events = record_events(self._parts.values())
+
+    def check_blocks(self, blocks: Integers, *, distinct: bool = False) -> Indices:
+        """Return a copy of the block IDs. Raises InvalidRequestError unless all of them are in this cache."""
+        ids = np.array(blocks.tolist() if hasattr(blocks, "tolist") else blocks)
+        if ids.ndim != 1 or (ids.size and ids.dtype.kind not in "iu"):
+            raise InvalidRequestError("blocks must be a flat sequence of integers", field="blocks")
+        if (outside := ids[(ids < 0) | (ids >= self.num_blocks)]).size:
+            raise InvalidRequestError(f"block {outside[0]} is outside the cache of {self.num_blocks} blocks", field="blocks")
+        if distinct and len(set(ids.tolist())) < len(ids):
+            raise InvalidRequestError("the blocks to write must be distinct", field="blocks")
+        return ids.astype(np.int64)
+
+    def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None:
+        """Copy ``blocks`` to or from the ``slots`` of ``pool``, an integer array ``[blocks, layers, tensors, ...]``."""
+        wait_for(self.events)
+        for index, part in self._parts.items():
+            pages = pool[(slice(None), *index)]
+            copy_rows(*((pages, slots, part, blocks) if to_pool else (part, blocks, pages, slots)))
+
+    def view_pages(self) -> list[DevicePages]:
+        """Return each layer's K and V as bytes, ``[blocks, page_bytes]``. Raises InvalidRequestError if a page has gaps."""
+        pages = [part[(slice(None), *index)] for part in self._parts.values() for index in np.ndindex(*part.shape[1:-3])]
+        if not self.num_blocks or len({str(getattr(each, "device", "cpu")) for each in pages}) > 1:
+            raise InvalidRequestError("the cache must have at least one block and be on one device", field="cache")
+        on_host = isinstance(pages[0], np.ndarray)
+        if not all(each[0].flags.c_contiguous if on_host else each[0].is_contiguous() for each in pages):
+            raise InvalidRequestError("each [block_tokens, heads, head_dim] page of the cache must be contiguous", field="cache")
+        if on_host:
+            return [each.reshape(len(each), -1).view(np.uint8) for each in pages]
+        import torch
+
+        return [each.view(len(each), -1).view(torch.uint8) for each in pages]
+
+    def _walk(self, kv: KV, index: tuple[int, ...], name: str) -> Iterator[tuple[tuple[int, ...], Array]]:
+        axes = list(self._axes)[len(index) :]
+        if is_array(kv):
+            if (dtype := get_dtype_name(kv.dtype)) != self._spec.dtype_name:
+                raise InvalidRequestError(f"{name} has dtype {dtype}, expected {self._spec.dtype_name}", field="dtype")
+            if kv.ndim != len(axes):
+                raise InvalidRequestError(f"{name} has the shape {list(kv.shape)}, expected [{', '.join(axes)}]", field="shape")
+            for axis, size in zip(axes, kv.shape, strict=True):
+                self._check_axis(axis, size, name)
+            yield index, kv
+        elif len(index) < 2 and isinstance(kv, list | tuple):
+            self._check_axis(axes[0], len(kv), name)
+            for number, item in enumerate(kv):
+                yield from self._walk(item, (*index, number), f"{name}[{number}]")
+        else:
+            raise InvalidRequestError(f"{name} is a {type(kv).__name__}, expected a numpy array or a torch tensor", field=name)
+
+    def _check_axis(self, axis: str, size: int, name: str) -> None:
+        if self._axes[axis] is None:
+            self._axes[axis] = size
+        if size != self._axes[axis]:
+            hint = f"The axes are [{', '.join(self._axes)}]."
+            raise InvalidRequestError(f"{name} has {axis}={size}, expected {self._axes[axis]}", hint=hint, field=axis)

@@ -1,0 +1,220 @@
+"""Publishes and fetches model weights through the sidecar's weights pool.
+
+The stream of a publication is cut into blocks, which move between sidecars like cached KV at background priority. The caller's
+tensors are written only after every block has arrived.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from pathlib import Path
+
+import numpy as np
+
+from kvferry.control import OpenPool, PoolPurpose
+from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, ProtocolError
+from kvferry.keys import Fingerprint
+from kvferry.layout import CROSS_LAYER, DType, Layout
+from kvferry.node import WorkerInfo
+from kvferry.proto.codec import api
+from kvferry.types import BlockId, Role
+from kvferry.workers.attachment import Attachment, request_pool
+from kvferry.workers.client.arrays import Array, copy_bytes, from_bytes, record_events, wait_for
+from kvferry.workers.client.jobs import run_blocking, run_windowed, settle
+from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
+from kvferry.workers.client.session import Context, Hold, PoolSession
+from kvferry.workers.device.base import Event
+from kvferry.workers.device.pages import Bytes
+
+__all__ = ["Weights", "WeightsSession"]
+
+# Peers compare both in the handshake. The blocks are opaque, so any shape of the right size would do.
+_LAYOUT = Layout(layers=1, tensors=1, heads=1, head_dim=BLOCK_BYTES // 4, dtype=DType.FLOAT32, block_tokens=1, order=CROSS_LAYER)
+_FINGERPRINT = Fingerprint("kvferry weights", "1", "bytes")
+
+
+class _Stream:
+    """A byte stream in the ``blocks`` of an arena."""
+
+    def __init__(self, memory: Bytes, blocks: Sequence[BlockId]) -> None:
+        ids = np.array(blocks, np.int64)
+        starts = np.flatnonzero(np.diff(ids, prepend=-2) != 1)
+        self._offsets = starts * BLOCK_BYTES  # of each run of consecutive blocks
+        self._runs = [memory[run[0] * BLOCK_BYTES : (run[-1] + 1) * BLOCK_BYTES] for run in np.split(ids, starts[1:])]
+
+    def copy(self, offset: int, data: Bytes, *, to_stream: bool) -> None:
+        while len(data):
+            piece = self._view(offset, len(data))
+            size = len(piece)
+            copy_bytes(*((piece, data[:size]) if to_stream else (data[:size], piece)))
+            offset, data = offset + size, data[size:]
+
+    def read(self, offset: int, nbytes: int) -> Bytes:
+        """Return a view of a range, or a copy if it is not contiguous in the arena."""
+        if len(data := self._view(offset, nbytes)) < nbytes:
+            self.copy(offset, data := np.empty(nbytes, np.uint8), to_stream=False)
+        return data
+
+    def _view(self, offset: int, max_bytes: int) -> Bytes:
+        index = int(self._offsets.searchsorted(offset, "right")) - 1
+        piece = self._runs[index][offset - self._offsets[index] :][:max_bytes]
+        if max_bytes and not len(piece):
+            raise ProtocolError("the manifest of the weights describes bytes beyond their end")
+        return piece
+
+
+class Weights(Mapping[str, Array]):
+    """A fetched state dict. Its tensors are views of the sidecar's memory: do not modify them or keep them past the context.
+
+    Attributes:
+        handle: A handle with which other clients fetch these weights from this sidecar, or else from its sources.
+    """
+
+    def __init__(self, handle: Handle, stream: _Stream) -> None:
+        self.version = handle.version
+        self.handle = str(handle)
+        self._stream: _Stream | None = stream
+        self._entries = parse_manifest(stream.read(handle.manifest_offset, handle.nbytes - handle.manifest_offset).tobytes())
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._entries)
+
+    def __getitem__(self, name: str) -> Array:
+        entry = self._entries[name]
+        return self._read(entry, as_torch=entry.is_torch)
+
+    def _read(self, entry: Entry, *, as_torch: bool) -> Array:
+        return from_bytes(self._get_stream().read(entry.offset, entry.nbytes), entry.dtype, entry.shape, as_torch=as_torch)
+
+    def _copy_to(self, state_dict: Mapping[str, Array], events: Sequence[Event]) -> None:
+        require_same_tensors(self._entries, state_dict)
+        wait_for(events)
+        for name, tensor in state_dict.items():
+            entry = self._entries[name]
+            if tensor.flags.c_contiguous if isinstance(tensor, np.ndarray) else tensor.is_cpu and tensor.is_contiguous():
+                self._get_stream().copy(entry.offset, _to_bytes(tensor), to_stream=False)
+            elif isinstance(tensor, np.ndarray):
+                tensor[...] = self._read(entry, as_torch=False)
+            else:
+                import torch
+
+                with torch.inference_mode():
+                    tensor.copy_(self._read(entry, as_torch=True))
+        wait_for(record_events(state_dict.values()))
+
+    def _get_stream(self) -> _Stream:
+        if self._stream is None:
+            raise InvalidRequestError("the weights are closed", hint="Use them inside the open_weights context.")
+        return self._stream
+
+    def _close(self) -> None:
+        self._stream = None
+
+
+class WeightsSession(PoolSession):
+    """The weights pool of one client. It runs one operation at a time, because each may have to replace the pool."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context, WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", "weights", "", 0, _LAYOUT, _FINGERPRINT))
+        self._lock = asyncio.Lock()
+        self._control = ""
+        self._min_blocks = 0
+        self._published = ExitStack()  # holds the latest publication, so that only older ones are evicted
+        self._num_published_blocks = 0
+
+    async def open_pool(self, socket_dir: Path) -> Path:
+        rank = self.context.local_rank
+        pool = await request_pool(
+            socket_dir, api.OPEN_POOL, OpenPool(PoolPurpose.WEIGHTS, rank, rank, self._min_blocks * BLOCK_BYTES)
+        )
+        self._control = pool.control
+        return socket_dir / pool.name
+
+    async def publish(self, version: str, state_dict: Mapping[str, Array], events: Sequence[Event]) -> str:
+        entries, end = build_manifest(state_dict)
+        manifest = np.frombuffer(json.dumps(entries).encode(), np.uint8)
+        handle = Handle(version, secrets.token_hex(16), end, end + len(manifest), ())
+        contents = {entry.offset: state_dict[name] for name, entry in entries.items() if entry.nbytes} | {end: manifest}
+        async with self._lock:
+            attachment = await self._make_room(handle.num_blocks + max(handle.num_blocks, self._num_published_blocks))
+            with ExitStack() as stack:
+                holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
+                reserved = [await hold.reserve() for hold in holds]
+                stream = _Stream(attachment.arena.array, [block for each in reserved for block in each.blocks])
+                await run_blocking(partial(_write, stream, contents, events))
+                for hold, blocks in zip(holds, reserved, strict=True):
+                    await hold.seal(blocks, release=False)
+                self._published.close()
+                self._published, self._num_published_blocks = stack.pop_all(), handle.num_blocks
+        return str(replace(handle, sources=(self._control,)))
+
+    async def open(self, handle: Handle, stack: ExitStack) -> Weights:
+        """Fetch the weights into the pool. The caller must close ``stack`` on the event loop, also after a failure."""
+        await self._lock.acquire()
+        stack.callback(self._lock.release)
+        attachment = await self._make_room(handle.num_blocks + self._num_published_blocks)
+        segments: dict[Hold, tuple[BlockId, ...]] = {
+            stack.enter_context(Hold(self.context.jobs, attachment, keys)): () for keys in handle.list_segments()
+        }
+        failures: dict[str, str] = {}
+
+        async def fetch(hold: Hold) -> None:
+            segments[hold] = await self._fetch_segment(hold, handle, failures)
+
+        await run_windowed(fetch, list(segments))
+        relayed = replace(handle, sources=tuple(dict.fromkeys((self._control, *handle.sources))))
+        weights = Weights(relayed, _Stream(attachment.arena.array, list(chain.from_iterable(segments.values()))))
+        stack.callback(weights._close)
+        return weights
+
+    async def fetch(self, handle: Handle, state_dict: Mapping[str, Array], events: Sequence[Event]) -> str:
+        with ExitStack() as stack:
+            weights = await self.open(handle, stack)
+            copying = asyncio.get_running_loop().run_in_executor(None, weights._copy_to, state_dict, events)
+            await settle([copying])  # Once the first tensor has changed, a deadline must not turn the update into a failure.
+            copying.result()
+            return weights.handle
+
+    async def _fetch_segment(self, hold: Hold, handle: Handle, failures: dict[str, str]) -> tuple[BlockId, ...]:
+        for source in (each for each in handle.sources if each not in failures):
+            try:
+                if len(blocks := await hold.lease(source)) == len(hold.keys):
+                    return blocks
+                await hold.release()
+                failures[source] = "it has restarted or replaced them with a later version"
+            except KvferryError as error:
+                failures[source] = f"{error.what}: {error.why}"
+        why = "; ".join(f"{source}: {failure}" for source, failure in failures.items())
+        raise PeerUnavailableError(f"cannot fetch the weights {handle.version}", why=why, hint="Retry with the latest handle.")
+
+    async def _make_room(self, num_blocks: int) -> Attachment:
+        self._min_blocks = num_blocks
+        while (attachment := await self.use()).attached.layout.blocks < num_blocks:
+            await self.close()  # The next attachment grows the pool.
+        return attachment
+
+
+def _write(stream: _Stream, contents: Mapping[int, Array], events: Sequence[Event]) -> None:
+    wait_for(events)
+    for offset, tensor in contents.items():
+        stream.copy(offset, _to_bytes(tensor), to_stream=True)
+
+
+def _to_bytes(tensor: Array) -> Bytes:
+    """Return a tensor's bytes in row-major order: a view if it is contiguous in host memory, otherwise a copy."""
+    if isinstance(tensor, np.ndarray):
+        return np.ascontiguousarray(tensor).reshape(-1).view(np.uint8)
+    import torch
+
+    data: Bytes = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
+    return data
