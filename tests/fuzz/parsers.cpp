@@ -8,6 +8,7 @@
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>
+#include <random>
 #include <string_view>
 
 #include "doorbell.hpp"
@@ -212,6 +213,23 @@ extern "C" int LLVMFuzzerInitialize(int* argc, char*** argv) {
         std::ofstream(std::string((*argv)[1]) + "/seed-" + std::to_string(i), std::ios::binary) << char(i) << seeds[i];
     }
     return 0;
+}
+
+extern "C" size_t LLVMFuzzerMutate(uint8_t* data, size_t size, size_t max_size);
+
+// Most generic mutations invalidate a frame's header. Half of the time, move one number slightly instead, to probe bounds.
+extern "C" size_t LLVMFuzzerCustomMutator(uint8_t* data, size_t size, size_t max_size, unsigned seed) {
+    std::mt19937 random(seed);
+    std::vector<size_t> numbers;
+    for (size_t at = 1; at + sizeof(uint32_t) <= size; ++at)
+        if (data[at] && !data[at + 2] && !data[at + 3]) numbers.push_back(at);
+    if (numbers.empty() || random() % 2) return LLVMFuzzerMutate(data, size, max_size);
+    uint8_t* field = data + numbers[random() % numbers.size()];
+    uint32_t value;
+    memcpy(&value, field, sizeof value);
+    value += random() % 17 - 8;
+    memcpy(field, &value, sizeof value);
+    return size;
 }
 
 extern "C" int LLVMFuzzerTestOneInput(const uint8_t* data, size_t size) {
