@@ -380,6 +380,8 @@ RENAMED_MEMBERS: dict[str, _Members] = {
             "tie": "connection",
             "wait_for_prompts": "wait_for_loads",
         },
+    },
+    "kvferry.workers.vllm.handoff.receiver": {
         "FinishedTransfers": {"__init__(came)": "num_loaded", "came": "num_loaded"},
     },
     "kvferry.workers.vllm.scheduler_side": {

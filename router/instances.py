@@ -6,7 +6,8 @@ import math
 from dataclasses import dataclass, replace
 
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError
-from kvferry.keys import Fingerprint, fingerprint_differences
+from kvferry.formats import find_handoff_differences, suggest_fix
+from kvferry.keys import Fingerprint
 from kvferry.layout import FieldDifference, Layout, differences, render_differences
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.types import Role
@@ -32,11 +33,13 @@ class KvFormat:
         """Return an error that starts with ``what`` and lists the differences, or None if a hand-off can work."""
         if self == other:
             return None
-        if self.fingerprint and other.fingerprint and (found := fingerprint_differences(self.fingerprint, other.fingerprint)):
+        if self.fingerprint and other.fingerprint and (found := find_handoff_differences(self.fingerprint, other.fingerprint)):
             hint = "Give both the same model files, weight updates and weight version."
-            return FingerprintMismatchError(what, why=render_differences(found), hint=hint)
+            return FingerprintMismatchError(what, why=render_differences(found), hint=suggest_fix(found, hint))
         found = differences(self.layout, other.layout) if self.layout and other.layout else []
         theirs = dict(other.settings)
+        if self.engine == VLLM and self.fingerprint and other.fingerprint:  # They show whether the block sizes must match.
+            theirs.pop("block_size", None)
         found += [FieldDifference(name, ours, theirs[name]) for name, ours in self.settings if theirs.get(name, ours) != ours]
         return (
             LayoutMismatchError(what, why=render_differences(found), hint="Start both with the same settings.") if found else None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import shlex
 from collections.abc import Mapping, Sequence
@@ -52,7 +51,6 @@ def vllm_processes(
             hint="Enable it with `kvferry up --store-bytes SIZE`.",
         )
     sizes = {Role.PREFILL: options.prefill_tp_size, Role.DECODE: options.decode_tp_size}
-    sharding = {"max_tp_size": math.lcm(*sizes.values())} if len(set(sizes.values())) > 1 else {}
     specs = [router_over(config, port, (), (), directory_of(run_dir))]
     for role, count in _num_instances(config):
         for number in range(count):
@@ -63,7 +61,7 @@ def vllm_processes(
                 sidecar = replace(sidecar, store_bytes=store_bytes, disk_dir=disk_dir)
             else:
                 sidecar = replace(sidecar, quota=())
-            connector = _connector(socket_dir=str(sidecar.socket_dir), **sharding)
+            connector = _connector(socket_dir=str(sidecar.socket_dir))
             server = vllm_server(config, f"{node}-vllm", model_dir, engine_port, connector)
             parallel = [f"--tensor-parallel-size={sizes[role]}"] if sizes[role] > 1 else []
             specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(sidecar))))

@@ -59,7 +59,7 @@ async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_dae
             pair.target.process.send_signal(signal.SIGSTOP)
             await asyncio.to_thread(os.waitid, os.P_PID, pair.target.process.pid, os.WSTOPPED)
             # What gRPC does after some seconds of silence.
-            asyncio.run_coroutine_threadsafe(attachment.channel.close(), agent._loop)
+            asyncio.run_coroutine_threadsafe(attachment.channel.close(), agent.loop)
 
             async def lost() -> bool:
                 return agent.connection.select_session() is None
@@ -121,13 +121,13 @@ async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(ho
             early = asyncio.create_task(rpc.call(channel, api.HAND_OVER, HandOver(name, TICKET, early=True), 30.0, "engine"))
 
             async def waits() -> bool:
-                return name in agent._awaited
+                return name in agent.sender._awaited
 
             await eventually(waits, "it waits")
             early.cancel()
 
         async def unwanted() -> bool:
-            return not agent._outgoing.may_come(name)
+            return not agent.sender._outgoing.may_come(name)
 
         await eventually(unwanted, "it is heard")
         prompts = Prompt(R, name, ((BlockId(1),),)), Prompt(RequestId("s"), RequestId("other"), ((BlockId(2),),))
@@ -142,7 +142,7 @@ async def test_a_prompt_that_nobody_wants_any_more_when_it_begins_is_not_kept(ho
 
 
 async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvferry.workers.vllm.agent._IDLE_STEP_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.workers.vllm.handoff.receiver._IDLE_STEP_SECONDS", 60.0)
     told = asyncio.Event()
 
     async def await_prompt(_: RequestId, __: rpc.Call) -> int:

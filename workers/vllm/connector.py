@@ -20,28 +20,26 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
     SupportsHMA,
 )
-from vllm.distributed.parallel_state import get_tensor_model_parallel_rank
+from vllm.distributed.parallel_state import get_pp_group, get_tensor_model_parallel_rank
 from vllm.v1.core.kv_cache_utils import BlockHash, maybe_convert_block_hash
 from vllm.v1.kv_cache_interface import (
-    FullAttentionSpec,
-    MLAAttentionSpec,
-    SlidingWindowSpec,
-    UniformTypeKVCacheSpecs,
     get_kv_cache_spec_kind,
 )
 
 from kvferry import tracing
 from kvferry.errors import ConfigError
 from kvferry.types import RequestId
+from kvferry.workers.vllm.cache.specs import read_groups
 from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
-from kvferry.workers.vllm.settings import settings_of
+from kvferry.workers.vllm.settings import Settings, settings_of
 from kvferry.workers.vllm.shards import assign_shards
 from kvferry.workers.vllm.stats import Metrics, Stats, lost, stats_of, unidentified
+from kvferry.workers.vllm.topology import read_topology
 from kvferry.workers.vllm.worker_side import WorkerSide
 
 if TYPE_CHECKING:
@@ -50,7 +48,7 @@ if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks
     from vllm.v1.core.sched.output import SchedulerOutput
-    from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
+    from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.outputs import KVConnectorOutput
     from vllm.v1.request import Request
 
@@ -67,19 +65,27 @@ def _use_vllm_log_handlers() -> None:
         ours.setLevel(vllms.level)
 
 
-def _get_window(spec: KVCacheSpec) -> int | None:
-    """Return a group's sliding window in tokens, or None for full attention. Raises ConfigError for other cache types."""
-    if isinstance(spec, UniformTypeKVCacheSpecs):
-        spec = next(iter(spec.kv_cache_specs.values()))
-    if isinstance(spec, SlidingWindowSpec):
-        return int(spec.sliding_window)
-    if type(spec) in (FullAttentionSpec, MLAAttentionSpec):
-        return None
-    raise ConfigError(
-        "the connector does not support this model's KV cache",
-        why=f"some of its layers have a {type(spec).__name__}",
-        hint="Use a model with full, sliding-window or latent (MLA) attention.",
-    )
+def _require_supported(engine: VllmConfig, groups: Groups, settings: Settings) -> None:
+    """Raise ConfigError for a combination of settings under which hand-offs cannot work."""
+    transfer, parallel = engine.kv_transfer_config, engine.parallel_config
+    num_stages = parallel.pipeline_parallel_size
+    if (engine.scheduler_config.async_scheduling or num_stages > 1) and not transfer.is_kv_consumer:
+        raise ConfigError(
+            f'"kv_role": "{transfer.kv_role}" cannot be used with asynchronous scheduling or pipeline parallelism',
+            why="vLLM would reuse blocks that are still being transferred",
+            hint='Set "kv_role": "kv_both", also on prefill instances.',
+        )
+    what = "the connector does not support this parallel configuration"
+    if parallel.world_size > parallel.tensor_parallel_size * num_stages or parallel.decode_context_parallel_size > 1:
+        raise ConfigError(what, why="context parallelism is enabled", hint="Use tensor, pipeline or data parallelism.")
+    if num_stages > 1 and settings.most_ranks:
+        raise ConfigError(what, why="max_tp_size is set with pipeline parallelism", hint="Remove it from all instances.")
+    if num_stages > 1 and len(groups.members) > 1:
+        raise ConfigError(
+            what,
+            why="pipeline parallelism is enabled for a model with several KV cache groups",
+            hint="Use tensor parallelism. Without Mamba layers, --disable-hybrid-kv-cache-manager on all instances also works.",
+        )
 
 
 def _to_kv_event(change: Change, block_tokens: int, kind: str) -> KVCacheEvent:
@@ -169,48 +175,37 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         _use_vllm_log_handlers()
         tracing.set_up("kvferry-engine")
         self._traces: dict[str, dict[str, str]] = {}
-        transfer, parallel = vllm_config.kv_transfer_config, vllm_config.parallel_config
+        transfer = vllm_config.kv_transfer_config
         self._on_gpu = self.is_on_gpu(vllm_config)
-        if vllm_config.scheduler_config.async_scheduling and not transfer.is_kv_consumer:
-            raise ConfigError(
-                f'"kv_role": "{transfer.kv_role}" cannot be used with asynchronous scheduling',
-                why="vLLM would reuse blocks that are still being transferred",
-                hint='Set "kv_role": "kv_both", also on prefill instances.',
-            )
-        ranks = parallel.tensor_parallel_size
-        if parallel.world_size > ranks or parallel.decode_context_parallel_size > 1:
-            raise ConfigError(
-                "the connector does not support this parallel configuration",
-                why="pipeline or context parallelism is enabled",
-                hint="Use tensor parallelism only.",
-            )
-        groups = kv_cache_config.kv_cache_groups
-        windows = tuple(_get_window(group.kv_cache_spec) for group in groups)
-        self._layers = [group.layer_names for group in groups]
-        self._settings = settings_of(transfer.kv_connector_extra_config, ranks)
-        self._supports_store = windows == (None,)
+        self._topology = topology = read_topology(vllm_config)
+        self._cache_config = kv_cache_config
+        groups = read_groups(kv_cache_config)
+        self._settings = settings_of(transfer.kv_connector_extra_config, topology.num_ranks)
+        _require_supported(vllm_config, groups, self._settings)
+        self._supports_store = groups.has_all_tokens
         if not self._supports_store:
             level = logging.WARNING if self._settings.store_dir else logging.INFO
-            log.log(level, "the KV store is disabled because this model has sliding-window layers")
+            log.log(level, "the KV store is disabled because this model has local attention or a recurrent state")
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
         self._worker: WorkerSide
         self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
         self._stats: Stats | None = None
         self._block_tokens = vllm_config.cache_config.block_size
-        self._kind = get_kv_cache_spec_kind(groups[0].kv_cache_spec).value
+        self._kind = get_kv_cache_spec_kind(kv_cache_config.kv_cache_groups[0].kv_cache_spec).value
         events = vllm_config.kv_events_config
         self._has_events = events is not None and events.enable_kv_cache_events
         if role is KVConnectorRole.SCHEDULER:
             self._scheduler = SchedulerSide(
                 transfer.engine_id,
-                assign_shards(0, ranks, self._settings.most_ranks),
-                Groups(self._block_tokens, windows),
+                assign_shards(0, topology.tp_size, self._settings.most_ranks),
+                groups,
                 vllm_config.scheduler_config.max_num_batched_tokens,
                 has_store=self._settings.store_dir is not None,
                 has_events=self._has_events,
                 can_wait=not self._on_gpu,
                 media=MediaHasher(vllm_config),
+                topology=topology,
             )
             if self._on_gpu:
                 log.warning("the connector is untested on GPUs; compare its output with that of a single vLLM")
@@ -236,6 +231,11 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def set_xfer_handshake_metadata(self, metadata: dict[int, RankHandshake]) -> None:
         self._scheduler.update_sidecars({rank: status for each in metadata.values() for rank, status in each.sidecars.items()})
         self._scheduler.update_weights(report for endpoint in metadata.values() for report in endpoint.weights)
+
+    def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], RankHandshake]) -> None:
+        self.set_xfer_handshake_metadata(
+            {stage * self._topology.tp_size + rank: each for (stage, rank), each in metadata.items()}
+        )
 
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
@@ -295,9 +295,9 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     # --- the worker side ----------------------------------------------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        rank = get_tensor_model_parallel_rank()
+        topology = replace(self._topology, tp_rank=get_tensor_model_parallel_rank(), pp_rank=get_pp_group().rank_in_group)
         traits = {"supports_store": self._supports_store, "on_gpu": self._on_gpu, "has_events": self._has_events}
-        self._worker = WorkerSide(self._settings, self._vllm_config, rank, kv_caches, self._layers, **traits)
+        self._worker = WorkerSide(self._settings, self._vllm_config, topology, kv_caches, self._cache_config, **traits)
 
     def get_handshake_metadata(self) -> RankHandshake:
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))

@@ -5,6 +5,7 @@ The rank listens on TCP and calls peers itself only if ``listen`` is set or its 
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -21,7 +22,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.workers.attachment import request_pool
 from kvferry.workers.vllm.settings import Settings
 
-__all__ = ["ConnectorEndpoint"]
+__all__ = ["ConnectorEndpoint", "localize_listen"]
 
 Q = TypeVar("Q")
 A = TypeVar("A")
@@ -100,3 +101,26 @@ class ConnectorEndpoint:
         target = rpc.bind(server, address)
         await server.start()
         return target
+
+
+def localize_listen(listen: str, *, is_first: bool) -> str:
+    """Return the ``listen`` address for this host, because all hosts of an engine may share one configuration.
+
+    If a rank other than the first cannot bind the configured host, it uses the address by which vLLM knows its own.
+    """
+    host, _, port = listen.rpartition(":")
+    if is_first or not port.isdecimal() or _can_bind(host.strip("[]")):
+        return listen
+    from vllm.utils.network_utils import get_ip, join_host_port
+
+    return str(join_host_port(get_ip(), int(port)))
+
+
+def _can_bind(host: str) -> bool:
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+    except OSError:
+        return False
+    return True

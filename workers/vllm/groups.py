@@ -1,8 +1,8 @@
 """Selects and orders the blocks to transfer for models with several KV cache groups. Pure.
 
-vLLM groups layers by attention type. A prompt has separate blocks in each group, and a sliding-window group keeps only the last
-ones. The receiver lacks the same number of trailing blocks in every group, or all of a shorter group. Both engines list the
-cached blocks of all groups first and the missing ones after them, so the sidecars see one contiguous token range.
+vLLM groups layers by attention type. A prompt has separate blocks in each group, and a group with local attention or a recurrent
+state keeps only the last ones. Both engines list the cached blocks of all groups first and the missing ones after them, so the
+sidecars see one contiguous token range.
 """
 
 from __future__ import annotations
@@ -12,15 +12,54 @@ from dataclasses import dataclass
 
 from kvferry.types import BlockId
 
-__all__ = ["Groups", "TransferOrder", "order_blocks"]
+__all__ = ["Group", "Groups", "TransferOrder", "order_blocks"]
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """One KV cache group. A token needs the last ``window`` tokens including itself, those of its ``chunk``, or else all."""
+
+    block_tokens: int
+    window: int | None = None
+    chunk: int | None = None
+
+    def find_needed(self, num_tokens: int) -> range:
+        """Return the positions in the block table that the token after ``num_tokens`` tokens needs."""
+        first = max(0, num_tokens + 1 - self.window) if self.window else 0
+        if self.chunk:
+            first = num_tokens - num_tokens % self.chunk
+        return range(first // self.block_tokens, -(-num_tokens // self.block_tokens))
 
 
 @dataclass(frozen=True, slots=True)
 class Groups:
-    """The engine's KV cache groups. ``windows`` has each group's sliding window in tokens, or None for full attention."""
+    """The engine's KV cache groups.
+
+    Attributes:
+        block_tokens: The smallest block size.
+        windows: How many tokens each group looks back at most, or None for full attention.
+        members: The groups. By default they have ``block_tokens`` and sliding ``windows``.
+        num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
+    """
 
     block_tokens: int
     windows: tuple[int | None, ...] = (None,)
+    members: tuple[Group, ...] = ()
+    num_held_back: int = 0
+
+    def __post_init__(self) -> None:
+        if not self.members:
+            object.__setattr__(self, "members", tuple(Group(self.block_tokens, window) for window in self.windows))
+
+    @staticmethod
+    def of(members: Sequence[Group], num_held_back: int = 0) -> Groups:
+        windows = tuple(group.window or group.chunk for group in members)
+        return Groups(min(group.block_tokens for group in members), windows, tuple(members), num_held_back)
+
+    @property
+    def has_all_tokens(self) -> bool:
+        """Whether there is a single group, which keeps the KV of every token."""
+        return self.windows == (None,)
 
     def tokens(self, prompt_tokens: int) -> int:
         """Return the number of prompt tokens to transfer.
@@ -28,14 +67,17 @@ class Groups:
         With sliding windows the last token is left out. vLLM recomputes it after a full hit, but would keep only the window of
         the following token, which is one token short.
         """
-        return prompt_tokens - any(self.windows)
+        return max(0, prompt_tokens - max(self.num_held_back, any(self.windows)))
 
     def blocks(self, held: Sequence[Sequence[int]], prompt_tokens: int) -> tuple[tuple[BlockId, ...], ...]:
         """Return each group's blocks to transfer, given all blocks that the request holds."""
-        tokens = self.tokens(prompt_tokens)
-        end = -(-tokens // self.block_tokens)
-        firsts = (0 if window is None else max(0, tokens + 1 - window) // self.block_tokens for window in self.windows)
-        return tuple(tuple(map(BlockId, blocks[first:end])) for blocks, first in zip(held, firsts, strict=True))
+        needed = (group.find_needed(self.tokens(prompt_tokens)) for group in self.members)
+        return tuple(tuple(map(BlockId, blocks[span.start : span.stop])) for blocks, span in zip(held, needed, strict=True))
+
+    def count_missing(self, prompt_tokens: int, num_cached: int) -> tuple[int, ...]:
+        """Return how many of each group's :meth:`blocks` a receiver lacks if it has the first ``num_cached`` tokens."""
+        needed = ((group.find_needed(self.tokens(prompt_tokens)), group.block_tokens) for group in self.members)
+        return tuple(span.stop - max(span.start, num_cached // size) for span, size in needed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,9 +94,10 @@ class TransferOrder:
     spans: tuple[tuple[int, int], ...]
 
 
-def order_blocks(groups: Sequence[Sequence[BlockId]], last: int) -> TransferOrder:
-    """Order the blocks for a receiver that lacks the ``last`` trailing blocks of each group."""
-    counts = [min(last, len(blocks)) for blocks in groups]
+def order_blocks(groups: Sequence[Sequence[BlockId]], last: int | Sequence[int]) -> TransferOrder:
+    """Order the blocks for a receiver that lacks the ``last`` trailing blocks, given for all groups or for each."""
+    limits = [last] * len(groups) if isinstance(last, int) else last
+    counts = [min(limit, len(blocks)) for limit, blocks in zip(limits, groups, strict=True)]
     there = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[: len(blocks) - count]]
     rest = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[len(blocks) - count :]]
     spans = tuple((len(there) + sum(counts[:group]), count) for group, count in enumerate(counts))

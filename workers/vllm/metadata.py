@@ -50,6 +50,7 @@ class Prompt:
         blocks: Its blocks in token order, for each KV cache group.
         digest: Identifies its tokens and other inputs.
         tokens: The split point under split prefill, otherwise 0.
+        has_all_tokens: Whether ``blocks`` is one list that starts at token 0, as unequal block sizes require.
     """
 
     request: RequestId
@@ -58,6 +59,7 @@ class Prompt:
     digest: bytes = b""
     tokens: int = 0
     adapter: Adapter | None = None
+    has_all_tokens: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,7 @@ class Load:
         cached_tokens: Number of leading tokens that are already present.
         digest: Identifies the prompt's tokens and other inputs.
         in_step: Whether this step computes the suffix while the KV arrives.
+        num_missing: Number of blocks to receive for each KV cache group.
     """
 
     request: RequestId
@@ -78,6 +81,7 @@ class Load:
     digest: bytes = b""
     in_step: bool = False
     adapter: Adapter | None = None
+    num_missing: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

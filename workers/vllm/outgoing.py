@@ -2,7 +2,7 @@
 
 A prompt is offered from its last prefill step on, when all its blocks are allocated. Layers computed before the peer's request
 are reported at once and the rest one by one. That includes prefix cache hits, which another request in the same step may still be
-computing. Each head shard is a separate hand-off.
+computing. Each *part*, a head shard or a reader, is a separate hand-off.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Ring(NamedTuple):
 
 
 class _Push(NamedTuple):
-    """An open push. ``spans`` has the first missing block and the number missing, for each group."""
+    """An open push. ``spans`` has the first missing token and the number missing, for each group."""
 
     number: int
     spans: tuple[tuple[int, int], ...]
@@ -47,6 +47,8 @@ class _Offer:
     blocks: tuple[tuple[BlockId, ...], ...]
     digest: bytes
     tokens: int
+    has_all_tokens: bool
+    num_parts: int
     written: bool = False
     pushes: dict[int, _Push] = field(default_factory=dict)
     over: set[int] = field(default_factory=set)
@@ -119,7 +121,9 @@ class Outgoing:
             before = self._offers.get(prompt.request)
             if self._ended.pop(prompt.name, False) or (before is not None and before.is_closed):
                 declined.append(prompt.request)
-            offer = _Offer(prompt.request, prompt.name, prompt.blocks, prompt.digest, prompt.tokens)
+            offer = _Offer(
+                prompt.request, prompt.name, prompt.blocks, prompt.digest, prompt.tokens, prompt.has_all_tokens, self._parts
+            )
             self._offers[prompt.request] = self._named[prompt.name] = offer
             self._step.append(offer)
         return declined
@@ -147,11 +151,22 @@ class Outgoing:
         return rings + [Ring(push.number, None) for push in pushes]
 
     def open(
-        self, name: RequestId, push: int, there: int, lacks: int, part: int = 0, digest: bytes = b""
+        self,
+        name: RequestId,
+        push: int,
+        there: int,
+        lacks: int,
+        part: int = 0,
+        digest: bytes = b"",
+        *,
+        num_readers: int = 0,
+        num_missing: Sequence[int] = (),
+        block_tokens: int = 0,
     ) -> tuple[RequestId, tuple[BlockId, ...], list[Ring]]:
         """Open the push of shard ``part`` to a peer that has ``there`` blocks cached and needs ``lacks`` more.
 
-        ``digest`` is the peer's prompt digest; version 0.1 sends none.
+        ``digest`` is the peer's prompt digest; version 0.1 sends none. ``block_tokens`` is the peer's block size if it
+        differs. With ``num_readers``, ``part`` is the index of a reader. See :class:`kvferry.control.HandOver`.
 
         Returns:
             The request, its blocks in transfer order, and the records for the layers computed so far.
@@ -159,27 +174,24 @@ class Outgoing:
         Raises:
             ProtocolError: The transfer is unknown or was already requested, or the prompts differ.
         """
-        offer = self._named.get(name)
-        if not 0 <= part < self._parts:
-            hint = "The router must forward kv_transfer_params unchanged, and all engines need the same max_tp_size."
-            raise _refused(name, "the requested KV heads belong to another rank", hint)
-        if offer is None or offer.is_closed or part in offer.pushes or part in offer.over:
-            gone = offer is None or offer.is_closed
-            why = "it was never computed here, or has been released" if gone else "another engine has requested it"
-            raise _refused(name, why)
+        offer = self._admit(name, part, num_readers)
         if mismatch := find_mismatch(offer.digest, digest):
             raise _refused(name, mismatch.why, mismatch.hint)
-        order = _order_blocks(offer.blocks, lacks)
-        if (order.there, len(order.blocks)) != (there, there + lacks):
-            count = sum(map(len, offer.blocks))
-            why = f"{lacks} of {there + lacks} blocks were requested, but the prompt has {count} in {len(offer.blocks)} groups"
-            raise _refused(name, why)
-        offer.pushes[part] = opened = _Push(push, order.spans)
+        size = block_tokens or self._block_tokens
+        if size == self._block_tokens:
+            order = _match_blocks(offer, there, lacks, num_missing)
+        else:
+            order = TransferOrder(_resize_blocks(offer, there + lacks, self._block_tokens, size), there, ((there, lacks),))
+        offer.pushes[part] = opened = _Push(push, tuple((first * size, count * size) for first, count in order.spans))
         written = self._groups if offer.written else self._written
         rings = [ring for group, layers in enumerate(written) for ring in self._pages(opened, group, 0, layers)]
         for group, layers in enumerate(self._groups):  # The grant also covers the padding layers of smaller groups.
             rings += self._pages(opened, group, layers, self._max_layers - layers)
         return offer.request, order.blocks, rings + [Ring(push, None)] * offer.written
+
+    def skip(self, name: RequestId, part: int, num_readers: int) -> RequestId:
+        """Accept a reader that needs nothing, and return the request to pass to :meth:`ended`. Errors are as for :meth:`open`."""
+        return self._admit(name, part, num_readers).request
 
     def ended(self, request: RequestId, part: int = 0) -> bool:
         """Record the end of a shard's push, and return whether the request's blocks can be released."""
@@ -188,7 +200,7 @@ class Outgoing:
             return True
         offer.pushes.pop(part, None)
         offer.over.add(part)
-        return not offer.pushes and (offer.is_closed or len(offer.over) == self._parts)
+        return not offer.pushes and (offer.is_closed or len(offer.over) >= offer.num_parts)
 
     def close(self, request: RequestId) -> bool:
         """Reject further pushes of a request, and return whether none is in flight."""
@@ -208,6 +220,18 @@ class Outgoing:
         if offer in self._step:
             self._step.remove(offer)
 
+    def _admit(self, name: RequestId, part: int, num_readers: int) -> _Offer:
+        offer = self._named.get(name)
+        if not 0 <= part < (num_readers or self._parts):
+            hint = "The router must forward kv_transfer_params unchanged, and all engines need the same max_tp_size."
+            raise _refused(name, "the requested KV heads belong to another rank", hint)
+        if offer is None or offer.is_closed or part in offer.pushes or part in offer.over:
+            gone = offer is None or offer.is_closed
+            why = "it was never computed here, or has been released" if gone else "another engine has requested it"
+            raise _refused(name, why)
+        offer.num_parts = num_readers or self._parts
+        return offer
+
     def _record_end(self, name: RequestId, *, unwanted: bool) -> None:
         self._ended[name] = unwanted
         if len(self._ended) > _MAX_ENDED:
@@ -215,13 +239,33 @@ class Outgoing:
 
     def _pages(self, push: _Push, group: int, first_layer: int, layers: int) -> list[Ring]:
         """Return the record for a range of layers of a group's missing blocks, unless it is empty."""
-        first, blocks = push.spans[group]
-        size = self._block_tokens
-        return [Ring(push.number, PagesReady(first_layer, layers, first * size, blocks * size))] if layers and blocks else []
+        first, tokens = push.spans[group]
+        return [Ring(push.number, PagesReady(first_layer, layers, first, tokens))] if layers and tokens else []
 
 
 def _refused(name: RequestId, why: str, hint: str = "") -> ProtocolError:
     return ProtocolError(f"cannot hand off the KV of request {name}", where=Where(stage=Stage.HANDOFF), why=why, hint=hint)
+
+
+def _match_blocks(offer: _Offer, num_cached: int, num_wanted: int, num_missing: Sequence[int]) -> TransferOrder:
+    """Order the offer's blocks as the peer has ordered its own. Version 0.1 sends no ``num_missing``."""
+    groups = offer.blocks
+    order = order_blocks(groups, num_missing) if len(num_missing) == len(groups) else _order_blocks(groups, num_wanted)
+    total = num_cached + num_wanted
+    if (order.there, len(order.blocks)) != (num_cached, total):
+        why = f"{num_wanted} of {total} blocks were requested, but the prompt has {len(order.blocks)} in {len(groups)} groups"
+        raise _refused(offer.name, why)
+    return order
+
+
+def _resize_blocks(offer: _Offer, num_blocks: int, ours: int, theirs: int) -> tuple[BlockId, ...]:
+    """Return the blocks of ``ours`` tokens that fill a peer's ``num_blocks`` blocks of ``theirs`` tokens."""
+    blocks, num_tokens = offer.blocks[0], num_blocks * theirs
+    if not offer.has_all_tokens or not -ours < num_tokens - len(blocks) * ours < theirs:
+        why = f"blocks have {ours} tokens on the prefill instance and {theirs} on the decode instance"
+        raise _refused(offer.name, why, "Use the same --block-size on both.")
+    # The unused end of the peer's last block must be written too, so the last block is repeated.
+    return blocks + blocks[-1:] * (-(-num_tokens // ours) - len(blocks))
 
 
 def _order_blocks(blocks: Sequence[Sequence[BlockId]], lacks: int) -> TransferOrder:

@@ -15,6 +15,9 @@ from kvferry.types import RequestId
 
 __all__ = ["Source", "build_response_params", "get_transfer_id", "source_of"]
 
+_MAX_RANKS = 1024
+_MAX_DP_RANK = 1 << 20
+
 
 @dataclass(frozen=True, slots=True)
 class Source:
@@ -27,6 +30,8 @@ class Source:
         early: Whether the prefill may not have started yet.
         tokens: The split point, or 0 for the whole prompt.
         may_share: Whether the split point must still be queried.
+        pp_size: Number of pipeline stages. ``addresses`` lists one stage after another.
+        dp_rank: The engine's data-parallel rank, if its API server has several engines.
     """
 
     engine: str
@@ -35,6 +40,12 @@ class Source:
     early: bool = False
     tokens: int = 0
     may_share: bool = False
+    pp_size: int = 1
+    dp_rank: int | None = None
+
+    @property
+    def tp_size(self) -> int:
+        return len(self.addresses) // self.pp_size
 
 
 def get_transfer_id(params: Mapping[str, Any] | None, request: RequestId) -> RequestId | None:
@@ -57,12 +68,17 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
     others, tokens = params.get("remote_other_ranks", []), params.get("remote_tokens")
     may_share = early and params.get("may_share") is True
     valid = {"remote_other_ranks": isinstance(others, list) and all(isinstance(address, str) for address in others)}
+    num_ranks = 1 + len(others) if isinstance(others, list) else 1
+    tp_size, dp_rank = params.get("tp_size") or num_ranks, params.get("remote_dp_rank")
+    valid["remote_other_ranks"] &= num_ranks <= _MAX_RANKS
+    valid["tp_size"] = type(tp_size) is int and tp_size > 0 and num_ranks % tp_size == 0
+    valid["remote_dp_rank"] = dp_rank is None or (type(dp_rank) is int and 0 <= dp_rank <= _MAX_DP_RANK)
     for field, kind in (("remote_engine_id", str), (name, str), ("remote_host", str), ("remote_port", int)):
         valid[field] = isinstance(params.get(field), kind)
     for field, is_valid in valid.items():
         if not is_valid:
             raise InvalidRequestError(
-                f"kv_transfer_params has no {field}",
+                f"kv_transfer_params has no {'valid ' if field in params else ''}{field}",
                 where=Where(stage=Stage.DECODE),
                 why="do_remote_prefill is set, so the prefill instance must be identified",
                 hint="Copy kv_transfer_params from the prefill instance's response.",
@@ -72,7 +88,9 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
     tokens = (
         tokens if isinstance(tokens, int) and not early else 0
     )  # Under concurrent dispatch it is left over from another prompt.
-    return Source(params["remote_engine_id"], addresses, RequestId(params[name]), early, tokens, may_share)
+    return Source(
+        params["remote_engine_id"], addresses, RequestId(params[name]), early, tokens, may_share, num_ranks // tp_size, dp_rank
+    )
 
 
 def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
@@ -88,7 +106,8 @@ def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
         "remote_port": int(port),
         "remote_other_ranks": others,
         "remote_block_ids": blocks,
-        "tp_size": len(source.addresses),
+        "tp_size": source.tp_size,
         "shares_prompts": source.may_share,
         **({"remote_tokens": source.tokens} if source.tokens else {}),
+        **({} if source.dp_rank is None else {"remote_dp_rank": source.dp_rank}),
     }

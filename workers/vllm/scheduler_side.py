@@ -21,11 +21,13 @@ from kvferry.workers.vllm.identity.hooks import intercept
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import EngineWeights, WeightReport
 from kvferry.workers.vllm.identity.weights import WeightIdentity
-from kvferry.workers.vllm.metadata import Adapter, Load, Prompt, SidecarStatus, StepPlan, digest_of
+from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan, digest_of
 from kvferry.workers.vllm.params import Source, build_response_params, get_transfer_id, source_of
+from kvferry.workers.vllm.requests import can_hold_back, get_adapter, has_plain_prompt, truncate_prompt
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.split_scheduler import SplitPoints, choose_split_point
 from kvferry.workers.vllm.store_planner import StorePlanner
+from kvferry.workers.vllm.topology import Topology
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -79,7 +81,9 @@ class SchedulerSide:
         has_events: bool = False,
         can_wait: bool = True,
         media: MediaHasher | None = None,
+        topology: Topology | None = None,
     ) -> None:
+        self._topology = topology = topology or Topology(tp_size=parts.ranks)
         self.weights = EngineWeights()
         self._media = media or MediaHasher()
         self._stale: set[RequestId] = set()  # requests that hold KV from before a weight update
@@ -87,12 +91,13 @@ class SchedulerSide:
         self._num_unidentified = 0
         self._sidecars: dict[int, SidecarStatus] = {}  # by rank
         self._responses: dict[RequestId, _Response] = {}  # of the prefills that the last step finished
-        self.store = StorePlanner(groups.block_tokens, parts.ranks)
-        self.events = EventAggregator(parts.ranks)
+        self.store = StorePlanner(groups.block_tokens, topology.num_ranks)
+        self.events = EventAggregator(topology.num_ranks)
         self._has_events = has_events
         self.splits = SplitPoints()
         self._step_tokens = step_tokens
-        self._may_share = can_wait and not has_store and parts.ranks == parts.own == 1 and groups.windows == (None,)
+        is_single_rank = topology.num_ranks == parts.own == 1 and not topology.shares_server
+        self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens
         self._cut: set[RequestId] = set()  # requests whose suffix the decode instance computes
         self._planned: dict[RequestId, _PlannedLoad] = {}
         self._present: dict[RequestId, Request] = {}  # all unfinished requests
@@ -127,8 +132,10 @@ class SchedulerSide:
         self._present[req_id] = request
         name = get_transfer_id(request.kv_transfer_params, req_id)
         # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
-        if name is not None and request.max_tokens == 1:
+        if name is not None and request.max_tokens == 1 and can_hold_back(request, self._groups.num_held_back):
             self._names[req_id] = name, request
+            if self._groups.num_held_back:
+                truncate_prompt(request, request.num_prompt_tokens - self._groups.num_held_back)
         if self.weights.is_checking:
             self._deferred[req_id] = request
         else:
@@ -170,7 +177,7 @@ class SchedulerSide:
             self._split_prompt(req_id, request, computed)
             stored = self.store.stored_beyond(req_id, computed)
             return stored, bool(stored)
-        if self._weight_salt(req_id) is None:
+        if self._weight_salt(req_id) is None or not can_hold_back(request, self._groups.num_held_back):
             return 0, False
         split_point = self.splits.tokens(req_id, source)
         if split_point is None:
@@ -200,13 +207,15 @@ class SchedulerSide:
             self._declined.append(source)
             return
         end, in_step = self._planned.pop(req_id)
-        size = self._groups.block_tokens
-        last = -(-tokens // size)  # The cached prefix is block-aligned.
         is_whole = end == self._groups.tokens(request.num_prompt_tokens)
         transferred = request.num_prompt_tokens if is_whole else end
-        load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), last)
-        digest = self._digest(request, transferred)
-        self._loads.append(Load(req_id, source, load.blocks, load.there * size, digest, in_step, _adapter(request)))
+        num_missing = self._groups.count_missing(transferred, end - tokens)
+        load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), num_missing)
+        digest, num_cached = (
+            self._digest(request, transferred - self._groups.num_held_back),
+            load.there * self._groups.block_tokens,
+        )
+        self._loads.append(Load(req_id, source, load.blocks, num_cached, digest, in_step, get_adapter(request), num_missing))
         if in_step:
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
 
@@ -233,9 +242,12 @@ class SchedulerSide:
             first, prompt = request.num_computed_tokens, request.num_prompt_tokens
             # After a preemption this offers the prompt again, with its new blocks.
             if first < prompt <= first + step.num_scheduled_tokens.get(req_id, 0):
-                blocks = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(req_id))
+                blocks = self._groups.blocks(
+                    step.kv_connector_block_state.get_block_ids(req_id), prompt + self._groups.num_held_back
+                )
                 shared = prompt if req_id in self._cut else 0
-                prompts.append(Prompt(req_id, name, blocks, self._digest(request, prompt), shared, _adapter(request)))
+                digest, adapter = self._digest(request, prompt), get_adapter(request)
+                prompts.append(Prompt(req_id, name, blocks, digest, shared, adapter, self._groups.has_all_tokens))
                 self._offered[req_id] = blocks
         for req_id, request in self._requests.items():
             if req_id in step.num_scheduled_tokens and self.store.lacks(req_id):
@@ -272,6 +284,7 @@ class SchedulerSide:
             return True, None
         tokens = request.num_prompt_tokens if is_cut else 0
         source = Source(self._engine, (), name, tokens=tokens, may_share=self._may_share)
+        source = replace(source, pp_size=self._topology.pp_size, dp_rank=self._topology.dp_rank)
         response = self._responses[req_id] = _Response({}, source, blocks[0])
         self._fill_params(response)
         return True, response.params
@@ -296,7 +309,7 @@ class SchedulerSide:
         weights = self._weight_salt(req_id)
         if weights is None:
             self._num_unidentified += 1
-        elif self._has_store and _has_plain_prompt(request) and self._source(request) is None:
+        elif self._has_store and has_plain_prompt(request) and self._source(request) is None:
             self._requests[req_id] = request
             names = request.block_hashes if self._has_events else ()
             self.store.is_new(req_id, Namespace(request.cache_salt or ""), request.prompt_token_ids, names, weights)
@@ -350,10 +363,10 @@ class SchedulerSide:
             log.warning("recomputing the prompt of request %s: %s", request.request_id, error)
             request.kv_transfer_params["do_remote_prefill"] = False
             return None
-        if source is None or self._shards.fit(len(source.addresses)):
+        if source is None or not self._shards.is_cut or (source.pp_size == 1 and self._shards.fit(source.tp_size)):
             return source
         why = f"the prefill instance has {len(source.addresses)} ranks and this engine has {self._shards.ranks}"
-        hint = "Use the same --tensor-parallel-size or set max_tp_size on both, and forward kv_transfer_params unchanged."
+        hint = "Remove max_tp_size from both, and forward kv_transfer_params unchanged."
         log.warning("recomputing the prompt of request %s: %s. %s", request.request_id, why, hint)
         request.kv_transfer_params["do_remote_prefill"] = False
         self._declined.append(source)
@@ -366,12 +379,12 @@ class SchedulerSide:
             req_id not in self._names
             or not params.pop("may_share", False)
             or not self._may_share
-            or not _has_plain_prompt(request)
+            or not has_plain_prompt(request)
         ):
             return
         tokens = choose_split_point(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
         if tokens < request.num_prompt_tokens:
-            _cut(request, tokens)
+            truncate_prompt(request, tokens)
             self._cut.add(req_id)
 
     def _prompt_blocks(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[tuple[BlockId, ...], ...]:
@@ -387,27 +400,3 @@ def _log_identity(identity: WeightIdentity) -> None:
         )
     else:
         log.info("weights identified by %s", identity)
-
-
-def _adapter(request: Request) -> Adapter | None:
-    lora = request.lora_request
-    return None if lora is None else Adapter(lora.lora_int_id, lora.lora_path)
-
-
-def _cut(request: Request, tokens: int) -> None:
-    """Truncate a request's prompt to ``tokens`` tokens. vLLM has no API for this."""
-    del request._all_token_ids[tokens:]
-    request.prompt_token_ids = request.prompt_token_ids[:tokens]
-    request.num_prompt_tokens = tokens
-    request.block_hashes.clear()
-    request.update_block_hashes()
-
-
-def _has_plain_prompt(request: Request) -> bool:
-    """Return whether the prompt's KV depends only on its token IDs."""
-    return (
-        request.prompt_token_ids is not None
-        and request.prompt_embeds is None
-        and not request.mm_features
-        and request.lora_request is None
-    )

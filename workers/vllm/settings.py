@@ -14,6 +14,7 @@ from kvferry.values import file_path, parse_address, parse_count, parse_duration
 __all__ = ["Settings", "parse_weight_version", "settings_of"]
 
 _RANK = "{rank}"
+_DP_RANK = "{dp_rank}"
 _DEFAULT_LISTEN = "127.0.0.1:0"
 _ALIASES = {"max_tp_size": "most_ranks"}
 _PARSERS: dict[str, Callable[[str], object]] = {
@@ -40,7 +41,7 @@ class Settings:
         load_seconds: How long a decode instance waits for KV before it recomputes the prompt.
         keep_seconds: How long a prefill instance holds KV that has not been requested.
         store_dir: The socket directory of a separate store daemon. With None, the sidecar's store is used if it has one.
-        most_ranks: The largest tensor-parallel size among engines that exchange KV; 0 if all are equal.
+        most_ranks: The largest tensor-parallel size among engines that exchange KV, if some run version 0.1.
         weight_version: The operator's name for the weights loaded at start; empty to identify them by their files.
         mtls_dir: A sidecar certificate for ``listen`` and for calls that bypass the sidecar; None leaves them in plaintext.
     """
@@ -63,9 +64,16 @@ class Settings:
     def has_daemon_per_rank(self) -> bool:
         return _RANK in str(self.socket_dir)
 
-    def of_rank(self, rank: int) -> Settings:
-        """Return one rank's settings: ``{rank}`` in directories is replaced, and a fixed port is offset by the rank."""
-        own = [folder and Path(str(folder).replace(_RANK, str(rank))) for folder in (self.socket_dir, self.store_dir)]
+    @property
+    def has_daemon_per_engine(self) -> bool:
+        return _DP_RANK in str(self.socket_dir)
+
+    def of_rank(self, rank: int, dp_rank: int = 0) -> Settings:
+        """Return one rank's settings: placeholders in directories are replaced, and a fixed port is offset by the rank."""
+        own = [
+            folder and Path(str(folder).replace(_RANK, str(rank)).replace(_DP_RANK, str(dp_rank)))
+            for folder in (self.socket_dir, self.store_dir)
+        ]
         host, _, port = self.listen.rpartition(":")
         listen = f"{host}:{int(port) + rank}" if port.isdecimal() and int(port) else self.listen
         return replace(self, socket_dir=own[0], store_dir=own[1], listen=listen)

@@ -1,4 +1,4 @@
-"""Maps KV heads between engines with different tensor-parallel sizes. Pure.
+"""Implements ``max_tp_size``, which engines of version 0.1 need for unequal tensor-parallel sizes. Pure.
 
 The heads are divided into ``max_tp_size`` equal shards, and each shard is handed off separately. vLLM stores a block's heads
 consecutively, so a block of n shards can be treated as n smaller blocks.
@@ -23,7 +23,7 @@ class HeadShards:
     Attributes:
         ranks: The engine's tensor-parallel size.
         own: Number of shards per rank.
-        is_cut: Whether ``max_tp_size`` is set. If not, each rank is one shard and peers must have the same size.
+        is_cut: Whether ``max_tp_size`` is set. If not, each rank is one shard.
     """
 
     rank: int = 0
@@ -45,7 +45,7 @@ class HeadShards:
                 "max_tp_size (most_ranks) cannot be used with this model",
                 where=Where(stage=Stage.ATTACH),
                 why=f"its {whole.total_heads} KV heads cannot be split into {self.ranks * self.own} contiguous shards",
-                hint="Remove the setting, and give prefill and decode instances the same --tensor-parallel-size.",
+                hint="Remove the setting. Unequal tensor-parallel sizes work without it.",
             )
         return replace(whole, heads=whole.heads // self.own, blocks=whole.blocks * self.own, tp_rank=0, tp_size=1)
 

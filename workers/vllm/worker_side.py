@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,17 +15,17 @@ import numpy.typing as npt
 import torch
 
 from kvferry import logs
-from kvferry.errors import LayoutMismatchError, Stage, Where
 from kvferry.keys import Fingerprint
-from kvferry.layout import DType, Layout
+from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.vllm.affinity import IdleAffinity
 from kvferry.workers.vllm.agent import FinishedTransfers, TransferAgent
+from kvferry.workers.vllm.cache.rank import RankCache
+from kvferry.workers.vllm.endpoint import localize_listen
 from kvferry.workers.vllm.events import Change
 from kvferry.workers.vllm.identity.digest import Field, with_field
-from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
 from kvferry.workers.vllm.identity.hooks import find_caller
 from kvferry.workers.vllm.identity.ranks import WeightView
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
@@ -34,10 +35,11 @@ from kvferry.workers.vllm.shards import assign_shards
 from kvferry.workers.vllm.staging import HostStaging
 from kvferry.workers.vllm.store_client import NOTHING_FETCHED, StoreClient
 from kvferry.workers.vllm.store_planner import StorePlan
-from kvferry.workers.vllm.views import View, layout_of
+from kvferry.workers.vllm.topology import Topology
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig
 
 __all__ = ["WorkerSide"]
 
@@ -51,7 +53,6 @@ class WorkerSide:
     """The connector's state in one rank.
 
     Args:
-        groups: The layer names of each KV cache group.
         on_gpu: Keep the cache on the device, and place a host staging buffer in the arena.
         has_events: Whether KV events are enabled.
         supports_store: Whether the model's blocks can be stored.
@@ -65,43 +66,53 @@ class WorkerSide:
         self,
         settings: Settings,
         engine: VllmConfig,
-        rank: int,
+        topology: Topology,
         kv_caches: dict[str, torch.Tensor],
-        groups: Sequence[Collection[str]],
+        config: KVCacheConfig,
         *,
         on_gpu: bool,
         has_events: bool,
         supports_store: bool = True,
     ) -> None:
-        layers = engine.compilation_config.static_forward_context
-        self._staging = HostStaging(kv_caches, groups, engine.cache_config.block_size) if on_gpu else None
+        groups = [group.layer_names for group in config.kv_cache_groups]
+        self._cache = RankCache(engine, config, kv_caches, topology)
+        self._layout = self._cache.format.layout
+        self._staging = HostStaging(kv_caches, groups, self._layout.block_tokens) if on_gpu else None
         if self._staging is not None:
             kv_caches = self._staging.host
             self._views = [*kv_caches.values()]
         else:
-            self._views = [*kv_caches.values(), *(layers[name].kv_cache for name in kv_caches)]
-        self._groups = {name: number for number, group in enumerate(groups) for name in group}
-        self._layers = {name: number for number, name in enumerate(name for name in kv_caches if name in self._groups)}
-        self.rank = rank
-        views = [[kv_caches[name] for name in kv_caches if name in group] for group in groups]
-        self._layout = _layout(views, engine, rank)
-        ranks_per_host = max(1, self._layout.tp_size // engine.parallel_config.nnodes)
-        local_rank = 0 if settings.has_daemon_per_rank else rank % ranks_per_host
-        settings = settings.of_rank(rank)
-        parts = assign_shards(rank, self._layout.tp_size, settings.most_ranks)
+            self._views = self._cache.list_tensors()
+        self._groups = {layer.name: layer.group for layer in self._cache.layers if self._cache.format.is_layerwise}
+        self._layers = {name: number for number, name in enumerate(self._groups)}
+        self.rank = rank = topology.rank
+        local_rank = (
+            0 if settings.has_daemon_per_rank else topology.get_local_rank(has_own_sidecar=settings.has_daemon_per_engine)
+        )
+        settings = settings.of_rank(topology.server_rank, topology.dp_index)
+        settings = replace(settings, listen=localize_listen(settings.listen, is_first=topology.server_rank == 0))
+        self._shards = parts = assign_shards(topology.tp_rank, topology.tp_size, settings.most_ranks)
         self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version, self._follow_weights)
         self._identity = self.weights.report.identity
-        checkpoints, attention = self.weights.checkpoints, [layers[name] for name in kv_caches]
-        base = replace(checkpoints.config, revision=self.weights.revision)
-        self._fingerprint = build_fingerprint(base, engine, self._layout, attention, parts, groups)
-        self._store_fingerprint = build_fingerprint(base, engine, self._layout, attention)
-        info = _describe(engine, checkpoints.directory, parts.layout(self._layout), self._fingerprint)
+        self._fingerprint, self._store_fingerprint = self._build_fingerprints()
+        info = _describe(engine, self.weights.checkpoints.directory, parts.layout(self._layout), self._fingerprint)
+        if supports_store and self._cache.store_layout is None:
+            log.warning("the KV store is disabled because it does not support this model's pages")
+            supports_store, settings = False, replace(settings, store_dir=None)
         wants_store = supports_store and settings.store_dir is None
-        self.agent = TransferAgent(settings, info, parts, [*map(len, views)], local_rank=local_rank, wants_store=wants_store)
+        self.agent = TransferAgent(
+            settings,
+            info,
+            parts,
+            self._cache.format.group_layers,
+            local_rank=local_rank,
+            wants_store=wants_store,
+            topology=topology,
+        )
         self.agent.start()
         self._copying = threading.Lock()  # Held while the cache moves or a store block is copied.
         self._store: StoreClient | None = None
-        self._store_info = replace(info, role=Role.STORE, layout=self._layout)
+        self._store_info = replace(info, role=Role.STORE, layout=self._cache.store_layout or self._layout)
         self._has_events = has_events
         self._reported: SidecarStatus | None = None
         if settings.store_dir is not None:
@@ -131,7 +142,7 @@ class WorkerSide:
         if not (plan.prompts or plan.loads):
             return plan
         prompts = tuple(replace(prompt, digest=self._complete_digest(prompt, is_current)) for prompt in plan.prompts)
-        loads = tuple(replace(load, digest=self._complete_digest(load, is_current)) for load in plan.loads)
+        loads = tuple(self._complete_load(load, is_current) for load in plan.loads)
         return replace(plan, prompts=prompts, loads=loads)
 
     def begin(self, plan: StepPlan, *, is_idle: bool) -> None:
@@ -147,6 +158,8 @@ class WorkerSide:
             self.agent.query_split_points(plan.asked)
         if plan.loads:
             self.agent.load(plan.loads)
+            if not self._cache.format.is_layerwise:  # No hook would wait for the prefix of a split prefill.
+                self.agent.wait_for_layers(inf)
         if self._store is not None:
             self._store.let_go(plan.stored.over)
             self._store.find(plan.stored.finds)
@@ -200,13 +213,23 @@ class WorkerSide:
         return {} if self._reported == previous else {self.rank: self._reported}
 
     def _open_store(self, directory: Path) -> StoreClient:
-        fingerprint = replace(self._store_fingerprint, revision=self._fingerprint.revision)
+        fingerprint = self._store_fingerprint
         # A non-empty target makes the daemon allocate the pool's blocks.
         info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}", fingerprint=fingerprint)
         self._store = StoreClient(directory, info, self.agent.loop, self._copying, follows=self._has_events)
         with self._copying:
             self._store.use(_memory(self._views[0]))
         return self._store
+
+    def _build_fingerprints(self) -> tuple[Fingerprint, Fingerprint]:
+        return self._cache.build_fingerprints(
+            replace(self.weights.checkpoints.config, revision=self.weights.revision), self._shards
+        )
+
+    def _complete_load(self, load: Load, is_current: bool) -> Load:
+        """Complete a load's digest, and express its cached blocks in the layout's tokens, which may differ for opaque pages."""
+        cached_tokens = (len(load.blocks) - sum(load.num_missing)) * self._layout.block_tokens
+        return replace(load, digest=self._complete_digest(load, is_current), cached_tokens=cached_tokens)
 
     def _complete_digest(self, order: Prompt | Load, is_current: bool) -> bytes:
         if not is_current:
@@ -218,15 +241,16 @@ class WorkerSide:
 
     def _follow_weights(self) -> None:
         """Make the sidecars see this rank as they would after a restart on its current weights."""
-        identity, revision = self.weights.report.identity, self.weights.revision
+        identity = self.weights.report.identity
         if identity == self._identity:
             return
         self._identity = identity
-        if revision != self._fingerprint.revision:
-            self._fingerprint = replace(self._fingerprint, revision=revision)
+        fingerprint, self._store_fingerprint = self._build_fingerprints()
+        if fingerprint != self._fingerprint:
+            self._fingerprint = fingerprint
             self.agent.change_fingerprint(self._fingerprint)
         if self._store is not None:
-            self._store.change_weights(replace(self._store_fingerprint, revision=revision))
+            self._store.change_weights(self._store_fingerprint)
         self._relocate_cache()
 
     def _relocate_cache(self) -> None:
@@ -236,7 +260,7 @@ class WorkerSide:
             return
         memory = torch.from_numpy(attachment.arena.array[:size]) if attachment else torch.empty(size, dtype=torch.uint8)
         with self._copying:
-            _move(self._views, memory, None if self._staging is None else self._staging.crossing)
+            _move(self._views, memory, self._layout, None if self._staging is None else self._staging.crossing)
             if self._store is not None:
                 self._store.use(memory.numpy())
         self._attachment = attachment
@@ -248,45 +272,21 @@ class WorkerSide:
         log.info("moved the %s to %s: %s", what, where, logs.shown(blocks=self._layout.blocks, bytes=size))
 
 
-def _layout(groups: list[list[torch.Tensor]], engine: VllmConfig, rank: int) -> Layout:
-    tensors = [tensor for group in groups for tensor in group]
-    storages = {tensor.untyped_storage().data_ptr() for tensor in tensors}
-    dtype = str(tensors[0].dtype).removeprefix("torch.")
-    if len(storages) != 1 or dtype not in {known.value for known in DType}:
-        why = f"it is {dtype} in {len(storages)} allocations; one allocation of a 16- or 32-bit float type is required"
-        raise LayoutMismatchError("unsupported KV cache layout", where=Where(stage=Stage.ATTACH), why=why)
-    latent, ranks = engine.model_config.use_mla, engine.parallel_config.tensor_parallel_size
-    copies = ranks if latent else max(1, ranks // engine.model_config.get_total_num_kv_heads())
-    layout = layout_of([[_view(tensor) for tensor in group] for group in groups], DType(dtype), latent=latent)
-    if layout.block_tokens != engine.cache_config.block_size:
-        why = f"the kernel's block size is {layout.block_tokens}, but the scheduler's is {engine.cache_config.block_size}"
-        hint = "Set --block-size to the attention kernel's block size."
-        raise LayoutMismatchError("unsupported KV cache layout", where=Where(stage=Stage.ATTACH), why=why, hint=hint)
-    return replace(layout, tp_rank=rank, tp_size=ranks, head_copies=copies)
-
-
-def _view(tensor: torch.Tensor) -> View:
-    item = tensor.itemsize
-    return View(int(tensor.storage_offset()) * item, tuple(tensor.shape), tuple(stride * item for stride in tensor.stride()))
-
-
 def _memory(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
     """Return a byte view of the tensor's whole storage."""
     return torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy()
 
 
-def _move(tensors: Iterable[torch.Tensor], arena: torch.Tensor, blocks: list[BlockId] | None) -> None:
+def _move(tensors: Sequence[torch.Tensor], arena: torch.Tensor, layout: Layout, blocks: list[BlockId] | None) -> None:
     """Rebind ``tensors``, which share one storage, to ``arena``. Copy ``blocks``, or everything if it is None."""
-    copied: set[int] = set()
+    source = torch.from_numpy(_memory(tensors[0]))
     some = slice(None) if blocks is None else torch.tensor(blocks, dtype=torch.long)
     with torch.inference_mode():
-        for tensor in {id(tensor): tensor for tensor in tensors}.values():
-            here = tensor.detach()
+        for offset, stride, nbytes in layout.locate_pages():
+            old, new = (memory.as_strided((layout.blocks, nbytes), (stride, 1), offset) for memory in (source, arena))
+            new[some] = old[some]
+        for tensor in tensors:
             tensor.set_(arena.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride())
-            offset = int(tensor.storage_offset())
-            if offset not in copied:  # Layers of different groups overlay each other.
-                tensor[some] = here[some]
-            copied.add(offset)
 
 
 def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: Fingerprint) -> WorkerInfo:

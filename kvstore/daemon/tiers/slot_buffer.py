@@ -14,7 +14,7 @@ import numpy as np
 
 from kvferry.layout import Axis, Layout
 from kvferry.transfer import native
-from kvferry.transfer.plan import Offsets, plan
+from kvferry.transfer.plan import Offsets, Plan, plan
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId
 
@@ -27,11 +27,7 @@ class SlotBuffer:
     def __init__(self, layout: Layout, slot_bytes: int, slots: int) -> None:
         self.memory: Bytes = np.frombuffer(mmap.mmap(-1, slots * slot_bytes), dtype=np.uint8)
         self._slot_bytes = slot_bytes
-        pool = replace(layout, windows=())  # Copy whole blocks, regardless of sliding windows.
-        order = (Axis.BLOCK, *(axis for axis in layout.order if axis is not Axis.BLOCK))
-        # The plan for block 0 and slot 0. Other blocks differ only by an offset.
-        self._runs = plan(pool, (BlockId(0),), replace(pool, blocks=1, order=order), (BlockId(0),))
-        self._block_step = layout.strides[Axis.BLOCK]
+        self._runs, self._block_steps = _plan_first_block(layout)
 
     def fill(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
         """Gather ``blocks`` from ``pool`` into the first slots."""
@@ -51,6 +47,16 @@ class SlotBuffer:
 
     def _locate(self, blocks: Sequence[BlockId]) -> tuple[Offsets, Offsets, Offsets]:
         """Return the pool offsets, buffer offsets and lengths of the blocks' byte runs."""
-        pool_offsets = np.add.outer(np.array(blocks, np.int64) * self._block_step, self._runs.src_offsets)
+        pool_offsets = np.array(blocks, np.int64)[:, None] * self._block_steps + self._runs.src_offsets
         slot_offsets = np.add.outer(np.arange(len(blocks)) * self._slot_bytes, self._runs.dst_offsets)
         return pool_offsets.ravel(), slot_offsets.ravel(), np.tile(self._runs.lengths, len(blocks))
+
+
+def _plan_first_block(layout: Layout) -> tuple[Plan, Offsets | int]:
+    """Return the copies from block 0 to slot 0, and by how many bytes their sources shift with each further block."""
+    if layout.layer_dims:
+        offsets, strides, sizes = np.array(layout.locate_pages(), np.int64).T
+        return Plan(offsets, np.cumsum(sizes) - sizes, sizes), strides
+    pool = replace(layout, windows=())  # Copy whole blocks, regardless of sliding windows.
+    order = (Axis.BLOCK, *(axis for axis in layout.order if axis is not Axis.BLOCK))
+    return plan(pool, (BlockId(0),), replace(pool, blocks=1, order=order), (BlockId(0),)), layout.strides[Axis.BLOCK]

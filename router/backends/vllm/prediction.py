@@ -47,7 +47,8 @@ class Ahead:
     def answered(self, url: str, params: Mapping[str, Any], size: int, seconds: float) -> None:
         """Record that a request of ``size`` bytes took ``seconds`` to prefill and returned the transfer ``params``."""
         before = self._servers.pop(url, None)
-        if not isinstance(params.get("remote_other_ranks"), list):
+        # A data-parallel server may give the next request to any of its engines.
+        if not isinstance(params.get("remote_other_ranks"), list) or "remote_dp_rank" in params:
             return
         place = {name: params.get(name) for name in _PLACE}
         if before is None or before.place != place:
@@ -88,4 +89,4 @@ class Ahead:
 
 def is_at(place: Mapping[str, Any], params: Mapping[str, Any]) -> bool:
     """Return whether two sets of transfer parameters name the same addresses. The engine ID may change with a restart."""
-    return all(place.get(name) == params.get(name) for name in _ADDRESSES)
+    return all(place.get(name) == params.get(name) for name in (*_ADDRESSES, "remote_dp_rank"))

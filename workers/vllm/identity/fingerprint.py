@@ -2,6 +2,7 @@
 
 The English strings here are stored data: they enter block keys, disk headers and object names. Never reword them, and add a
 setting only when it differs from its default, so that ordinary configurations keep their keys.
+``kvferry/formats.py`` parses some of them.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ def build_fingerprint(
     layers: Sequence[Any],
     parts: HeadShards = HeadShards(),  # noqa: B008 (frozen)
     groups: Sequence[Collection[str]] = (),
+    extra_traits: Sequence[str] = (),
 ) -> Fingerprint:
     """Extend ``base``, the fingerprint of the model's files, by the vLLM settings that change KV bytes.
 
@@ -43,23 +45,32 @@ def build_fingerprint(
         layers: vLLM's attention layers.
         parts: The KV head shards in which this rank transfers its cache.
         groups: The layer names of each KV cache group.
+        extra_traits: The clauses that the cache's format adds.
     """
     model = engine.model_config
     rope = rope_of(model.hf_text_config.to_dict())
     if "longrope" in rope:  # its factors depend on the maximum sequence length
         rope += f", {model.max_model_len} tokens at most"
-    traits = (base.dtype, "vLLM's", *_page_traits(layout, layers, parts, groups), *_setting_traits(base, engine, layers))
+    traits = (
+        base.dtype,
+        "vLLM's",
+        *_page_traits(layout, layers, parts, groups),
+        *extra_traits,
+        *_setting_traits(base, engine, layers),
+    )
     return replace(base, dtype=", ".join(traits), quantization=_quantization(base, model), rope=rope)
 
 
 def _page_traits(layout: Layout, layers: Sequence[Any], parts: HeadShards, groups: Sequence[Collection[str]]) -> Iterator[str]:
-    yield getattr(layers[0], "isa", "") or "plain"  # how the CPU kernels pack keys
+    yield next((layer.isa for layer in layers if getattr(layer, "isa", "")), "plain")  # how the CPU kernels pack keys
     yield f"{layout.block_tokens} tokens a block"
     heads = layout.held_heads
     if parts.is_cut:  # each hand-off names the shard that it wants
         yield f"{layout.total_heads} heads in {parts.ranks * parts.own} parts"
     elif len(heads) < layout.total_heads:  # the same tokens have different bytes on other ranks
         yield f"heads {heads.start} to {heads.stop - 1} of {layout.total_heads}"
+    if layout.layers < layout.total_layers:
+        yield f"layers {layout.first_layer} to {layout.held_layers[-1]} of {layout.total_layers}"
     if len(groups) > 1:  # a block holds different layers in each group
         yield f"layers in {len(groups)} groups ({_digest([*map(sorted, groups)])})"
 
@@ -69,7 +80,7 @@ def _setting_traits(base: Fingerprint, engine: Any, layers: Sequence[Any]) -> It
     if model.hf_overrides:
         yield f"{_digest(model.hf_overrides)} overrides the model's own"
     if cache.cache_dtype not in ("auto", base.dtype):
-        yield f"--kv-cache-dtype {cache.cache_dtype}"
+        yield f"--kv-cache-dtype {'fp8' if cache.cache_dtype == 'fp8_e4m3' else cache.cache_dtype}"  # two names for one format
         if cache.kv_cache_dtype_skip_layers:
             yield f"--kv-cache-dtype-skip-layers {' '.join(sorted(cache.kv_cache_dtype_skip_layers))}"
     backends = list(dict.fromkeys(layer.get_attn_backend().get_name() for layer in layers))

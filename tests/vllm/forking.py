@@ -1,0 +1,24 @@
+"""Runs the ``vllm`` command with forked instead of spawned engine and worker processes, which then share one import of vLLM."""
+
+import os
+
+
+def fork_workers():
+    """Undo the CPU platform's choice of ``spawn``. Forking is safe with the single OpenMP thread that the tests use."""
+    from vllm.platforms.cpu import CpuPlatform
+
+    update = CpuPlatform.check_and_update_config
+
+    def update_and_fork(config):
+        update(config)
+        os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+        import vllm.v1.worker.cpu_worker  # noqa: F401
+
+    CpuPlatform.check_and_update_config = staticmethod(update_and_fork)
+
+
+if __name__ == "__main__":
+    from vllm.entrypoints.cli.main import main
+
+    fork_workers()
+    main()

@@ -1,0 +1,151 @@
+"""Chooses the layout in which a rank presents its KV cache to the sidecar. Pure.
+
+A cache whose layers all hold keys and values, or latents, of one shape gets the layout of ``views.py``. Any other cache has
+*opaque pages*: bytes at vLLM's offsets and strides, which are divided only between heads and only where those are contiguous.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate, chain, groupby
+from math import gcd
+
+from kvferry.errors import LayoutMismatchError, Stage, Where
+from kvferry.layout import FUSED, DType, Layout
+from kvferry.workers.vllm.identity.digest import hash_values
+from kvferry.workers.vllm.topology import Topology
+from kvferry.workers.vllm.views import View, layout_of
+
+__all__ = ["CacheFormat", "LayerCache", "choose_format"]
+
+
+@dataclass(frozen=True, slots=True)
+class LayerCache:
+    """The cache of one layer on one rank.
+
+    Attributes:
+        group: Index of its KV cache group.
+        view: Its tensor, whose first axis counts kernel blocks.
+        block_stride: Bytes between consecutive scheduler blocks.
+        page_bytes: Bytes in use per scheduler block.
+        dtype: The element type if a page is plain ``[heads, tokens, content]``, otherwise None.
+        is_replicated: Whether all tensor-parallel ranks hold the same bytes.
+        spec: Layers with equal values are adjacent in memory.
+        encoding: Everything else that determines what the bytes of one head mean.
+        scales: The quantization scales that are kept outside the pages.
+    """
+
+    name: str
+    group: int
+    view: View
+    block_tokens: int
+    block_stride: int
+    page_bytes: int
+    dtype: DType | None
+    is_replicated: bool
+    spec: str
+    encoding: str
+    scales: tuple[float, ...] = ()
+
+    @property
+    def has_contiguous_heads(self) -> bool:
+        _, heads, tokens, _ = self.view.shape
+        is_head_major = heads == 1 or tokens == 1 or self.view.strides[1] > self.view.strides[2]
+        return self.dtype is not None and is_head_major and self.block_stride == self.page_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class CacheFormat:
+    """How a rank's KV cache is transferred.
+
+    Attributes:
+        group_layers: For each KV cache group, the number of leading layers of ``layout`` that its blocks use.
+        traits: Clauses for the fingerprint, which are stored data.
+        is_layerwise: Whether vLLM's layer hooks report each group's layers in the layout's order.
+    """
+
+    layout: Layout
+    group_layers: tuple[int, ...]
+    traits: tuple[str, ...] = ()
+    is_layerwise: bool = False
+
+
+def choose_format(stages: Sequence[Sequence[LayerCache]], topology: Topology, total_heads: int) -> CacheFormat:
+    """Return a rank's format.
+
+    Args:
+        stages: The layers of every pipeline stage, in model order. The choice depends on all of them, so that engines with
+            different pipeline sizes agree.
+        total_heads: The model's number of KV heads.
+
+    Raises:
+        LayoutMismatchError: The pages are not contiguous, or cannot be matched across pipeline stages.
+    """
+    layers = list(chain.from_iterable(stages))
+    found = _describe_uniform(stages, topology, total_heads) or _describe_opaque(stages, topology)
+    before, after = (sum(map(len, part)) for part in (stages[: topology.pp_rank], stages[topology.pp_rank + 1 :]))
+    traits = found.traits
+    if any(scale != 1 for layer in layers for scale in layer.scales):
+        traits += (f"KV scales ({hash_values(*(str(layer.scales) for layer in layers))})",)
+    return replace(found, layout=replace(found.layout, first_layer=before, layers_after=after), traits=traits)
+
+
+def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology, total_heads: int) -> CacheFormat | None:
+    layers, local = list(chain.from_iterable(stages)), stages[topology.pp_rank]
+    first = layers[0]
+    if first.dtype is None or len({(layer.dtype, layer.view.shape, layer.is_replicated) for layer in layers}) > 1:
+        return None
+    specs = [spec for spec, _ in groupby(layer.spec for layer in layers)]
+    if len(stages) > 1 and len(set(specs)) < len(specs):  # The memory order would depend on the partition.
+        return None
+    groups = [[layer.view for layer in group] for _, group in groupby(local, lambda layer: layer.group)]
+    in_memory = [sorted(views, key=lambda view: view.offset) for views in groups]
+    try:
+        layout = layout_of(in_memory, first.dtype, latent=first.is_replicated)
+    except LayoutMismatchError:
+        return None
+    copies = topology.tp_size if first.is_replicated else max(1, topology.tp_size // total_heads)
+    layout = replace(layout, tp_rank=topology.tp_rank, tp_size=topology.tp_size, head_copies=copies)
+    return CacheFormat(layout, tuple(map(len, groups)), is_layerwise=groups == in_memory)
+
+
+def _describe_opaque(stages: Sequence[Sequence[LayerCache]], topology: Topology) -> CacheFormat:
+    layers, local = list(chain.from_iterable(stages)), stages[topology.pp_rank]
+    num_blocks = local[0].view.shape[0] * local[0].view.strides[0] // local[0].block_stride
+    offsets, strides = zip(*_find_arrays(local, num_blocks), strict=True)
+    if len(stages) > 1 and len(offsets) != len(local):
+        raise _unsupported("its blocks interleave layers of different shapes", "Use it without --pipeline-parallel-size.")
+    is_replicated = all(layer.is_replicated for layer in layers)
+    can_split = all(layer.has_contiguous_heads and not layer.is_replicated for layer in layers)
+    heads = gcd(*(layer.view.shape[1] for layer in layers)) if can_split else 1
+    # Only whole blocks move, so a "token" is merely an equal fraction of a page.
+    tokens = gcd(*(layer.block_tokens for layer in layers), *(layer.block_stride // heads for layer in layers))
+    dims = tuple(stride // heads // tokens for stride in strides)
+    layout = Layout(len(dims), 1, heads, max(dims), DType.UINT8, tokens, num_blocks, FUSED)
+    copies = topology.tp_size if is_replicated else 1
+    layout = replace(layout, tp_rank=topology.tp_rank, tp_size=topology.tp_size, head_copies=copies)
+    num_groups = local[-1].group + 1
+    is_mixed = len({layer.block_stride for layer in layers}) > 1 or len({layer.spec for layer in layers}) > num_groups
+    if is_mixed:
+        layout = replace(layout, layer_dims=dims, layer_order=tuple(sorted(range(len(dims)), key=offsets.__getitem__)))
+    traits = [f"opaque pages ({hash_values(*(layer.encoding for layer in layers))})"]
+    if not (is_replicated or can_split):
+        traits.append(f"--tensor-parallel-size {topology.tp_size}")
+    return CacheFormat(layout, (len(dims),) * num_groups, tuple(traits))
+
+
+def _find_arrays(layers: Sequence[LayerCache], num_blocks: int) -> list[tuple[int, int]]:
+    """Return the offset and block stride of the dense arrays that make up the cache, in model order. Groups share arrays."""
+    arrays = list(dict.fromkeys((layer.view.offset, layer.block_stride) for layer in layers))
+    offsets, strides = zip(*sorted(arrays), strict=True)
+    is_dense = offsets == tuple(accumulate((stride * num_blocks for stride in strides[:-1]), initial=0))
+    if is_dense and all(layer.page_bytes <= layer.block_stride for layer in layers):
+        return arrays
+    if len(set(strides)) == 1 and all(layer.view.offset + layer.page_bytes <= strides[0] for layer in layers):
+        return [(0, strides[0])]  # Each block holds all its layers.
+    raise _unsupported("its pages are not contiguous", "Unset VLLM_KV_CACHE_LAYOUT.")
+
+
+def _unsupported(why: str, hint: str) -> LayoutMismatchError:
+    return LayoutMismatchError("unsupported KV cache layout", where=Where(stage=Stage.ATTACH), why=why, hint=hint)
