@@ -278,7 +278,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     # kvferry.router
     "kvferry.router.admin": {"readiness": "kvferry.router.admin.views:readiness"},
     "kvferry.router.dispatch": {"Job": "kvferry.router.backends.reference.jobs:Job"},
-    "kvferry.router.fronting.relay": {"passed_on": "kvferry.router.backends.vllm.client:filter_headers"},
+    "kvferry.router.fronting.relay": {"passed_on": "kvferry.router.backends.proxy.client:filter_headers"},
     "kvferry.router.jobs": {"NAMESPACE_HEADER": "kvferry.router.api.tenants:NAMESPACE_HEADER"},
     "kvferry.router.members": {
         "Incompatible": "kvferry.router.registry:Incompatible",

@@ -165,6 +165,10 @@ class Cluster:
         hint = "See /ready for the state of each instance, and retry."
         if last := next(reversed(failures.decodes.values()), None):
             return NoWorkersError("no decode instance is available", where=last.where, why=last.why, hint=hint)
+        if demand.needs_handoff:
+            causes = [*failures.prefills.values(), *(each.error for each in self.registry.incompatible())]
+            what, cause = "no compatible prefill/decode pair is ready", str(causes[0]) if causes else ""
+            return NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=cause, hint=hint)
         if not demand.num_tokens:
             return NoWorkersError("no decode instance is registered", where=Where(stage=Stage.ADMISSION), hint=hint)
         statuses = [status for status in self.registry.statuses() if status.pair.model == demand.model]

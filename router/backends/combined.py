@@ -14,13 +14,13 @@ from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Endpoint, Exchange
+from kvferry.router.backends.proxy.client import open_session
 from kvferry.router.backends.reference import endpoints as reference_endpoints
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.tokenizer import Tokenizers
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm import endpoints as vllm_endpoints
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.client import open_session
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM, Instance, Pair
 

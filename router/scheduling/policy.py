@@ -33,6 +33,7 @@ class Demand:
         hit_weight: The number of in-flight requests that a full hit on the prefill instance outweighs.
         aggregated: The request cannot be split.
         only: The one instance that can serve the request, if it depends on state there.
+        needs_handoff: The decode instances cannot prefill, so a pair that recently failed is the last resort.
     """
 
     model: str
@@ -42,6 +43,7 @@ class Demand:
     aggregated: bool = False
     engine: str = REFERENCE
     only: str | None = None
+    needs_handoff: bool = False
 
 
 @dataclass(slots=True)
@@ -69,12 +71,24 @@ def choose_pair(registry: Registry, demand: Demand, failures: Failures, now: flo
         for avoided in (failures.pairs, ()):
             if pair := _find_cheapest(registry, demand, hits, failures, avoided, now):
                 return pair
+    if demand.needs_handoff:
+        return _find_any(registry, demand, failures, now) if len(failures.prefills) < _MAX_FAILURES else None
     # An unhealthy instance may have recovered since its last check, so it is better than none.
     ranked = _rank(
         registry.find_standalone(demand.model, demand.engine), demand.num_tokens, hits, demand.hit_weight, failures.decodes, now
     )
     best = min((record for *_, record in ranked), key=lambda record: not record.is_ready, default=None)
     return Pair(best.instance, best.instance) if best else None
+
+
+def _find_any(registry: Registry, demand: Demand, failures: Failures, now: float) -> Pair | None:
+    """Return a compatible pair of ready instances, even if it is suspect or in a cooldown."""
+    for prefills, decodes in registry.find_ready(demand.model, demand.engine):
+        prefill = next(_rank(prefills, 0, {}, 0, failures.prefills, now), None)
+        decode = next(_rank(decodes, 0, {}, 0, failures.decodes, now), None)
+        if prefill and decode:
+            return Pair(prefill[-1].instance, decode[-1].instance)
+    return None
 
 
 def _find_cheapest(

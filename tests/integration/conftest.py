@@ -25,7 +25,8 @@ def _patient_router(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "backends.reference.request._REVOKE",
         "admin.watch._TIMEOUT",
-        "backends.vllm.backend._CALL",
+        "backends.proxy.backend._CALL",
+        "backends.vllm.backend._DECLINE",
         "backends.vllm.monitor._CHECK",
     ):
         monkeypatch.setattr(f"kvferry.router.{name}_SECONDS", 30.0)

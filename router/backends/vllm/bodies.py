@@ -8,6 +8,7 @@ from typing import Any
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router.backends.proxy.bodies import read, serialize_prompt
 from kvferry.types import RequestId
 
 __all__ = [
@@ -31,7 +32,6 @@ _PREFILL_PARAMS = {
     "remote_host": None,
     "remote_port": None,
 }
-_PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids")
 # Parameters that both instances receive under concurrent dispatch.
 _COMMON = ("transfer_id", "may_share")
 # These only affect the prefill instance's one token, which is discarded. response_format is not among them, because some chat
@@ -40,17 +40,6 @@ _OUTPUT_ONLY = {
     *("stream_options", "min_tokens", "structured_outputs", "seed"),
     *("logprobs", "top_logprobs", "prompt_logprobs", "logprob_token_ids"),
 }
-
-
-def read(raw: bytes) -> dict[str, Any]:
-    """Parse a JSON object, leaving field validation to vLLM. Raises InvalidRequestError."""
-    try:
-        body = from_json(raw, allow_inf_nan=False)
-    except ValueError as error:
-        raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
-    if not isinstance(body, dict):
-        raise InvalidRequestError("the body must be a JSON object")
-    return body
 
 
 def drop_transfer_params(body: dict[str, Any]) -> None:
@@ -92,11 +81,6 @@ def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
     if body.get("prompt_logprobs") is not None or (body.get("echo") and ("messages" in body or body.get("logprobs") is not None)):
         return "prompt_logprobs"
     return "stateful" if body.get("background") or body.get("previous_response_id") else None
-
-
-def serialize_prompt(body: Mapping[str, Any]) -> bytes:
-    """Serialize the fields that form the prompt, such that prompts with a common prefix have a common byte prefix."""
-    return to_json([body[name] for name in _PROMPT_FIELDS if name in body])
 
 
 def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None) -> bytes:

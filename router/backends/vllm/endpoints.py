@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import re
-import secrets
 from functools import partial
 
-from aiohttp import web
-from pydantic_core import from_json, to_json
-
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.exchange import DONE, Endpoint, Exchange
+from kvferry.router.api.exchange import Endpoint, Exchange
+from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.vllm import bodies, realtime
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.client import filter_headers
-from kvferry.router.backends.vllm.request import COMPLETION_PATHS, FINAL_EVENT, SPLIT_PATHS, Call, VllmRequest
-from kvferry.router.dispatch import Run
+from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
 
 __all__ = ["create"]
 
@@ -33,7 +26,6 @@ _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
 _STORED_RESPONSE_METHODS = {"/v1/responses/{id}": "GET", "/v1/responses/{id}/cancel": "POST"}
 
 _RESPONSE_ID = re.compile(r"\w[\w.:-]*", re.ASCII)  # It becomes part of a URL, where it must not select another route.
-_LOGGABLE = re.compile(r"[!-~]{1,128}")
 _FORM_MODEL = re.compile(rb'; name="?model"?\r\n(?:[^\r]{1,256}\r\n){0,4}\r\n([^\r]{1,512})')
 
 
@@ -44,20 +36,12 @@ def create(backend: VllmBackend) -> list[Endpoint]:
 
 
 async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> None:
-    if _LOGGABLE.fullmatch(given := exchange.headers.get("x-request-id", "")):
-        exchange.id = given
+    relay.adopt_request_id(exchange)
     call = _parse_stored(backend, path, exchange) if path in _STORED_RESPONSE_METHODS else _parse(backend, path, exchange, raw)
     request = VllmRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
-    exchange.attach(request.run)
     try:
-        await _relay(request, exchange)
-    except InvalidRequestError:
-        if request.refusal is None:
-            raise
-        exchange.respond(web.Response(body=request.refusal, status=request.status, headers=request.headers), "refused")
+        await relay.serve(request, exchange)
     finally:
-        if pair := request.run.pair:
-            exchange.log_fields |= {"prefill": None if pair.is_aggregated else pair.prefill.name, "decode": pair.decode.name}
         if request.aggregation_reason and request.refusal is None and path not in (*_TOKENIZER_PATHS, *_STORED_RESPONSE_METHODS):
             exchange.log_fields["undivided"] = request.aggregation_reason
             backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()
@@ -68,7 +52,9 @@ def _parse_stored(backend: VllmBackend, path: str, exchange: Exchange) -> Call:
     if not _RESPONSE_ID.fullmatch(response_id := request.match_info["id"]):
         raise InvalidRequestError("response_id: is not a valid response ID", field="response_id")
     target = f"{path.format(id=response_id)}?{request.rel_url.raw_query_string}"
-    return Call(target, _build_headers(exchange), {}, 0, owner=backend.find_response_owner(response_id), method=request.method)
+    return Call(
+        target, relay.build_headers(exchange), {}, 0, owner=backend.find_response_owner(response_id), method=request.method
+    )
 
 
 def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> Call:
@@ -86,63 +72,5 @@ def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> C
         raise InvalidRequestError(f"{path} does not support namespaces", why="vLLM has no cache_salt for it", field="cache_salt")
     if salt and path in _SALTED_PATHS:
         body["cache_salt"] = salt
-    if _LOGGABLE.fullmatch(model := str(body.get("model", ""))):
-        exchange.log_fields["model"] = model
     owner = backend.find_response_owner(body.get("previous_response_id"))
-    return Call(path, _build_headers(exchange), body, len(raw), raw if path in _FORM_PATHS else None, owner)
-
-
-def _build_headers(exchange: Exchange) -> dict[str, str]:
-    trace = f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"  # W3C Trace Context, so that both instances share a trace.
-    return {"traceparent": trace, **filter_headers(exchange.headers), "x-request-id": exchange.id, "accept-encoding": "identity"}
-
-
-async def _relay(request: VllmRequest, exchange: Exchange) -> None:
-    run, annotates, body = request.run, request.call.path in COMPLETION_PATHS, b""
-    async with contextlib.aclosing(run.pieces()) as outputs:
-        async for output in outputs:
-            if not request.is_stream:
-                body = output
-                continue
-            if not exchange.response.prepared:
-                await exchange.start_stream(request.headers)
-                if transport := exchange.get_chunk_transport():
-                    request.forward = partial(_forward, transport)
-            if output.endswith(DONE):
-                exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
-            await exchange.response.write(_annotate_events(output, run) if annotates and FINAL_EVENT.search(output) else output)
-    exchange.outcome = "ok"
-    if not request.is_stream:
-        run.first_token_at = None  # The time of the first token is not observable.
-        body = _annotate(body, run) if annotates else body
-        exchange.respond(web.Response(body=body, status=request.status, headers=request.headers))
-
-
-def _forward(transport: asyncio.Transport, chunk: bytes) -> bool:
-    """Write a framed chunk, unless the client is behind or gone, or :func:`_relay` needs to see the chunk's events."""
-    if transport.is_closing() or transport.get_write_buffer_size() or DONE in chunk or FINAL_EVENT.search(chunk):
-        return False
-    transport.write(chunk)
-    return True
-
-
-def _annotate_events(events: bytes, run: Run[bytes]) -> bytes:
-    return b"\n\n".join(
-        b"data: " + _annotate(event[6:], run) if event.startswith(b"data: ") and FINAL_EVENT.search(event) else event
-        for event in events.split(b"\n\n")
-    )
-
-
-def _annotate(raw: bytes, run: Run[bytes]) -> bytes:
-    """Record a completion's usage, report the prefill instance's cached tokens in it, and add the ``kvferry`` field."""
-    try:
-        body = from_json(raw)
-        if usage := body.get("usage"):
-            run.prompt_tokens, run.completion_tokens = int(usage["prompt_tokens"]), int(usage.get("completion_tokens") or 0)
-            if details := usage.get("prompt_tokens_details"):
-                if run.cached_tokens is None:
-                    run.cached_tokens = details.get("cached_tokens")
-                details["cached_tokens"] = run.cached_tokens
-        return to_json({**body, "kvferry": run.summarize()})
-    except (ValueError, AttributeError, KeyError, TypeError):
-        return raw
+    return Call(path, relay.build_headers(exchange), body, len(raw), raw if path in _FORM_PATHS else None, owner)

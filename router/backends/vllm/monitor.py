@@ -12,20 +12,18 @@ import asyncio
 import contextlib
 import math
 import re
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 from urllib.parse import urlsplit
 
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import PeerUnavailableError, Where
-from kvferry.node import NodeInfo, WorkerInfo
-from kvferry.router.backends.vllm.client import Client
+from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.backends.vllm.kv_events import CacheMirror
 from kvferry.router.cluster import Cluster
-from kvferry.router.instances import ANY_MODEL, VLLM, Instance, KvFormat
+from kvferry.router.instances import VLLM
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -43,39 +41,22 @@ _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
 _BLOCK_SIZE = re.compile(rb'\nvllm:cache_config_info\{(?:.*,)?block_size="(\d+)"')
 
 
-class Monitor:
+class Monitor(ProxyMonitor):
     """The router's knowledge of one instance.
 
     Attributes:
-        store: The KV store of its first rank.
         mirror: Its prefix cache, if it publishes KV events.
-        requires_key: The instance lists its models only to authenticated clients.
-        progressed_at: When a check last saw the engine make progress.
     """
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
-        self.client = client
-        self.instance = Instance(client.name, role, kv_format=KvFormat(engine=VLLM), standalone=True)
-        self.adapters: list[str] = []
-        self.store: NodeInfo | None = None
+        super().__init__(client, role, cluster, VLLM)
         self.mirror: CacheMirror | None = None
         self.handoffs = HandoffHealth()
-        self.requires_key = False
-        self.reports_paused_until = -math.inf
-        self.progressed_at = -math.inf
-        self._cluster = cluster
         self._stall_seconds = stall_seconds
         self._pending_since = math.inf  # Since when the engine has had work without showing progress.
         self._next_scrape = -math.inf
         self._can_pause, self._is_paused = True, False
         self._progress: list[bytes] = []
-
-    def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
-        """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
-        if node != self.instance.node:
-            kv_format = replace(self.instance.kv_format, fingerprint=worker.fingerprint, layout=replace(worker.layout, blocks=0))
-            models = (worker.model,) if ANY_MODEL in self.instance.models else self.instance.models
-            self._update(node=node, role=role, kv_format=kv_format, models=models)
 
     def close(self) -> None:
         if self.mirror is not None:
@@ -138,22 +119,6 @@ class Monitor:
         is_idle = self._pending_since == math.inf and not (self._is_paused or self.requires_key)
         if is_idle and self._cluster.clock.now() - self.progressed_at >= _FINGERPRINT_REFRESH_SECONDS:
             await self._send_canary()
-
-    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
-        """Fetch ``/v1/models`` and update the instance's models. A malformed response counts as status 502."""
-        status, raw = await self.client.fetch("/v1/models", headers)
-        try:
-            body = dict(from_json(raw))
-            if status == 200:
-                self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
-                self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
-        except (ValueError, KeyError, TypeError):
-            return 502 if status == 200 else status, {}
-        return status, body
-
-    def _update(self, **changes: Any) -> None:
-        self.instance = replace(self.instance, **changes)
-        self._cluster.registry.update_instance(self.instance)
 
     def _subscribe(self, sources: bytes) -> None:
         """Follow the instance's KV events if it has one TCP publisher. Its host is used, because vLLM reports a wildcard."""

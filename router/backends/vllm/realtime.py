@@ -10,8 +10,8 @@ from aiohttp import ClientWebSocketResponse, WSCloseCode, WSMsgType, WSServerHan
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Exchange
+from kvferry.router.backends.proxy.client import filter_headers
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.client import filter_headers
 from kvferry.router.instances import VLLM, Pair
 from kvferry.router.scheduling.policy import Demand, Failures
 

@@ -8,7 +8,7 @@ from random import Random
 import aiohttp
 import pytest
 
-from kvferry.router.backends.vllm.stream import read_events
+from kvferry.router.backends.proxy.stream import read_events
 
 END = b"0\r\n\r\n"
 

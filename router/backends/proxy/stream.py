@@ -1,6 +1,6 @@
 """Reads a stream of server-sent events, with a fast path that relays tokens directly from socket to socket.
 
-vLLM sends each token as one HTTP chunk, which the client can receive unchanged. Relaying it in the socket's callback avoids
+Engines send each token as one HTTP chunk, which the client can receive unchanged. Relaying it in the socket's callback avoids
 parsing it and waking two tasks, which is most of the cost of a token. Everything else goes through aiohttp's parser.
 """
 

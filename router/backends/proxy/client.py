@@ -1,4 +1,4 @@
-"""HTTP access to a vLLM server."""
+"""HTTP access to an engine's API server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvferry.router.api.auth import EngineKey
 __all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session"]
 
 _CONNECT_SECONDS = 3.0
-# vLLM closes a connection after 5 idle seconds, and a request sent at that moment would be lost.
+# Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
 _KEEPALIVE_SECONDS = 2.0
 _MAX_QUOTED_BYTES = 300
 _MAX_UNSTREAMED_BYTES = 1 << 20  # aiohttp warns about larger bodies passed as bytes.
@@ -63,7 +63,7 @@ class Client:
     async def open(
         self, path: str, headers: Mapping[str, str], body: bytes | None = None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a GET, or a POST if there is a body. Leaving the context early aborts the request in vLLM.
+        """Send a GET, or a POST if there is a body. Leaving the context early aborts the request in the engine.
 
         Raises:
             EngineCrashedError: The response says that the engine died.
@@ -84,7 +84,7 @@ class Client:
             why = redact(str(error)) or type(error).__name__
         if _ENGINE_DEAD in why:
             raise EngineCrashedError(why)
-        raise PeerUnavailableError("the vLLM instance failed", where=Where(peer=self.name), why=why)
+        raise PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
 
     async def open_websocket(self, path: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
         """Open a WebSocket. Raises WSServerHandshakeError for a 4xx response, and PeerUnavailableError for other failures."""
@@ -93,7 +93,7 @@ class Client:
         except aiohttp.ClientError as error:
             if isinstance(error, aiohttp.WSServerHandshakeError) and 400 <= error.status < 500:
                 raise
-            raise PeerUnavailableError("the vLLM instance failed", where=Where(peer=self.name), why=redact(str(error))) from None
+            raise PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=redact(str(error))) from None
 
     async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: bytes | None = None) -> tuple[int, bytes]:
         """Return the status and body of one of the router's own requests. Raises PeerUnavailableError."""

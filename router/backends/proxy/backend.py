@@ -1,0 +1,179 @@
+"""Tracks the proxied instances of one kind of engine, their models and their hand-off reports."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Generic, TypeVar
+
+import aiohttp
+
+from kvferry.config import Placement, RouterConfig
+from kvferry.errors import KvferryError, NoWorkersError, PeerUnavailableError, Stage, StaleGrantError, Where
+from kvferry.handoff import HandoffReport
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.router.api.auth import EngineKey
+from kvferry.router.backends.proxy.client import Client, filter_headers
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.cluster import Cluster
+from kvferry.router.instances import ANY_MODEL, Instance, Pair
+from kvferry.router.scheduling.history import RoutingHistory
+from kvferry.types import RequestId, Role
+
+__all__ = ["ProxyBackend"]
+
+M = TypeVar("M", bound=ProxyMonitor)
+
+_CALL_SECONDS = 2.0
+# Pause in requests for hand-off reports to a sidecar that is unreachable or too old to provide them.
+_REPORT_PAUSE_SECONDS = 10.0
+_RETENTION_SECONDS = 120.0
+# Minimum time between model listings that a request triggers, if its model is unknown and if it is known.
+_UNKNOWN_REFRESH_SECONDS, _KNOWN_REFRESH_SECONDS = 1.0, 10.0
+
+
+class ProxyBackend(ABC, Generic[M]):
+    """The instances that sidecars announce or ``--prefill`` and ``--decode`` name. It owns ``session``."""
+
+    engine: ClassVar[str]
+
+    def __init__(self, cluster: Cluster, config: RouterConfig, session: aiohttp.ClientSession) -> None:
+        self.cluster = cluster
+        self.history = RoutingHistory() if config.placement is Placement.PREFIX else None
+        self.monitors: dict[str, M] = {}
+        self._names: dict[str, str] = {}  # By URL.
+        self._static: dict[str, Role] = {}
+        self._absent_since: dict[str, float] = {}
+        self._drained: set[str] = set()
+        self._stall_seconds = config.stall_timeout
+        self._session = session
+        self._key = EngineKey(config.engine_api_key_file)
+        self._next_refresh = {True: -math.inf, False: -math.inf}  # By whether the requested model is known.
+        self._refresh: asyncio.Future[None] | None = None
+        for url in (*config.decode, *config.prefill):
+            role = Role.PREFILL if url not in config.decode else Role.BOTH if url in config.prefill else Role.DECODE
+            self._static[self._ensure_monitor(url, role).client.name] = role
+
+    def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
+        """Return the configured and the announced instances, except those that were drained.
+
+        An instance stays while its sidecar is listed without an engine, as happens briefly during a weight update.
+        """
+        sidecars = {node.address.node: node for node in nodes}
+        stores = {
+            node.sidecar: node
+            for node in nodes
+            if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
+        }
+        for node in sorted((each for each in nodes if each.engine), key=lambda each: not each.draining):
+            if (engine := node.engine) and engine.kind == self.engine:
+                monitor = self._ensure_monitor(engine.url, engine.worker.role)
+                monitor.apply_announcement(node, engine.worker, self._static.get(monitor.client.name, engine.worker.role))
+                self._drained.discard(monitor.client.name)
+        instances, now = [], self.cluster.clock.now()
+        for name, monitor in list(self.monitors.items()):
+            known = monitor.instance.node
+            sidecar = sidecars.get(known.address.node) if known else None
+            monitor.store = stores.get(monitor.instance.label)
+            if sidecar and sidecar.draining:
+                self._drained.add(name)
+            if name not in self._drained and (name in self._static or (sidecar and (not sidecar.engine or sidecar == known))):
+                self._absent_since.pop(name, None)
+                instances.append(monitor.instance)
+            elif name not in self._static and now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS:
+                self._forget(name)
+        return instances
+
+    @abstractmethod
+    async def probe(self, pair: Pair) -> None:
+        """Check one instance's health, or whether a pair that failed may be tried again."""
+
+    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        """Merge the decode instances' lists, asking one instance per distinct set of models so that it checks the API key."""
+        groups: dict[object, list[M]] = {}
+        for record in sorted(self.cluster.registry.records.values(), key=lambda record: not record.is_ready):
+            if (instance := record.instance).role.decodes and instance.name in self.monitors:
+                key = instance.name if ANY_MODEL in instance.models else instance.models
+                groups.setdefault(key, []).append(self.monitors[instance.name])
+        results = await asyncio.gather(*(_list_first(group, filter_headers(headers)) for group in groups.values()))
+        if cards := {card["id"]: card for status, body in results if status == 200 for card in body["data"]}:
+            return 200, {"object": "list", "data": list(cards.values())}
+        if refusal := next((result for result in results if result[0] < 500), None):
+            return refusal
+        raise NoWorkersError("no decode instance is available", where=Where(stage=Stage.DECODE), hint="See /ready.")
+
+    def resolve_model(self, name: str) -> str:
+        """Return ``name``, or the first decode instance's base model if the request names none."""
+        decodes = () if name else self.cluster.registry.find_standalone(ANY_MODEL, self.engine)
+        return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
+
+    async def refresh_models(self, model: str, headers: Mapping[str, str]) -> None:
+        """List models with a request's credentials: on key-protected instances, or everywhere if ``model`` is unknown.
+
+        In the second case this waits for the result, so that an adapter can be used as soon as it is loaded.
+        """
+        now, is_known = self.cluster.clock.now(), self.cluster.registry.serves(model, self.engine)
+        key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
+        if (key or not is_known) and now >= self._next_refresh[is_known]:
+            self._next_refresh[is_known] = now + (_KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS)
+            self._refresh = self.cluster.spawn(self._list_each(key, only_protected=is_known))
+        if not is_known and self._refresh is not None:
+            await asyncio.shield(self._refresh)
+
+    def request_report(self, prefill: M, name: RequestId, address: str) -> asyncio.Future[HandoffReport | None] | None:
+        """Start fetching and counting a hand-off's report from the sidecar at ``address``, unless that recently failed."""
+        if self.cluster.clock.now() < prefill.reports_paused_until:
+            return None
+        return self.cluster.spawn(self._get_report(prefill, name, address))
+
+    async def close(self) -> None:
+        for monitor in self.monitors.values():
+            monitor.close()
+        await self._session.close()
+
+    async def _get_report(self, prefill: M, name: RequestId, address: str) -> HandoffReport | None:
+        try:
+            report = await rpc.call(self.cluster.channels.to(address), api.GET_HANDOFF, name, _CALL_SECONDS, address)
+        except KvferryError as error:
+            if error.where.stage is not None and error.where.peer != address:  # The hand-off failed, not this call.
+                self.cluster.count_handoff(error)
+            elif not isinstance(error, StaleGrantError):  # Stale means that the decode instance requested no KV.
+                prefill.reports_paused_until = self.cluster.clock.now() + _REPORT_PAUSE_SECONDS
+            return None
+        self.cluster.count_handoff(report)
+        return report
+
+    def _ensure_monitor(self, url: str, role: Role) -> M:
+        if url not in self._names:
+            client = Client(self._session, url, self._key)
+            self._names[url] = client.name
+            self.monitors[client.name] = self._create_monitor(client, role)
+        return self.monitors[self._names[url]]
+
+    @abstractmethod
+    def _create_monitor(self, client: Client, role: Role) -> M: ...
+
+    def _forget(self, name: str) -> None:
+        self.monitors.pop(name).close()
+        self._names = {url: each for url, each in self._names.items() if each != name}
+        self._drained.discard(name)
+        del self._absent_since[name]
+
+    async def _list_each(self, headers: Mapping[str, str], *, only_protected: bool) -> None:
+        records = self.cluster.registry.records
+        ready = [each for name, each in self.monitors.items() if name in records and records[name].is_ready]
+        await asyncio.gather(*(_list_first([each], headers) for each in ready if each.requires_key or not only_protected))
+
+
+async def _list_first(monitors: Sequence[M], headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+    """Return the model list of the first instance that responds."""
+    for monitor in monitors:
+        try:
+            async with asyncio.timeout(_CALL_SECONDS):
+                return await monitor.list_models(headers)
+        except (PeerUnavailableError, TimeoutError):
+            continue
+    return 503, {}

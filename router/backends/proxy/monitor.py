@@ -1,0 +1,64 @@
+"""The state that the router keeps for any proxied instance."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from pydantic_core import from_json
+
+from kvferry.node import NodeInfo, WorkerInfo
+from kvferry.router.backends.proxy.client import Client
+from kvferry.router.cluster import Cluster
+from kvferry.router.instances import ANY_MODEL, Instance, KvFormat
+from kvferry.types import Role
+
+__all__ = ["ProxyMonitor"]
+
+
+class ProxyMonitor:
+    """One instance. Subclasses add the engine's health check.
+
+    Attributes:
+        store: The KV store of its first rank.
+        requires_key: The instance lists its models only to authenticated clients.
+        progressed_at: When a check last saw the engine make progress.
+    """
+
+    def __init__(self, client: Client, role: Role, cluster: Cluster, engine: str) -> None:
+        self.client = client
+        self.instance = Instance(client.name, role, kv_format=KvFormat(engine=engine), standalone=True)
+        self.adapters: list[str] = []
+        self.store: NodeInfo | None = None
+        self.requires_key = False
+        self.reports_paused_until = -math.inf
+        self.progressed_at = -math.inf
+        self._cluster = cluster
+
+    def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
+        """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
+        if node != self.instance.node:
+            kv_format = replace(self.instance.kv_format, fingerprint=worker.fingerprint, layout=replace(worker.layout, blocks=0))
+            models = (worker.model,) if ANY_MODEL in self.instance.models else self.instance.models
+            self._update(node=node, role=role, kv_format=kv_format, models=models)
+
+    def close(self) -> None:
+        """End any subscriptions to the instance."""
+
+    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        """Fetch ``/v1/models`` and update the instance's models. A malformed response counts as status 502."""
+        status, raw = await self.client.fetch("/v1/models", headers)
+        try:
+            body = dict(from_json(raw))
+            if status == 200:
+                self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
+                self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
+        except (ValueError, KeyError, TypeError):
+            return 502 if status == 200 else status, {}
+        return status, body
+
+    def _update(self, **changes: Any) -> None:
+        self.instance = replace(self.instance, **changes)
+        self._cluster.registry.update_instance(self.instance)
