@@ -8,7 +8,7 @@ version, so a release never reads or deletes objects of another format.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -57,9 +57,13 @@ class RunBacklog:
                 self._stored[event.key] = (before[0] + 1, event)
         self._ends.follow(changes, lambda key: (self._stored[key][0] + 1) % RUN_BLOCKS != 0 if key in self._stored else True)
 
-    def next(self, most: int) -> tuple[Run, ...]:
-        """Return up to ``most`` of the oldest runs, leaving them queued."""
-        return tuple(run for end in self._ends.next(most) if (run := self._run(end)) is not None)
+    def next(self, most: int, skip: Collection[BlockKey] = ()) -> tuple[Run, ...]:
+        """Return up to ``most`` of the oldest runs, leaving them queued. Omit those whose last key is in ``skip``."""
+        while True:
+            ends = [end for end in self._ends.next(most + len(skip)) if end.key not in skip][: max(0, most)]
+            runs = tuple(run for end in ends if (run := self._run(end)) is not None)
+            if len(runs) == len(ends):  # Otherwise incomplete runs were dequeued, and later ones take their place.
+                return runs
 
     def unchanged(self, run: Run) -> bool:
         """Return whether all blocks of the run have stayed cached since :meth:`next` returned it."""

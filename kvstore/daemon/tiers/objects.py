@@ -1,7 +1,7 @@
 """The shared object-store tier: uploads cached blocks, and restores them when that is faster than recomputing.
 
-Every block is uploaded unless it is evicted first or the bucket already has it. Uploads run at most half of the time. Only
-corrupt objects are deleted; expiry is left to the bucket's lifecycle rules.
+Every block is uploaded unless it is evicted first or the bucket already has it. Only corrupt objects are deleted;
+expiry is left to the bucket's lifecycle rules.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from kvferry.kvstore.daemon.tiers.fill import BATCH_BYTES, fill, ignore_progress
 from kvferry.kvstore.daemon.tiers.slot_buffer import SlotBuffer
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, name_of, sound
+from kvferry.kvstore.objects.window import MIN_UPLOADS, UploadWindow
 from kvferry.logs import shown
 from kvferry.node import TierUse
 from kvferry.transfer.regions import Bytes
@@ -45,7 +46,6 @@ _READ_SECONDS = 2.0
 # One S3 connection delivers about 90 MB/s, so reads run in parallel within a memory limit.
 _MAX_READ_AT_ONCE = 16
 _MAX_READ_BYTES = 128 << 20
-_WRITTEN_AT_ONCE = 4
 # Limit copying and checksumming so that the engine keeps the other cores.
 _THREADS = 2
 
@@ -58,7 +58,9 @@ class _Pool:
         self.store = store
         self.folder = folder_of(layout, store.fingerprint)
         self.backlog = RunBacklog()
-        self.buffers = [SlotBuffer(layout, layout.block_bytes, RUN_BLOCKS) for _ in range(_WRITTEN_AT_ONCE)]
+        self.slots = SlotBuffer(layout, layout.block_bytes, 1)  # Provides the format for downloaded objects.
+        self.spare_buffers: list[SlotBuffer] = []
+        self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)
         self.written = self.restored = self.damaged = 0  # blocks
         self.read_at_once = min(_MAX_READ_AT_ONCE, max(2, _MAX_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
 
@@ -129,13 +131,9 @@ class ObjectTier:
     async def run(self) -> None:
         """Upload cached blocks until cancelled."""
         while True:
-            started = self._clock.now()
-            pool = self._current()
-            if pool is not None and self._bucket.works(Ask.HAS, Ask.WRITE):
-                pool.backlog.follow(pool.store.changes(pool.backlog.position))
-                runs = pool.backlog.next(_WRITTEN_AT_ONCE)
-                await asyncio.gather(*(self._write(pool, run, buffer) for run, buffer in zip(runs, pool.buffers, strict=False)))
-            await asyncio.sleep(max(_POLL_SECONDS, self._clock.now() - started))
+            if (pool := self._current()) is not None:
+                await self._upload_backlog(pool)
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def close(self) -> None:
         """Wait for the threads that access the arena. Call this after :meth:`run` has ended."""
@@ -148,22 +146,49 @@ class ObjectTier:
             self._pool = _Pool(store)
         return self._pool if store is not None else None
 
-    async def _write(self, pool: _Pool, run: Run, buffer: SlotBuffer) -> None:
-        """Upload a run unless it exists. A run that changes during the copy is retried later."""
-        keys = [block.key for block in run]
-        name = name_of(pool.folder, keys)
-        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
-            if not await self._bucket.has(name):
-                blocks = [block for block in pool.store.find(keys) if block is not None]
-                if len(blocks) < len(run):
-                    return
-                records = await self._in_thread(lambda: _gather(self._arena, run, blocks, buffer))
+    async def _upload_backlog(self, pool: _Pool) -> None:
+        """Keep the upload window full until the backlog is empty, the bucket fails or the pool generation ends."""
+        uploads: dict[BlockKey, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while self._node.store_or_none is pool.store and self._bucket.works(Ask.HAS, Ask.WRITE):
                 pool.backlog.follow(pool.store.changes(pool.backlog.position))
-                if self._node.store_or_none is not pool.store or not pool.backlog.unchanged(run):
-                    return
-                await self._bucket.write(name, (buffer.memory.data, records))
-                pool.written += len(run)
-            pool.backlog.done(run)
+                max_uploads = MIN_UPLOADS if self._reading.locked() else pool.window.size  # A request waits for the restore.
+                for run in pool.backlog.next(max_uploads - len(uploads), skip=uploads):
+                    uploads[run[-1].key] = group.create_task(self._upload(pool, run))
+                if not uploads:
+                    break
+                await asyncio.wait(uploads.values(), timeout=_POLL_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+                uploads = {key: task for key, task in uploads.items() if not task.done()}
+        del pool.spare_buffers[MIN_UPLOADS:]
+
+    async def _upload(self, pool: _Pool, run: Run) -> None:
+        """Upload a run unless it exists. After a failure, it stays in the backlog."""
+        name = name_of(pool.folder, [run[-1].key])
+        try:
+            if await self._bucket.has(name) or await self._write(pool, run, name):
+                pool.backlog.done(run)
+                return
+        except KvferryError:  # The bucket logs its errors.
+            pool.window.record_failure()
+        await asyncio.sleep(_POLL_SECONDS)  # Delay the retry.
+
+    async def _write(self, pool: _Pool, run: Run, name: str) -> bool:
+        """Copy a run out of the arena and store it. Return False if it changed before the copy was complete."""
+        blocks = [block for block in pool.store.find([stored.key for stored in run]) if block is not None]
+        if len(blocks) < len(run):
+            return False
+        layout = pool.store.layout
+        buffer = pool.spare_buffers.pop() if pool.spare_buffers else SlotBuffer(layout, layout.block_bytes, RUN_BLOCKS)
+        records = await self._in_thread(lambda: _gather(self._arena, run, blocks, buffer))
+        pool.backlog.follow(pool.store.changes(pool.backlog.position))
+        if self._node.store_or_none is not pool.store or not pool.backlog.unchanged(run):
+            return False
+        started = self._clock.now()
+        await self._bucket.write(name, (buffer.memory.data, records))
+        pool.window.record_success(self._clock.now() - started)
+        pool.spare_buffers.append(buffer)
+        pool.written += len(run)
+        return True
 
     async def _read(
         self, pool: _Pool, keys: Sequence[BlockKey], first: int, deadline: float
@@ -178,7 +203,7 @@ class ObjectTier:
         try:
             while reading and (memory := await reading.popleft()) is not None:
                 for place in range(skip, RUN_BLOCKS, batch):
-                    yield pool.buffers[0].over(memory[place * size :]), min(batch, RUN_BLOCKS - place)
+                    yield pool.slots.over(memory[place * size :]), min(batch, RUN_BLOCKS - place)
                     await asyncio.sleep(0)  # Let other tasks run.
                 skip = 0
                 reading.extend(islice(tasks, 1))

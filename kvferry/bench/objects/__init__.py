@@ -1,0 +1,1 @@
+"""The object tier benchmark."""

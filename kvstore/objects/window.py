@@ -1,0 +1,26 @@
+"""Adapts the number of concurrent uploads to the object store's latency. Pure."""
+
+from __future__ import annotations
+
+__all__ = ["MIN_UPLOADS", "UploadWindow"]
+
+MIN_UPLOADS = 4
+_MAX_UPLOADS = 64
+_MAX_BYTES = 256 << 20
+# Slower uploads indicate a saturated link, on which more of them would only make lookups and writes time out.
+_TARGET_SECONDS = 0.5
+
+
+class UploadWindow:
+    """The number of uploads of ``object_bytes`` bytes that may be in flight, in ``size``."""
+
+    def __init__(self, object_bytes: int) -> None:
+        self.size = MIN_UPLOADS
+        self._max_size = min(_MAX_UPLOADS, _MAX_BYTES // object_bytes)
+
+    def record_success(self, seconds: float) -> None:
+        """Grow the window after a fast upload, and shrink it after a slow one."""
+        self.size = max(MIN_UPLOADS, min(self._max_size, self.size + (1 if seconds < _TARGET_SECONDS else -1)))
+
+    def record_failure(self) -> None:
+        self.size = MIN_UPLOADS
