@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from kvferry.bench.directory.config import BenchDirectoryConfig
 from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.eviction.config import BenchEvictionConfig
+from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
 from kvferry.bench.security.config import BenchSecurityConfig
@@ -41,6 +42,9 @@ _BENCHES = {
     "reuse": _Benchmark("TTFT with and without a prefix read from a peer.", BenchReuseConfig, ("--tokens 256,2048 --path tcp",)),
     "directory": _Benchmark("Lookup latency and memory of the placement directory.", BenchDirectoryConfig, ("--against redis",)),
     "disk": _Benchmark("Disk tier throughput, compared with raw I/O.", BenchDiskConfig, ("--disk-dir /var/tmp",)),
+    "objects": _Benchmark(
+        "Upload and restore rates of the object tier.", BenchObjectsConfig, ("--object-url s3://BUCKET/bench",)
+    ),
     "eviction": _Benchmark(
         "Hit ratios of the eviction policies on a trace.", BenchEvictionConfig, ("--trace trace.jsonl.gz --blocks 1000,10000",)
     ),

@@ -25,13 +25,17 @@ from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
 from kvferry.kvstore.daemon.tiers.costs import CostModel
-from kvferry.kvstore.daemon.tiers.objects import ObjectTier
-from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, folder_of, name_of
 from kvferry.layout import DType, Layout
 from kvferry.options import format_size
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId
+
+try:
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+    from kvferry.kvstore.objects.bucket import Ask, Bucket
+except ModuleNotFoundError as error:
+    raise ConfigError(f"this benchmark needs the package {error.name}", hint="Install kvferry with the object extra.") from error
 
 __all__ = ["run"]
 
