@@ -1,4 +1,4 @@
-"""Reuse the KV of a shared prefix between prompts to a transformers model."""
+"""Reuse the KV of a shared prefix between prompts to a transformers model. Older releases call ``cache`` ``past_key_values``."""
 
 import torch
 from transformers import DynamicCache, LlamaConfig, LlamaForCausalLM
@@ -13,7 +13,7 @@ def prefill(client: kvferry.Client, model: LlamaForCausalLM, tokens: list[int]) 
     num_cached, cache = stored.shape[2], DynamicCache()
     for layer, (keys, values) in enumerate(stored.transpose(2, 3)):  # transformers puts heads before tokens.
         cache.update(keys[None], values[None], layer)
-    logits = model(torch.tensor([tokens[num_cached:]]), past_key_values=cache).logits[0, -1]
+    logits = model(torch.tensor([tokens[num_cached:]]), cache=cache).logits[0, -1]
     client.put(tokens, [(layer.keys[0].transpose(0, 1), layer.values[0].transpose(0, 1)) for layer in cache.layers])
     print(f"{num_cached} of {len(tokens)} tokens were cached")
     return logits

@@ -104,6 +104,7 @@ class PoolSession(ABC):
             await self._started.wait()
         except asyncio.CancelledError:
             if self._is_unreachable:  # This explains more than the caller's timeout would.
+                self._started.set()  # Later calls fail at once.
                 raise self._make_unavailable("Start `kvferry daemon` with this --socket-dir.") from None
             raise
         if attaching.done():
@@ -143,7 +144,7 @@ class Hold:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         if self._call is not None:
             _ = self._jobs.spawn(self._release_after(self._call))
 

@@ -1,0 +1,146 @@
+"""SGLang's HiCache storage backend on the kvferry store.
+
+SGLang's page keys hash only the tokens and the cache salt. The client adds the fingerprint, which here includes the rank and the
+page format, and the weight version. Any failure is a cache miss.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NoReturn
+
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
+from sglang.srt.runtime_context import get_parallel
+
+from kvferry.config import DEFAULT_SOCKET_DIR
+from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError
+from kvferry.workers.client import Client, KVSpec
+from kvferry.workers.sglang.host_pool import view_host_pool
+from kvferry.workers.sglang.identity import get_identity
+
+__all__ = ["KvferryStorage"]
+
+log = logging.getLogger(__name__)
+
+_CALL_SECONDS = 10.0
+_ATTACH_SECONDS = 120.0
+
+
+class KvferryStorage(HiCacheStorage):
+    """One rank's backend. SGLang calls it from its prefetch and backup threads."""
+
+    requires_rank_local_backup = True  # Each rank has its own pool, also for a replicated MLA cache.
+
+    def __init__(self, config: Any, _: object = None) -> None:
+        if not config.extra_config.get("interface_v1"):
+            raise ConfigError('the kvferry HiCache backend needs "interface_v1": 1 in its extra config')
+        if config.dcp_size > 1:
+            raise ConfigError("the kvferry HiCache backend does not support decode context parallelism")
+        self._config = config
+        self._identity = get_identity()
+        self._num_flushed_updates = self._identity.num_updates
+        self._problem = ""
+        self._client: Client
+
+    def register_mem_pool_host(self, mem_pool_host: Any) -> None:
+        """Attach to the sidecar. A sidecar that has no store stops the server from starting; a missing one does not."""
+        super().register_mem_pool_host(mem_pool_host)
+        self._pages = view_host_pool(mem_pool_host)
+        settings, parallel = self._config.extra_config, get_parallel()
+        self._client = Client(
+            self._build_spec(),
+            settings.get("socket_dir", DEFAULT_SOCKET_DIR),
+            namespace=str(settings.get("namespace", "")),
+            local_rank=((parallel.dp_rank or 0) * parallel.pp_size + parallel.pp_rank) * parallel.tp_size + parallel.tp_rank,
+            replace=True,
+            timeout=_CALL_SECONDS,
+        )
+        self._follow_flushes()
+        try:
+            self._client.lookup_blocks([], timeout=_ATTACH_SECONDS)
+        except (PeerUnavailableError, DeadlineExceededError) as error:
+            self._report(str(error))
+
+    def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
+        if host_pool is not self.mem_pool_host:
+            raise ConfigError(f"the kvferry HiCache backend does not support this model's additional pool {host_pool_name}")
+
+    def exists(self, key: str) -> bool:
+        return self.batch_exists([key]) == 1
+
+    def batch_exists(self, keys: list[str], extra_info: object = None) -> int:
+        return self._count(lambda: self._client.lookup_blocks(keys))
+
+    def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: object = None) -> list[bool]:
+        return self._copy(self._client.get_blocks, keys, host_indices)
+
+    def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: object = None) -> list[bool]:
+        return self._copy(self._client.put_blocks, keys, host_indices)
+
+    def clear(self) -> NoReturn:
+        raise ConfigError("one instance cannot clear the shared KV store", hint="Set a new weight version instead.")
+
+    def close(self) -> None:
+        if hasattr(self, "_client"):  # SGLang also closes a backend whose registration failed.
+            self._client.close()
+
+    def _refuse_legacy_call(self, *_: object, **__: object) -> NoReturn:
+        raise NotImplementedError("SGLang does not use this method with interface_v1")
+
+    get = set = batch_get = batch_set = _refuse_legacy_call
+
+    def _build_spec(self) -> KVSpec:
+        config, pool, base = self._config, self.mem_pool_host, self._identity.fingerprint
+        page_format = (  # Block keys hash this text.
+            f"{base.dtype}, HiCache {pool.layout} {pool.dtype} {pool.storage_format_tag or 'plain'}, "
+            f"tp {config.tp_rank}/{config.tp_size}, pp {config.pp_rank}/{config.pp_size}, "
+            f"cp {config.attn_cp_rank}/{config.attn_cp_size}, layers {pool.start_layer}+{pool.layer_num}"
+        )
+        return KVSpec(
+            replace(base, dtype=page_format),
+            layers=len(self._pages),
+            heads=1,
+            head_dim=self._pages[0].shape[-1],
+            dtype="uint8",
+            block_tokens=pool.page_size,
+            latent=True,
+            tp_rank=config.tp_rank,
+            tp_size=config.tp_size,
+        )
+
+    def _follow_flushes(self) -> None:
+        """Notice cache flushes. After a weight update, the pool can hold KV of the old weights until the next one."""
+        clear = self.mem_pool_host.clear
+
+        def clear_and_record() -> None:
+            clear()
+            self._num_flushed_updates = self._identity.num_updates
+
+        self.mem_pool_host.clear = clear_and_record
+
+    def _copy(self, method: Callable[..., int], keys: list[str], host_indices: Any) -> list[bool]:
+        size = self.mem_pool_host.page_size
+        num_copied = self._count(lambda: method(keys, self._pages, host_indices[::size] // size))
+        return [index < num_copied for index in range(len(keys))]
+
+    def _count(self, call: Callable[[], int]) -> int:
+        version = self._identity.weight_version
+        if version is None or self._num_flushed_updates != self._identity.num_updates:
+            self._report("the weights are unidentified. Give each update a new weight_version, and flush the cache after it.")
+            return 0
+        try:
+            if version != self._client.weight_version:
+                self._client.weight_version = version
+            count = call()
+        except KvferryError as error:
+            self._report(str(error))
+            return 0
+        self._problem = ""
+        return count
+
+    def _report(self, problem: str) -> None:
+        if problem != self._problem:
+            log.warning("continuing without the KV store: %s", problem)
+        self._problem = problem
