@@ -13,8 +13,10 @@ from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
 from kvferry.bench.security.config import BenchSecurityConfig
+from kvferry.bench.store.config import BenchStoreConfig
 from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.vllm.config import BenchVllmConfig
+from kvferry.bench.weights.config import BenchWeightsConfig
 from kvferry.config import Common
 from kvferry.errors import ConfigError
 from kvferry.options import parse
@@ -40,6 +42,12 @@ _BENCHES = {
         ("--peer nixl,mooncake --baseline --plot throughput.svg", "--paths rdma --perftest --json"),
     ),
     "reuse": _Benchmark("TTFT with and without a prefix read from a peer.", BenchReuseConfig, ("--tokens 256,2048 --path tcp",)),
+    "store": _Benchmark(
+        "Batch put and get through the Python client.", BenchStoreConfig, ("--against mooncake,mooncake-local,redis",)
+    ),
+    "weights": _Benchmark(
+        "Weight distribution, compared with a gloo broadcast.", BenchWeightsConfig, ("--layers 64 --path shm",)
+    ),
     "directory": _Benchmark("Lookup latency and memory of the placement directory.", BenchDirectoryConfig, ("--against redis",)),
     "disk": _Benchmark("Disk tier throughput, compared with raw I/O.", BenchDiskConfig, ("--disk-dir /var/tmp",)),
     "objects": _Benchmark(

@@ -1,0 +1,1 @@
+"""``kvferry bench store``: batch put and get through the Python client, Mooncake Store and Redis."""

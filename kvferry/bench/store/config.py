@@ -1,0 +1,38 @@
+"""Options of ``kvferry bench store``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+
+from kvferry.config import Common
+from kvferry.options import option, some_of
+from kvferry.values import parse_size, size_list
+
+__all__ = ["BenchStoreConfig", "Peer"]
+
+_workload = partial(option, group="workload")
+
+
+class Peer(Enum):
+    MOONCAKE = "mooncake"
+    MOONCAKE_LOCAL = "mooncake-local"
+    REDIS = "redis"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class BenchStoreConfig(Common):
+    """Measure batch put and get through kvferry.Client, and through other stores on this host."""
+
+    against: tuple[Peer, ...] = _workload(
+        (),
+        "Stores to compare with. mooncake: its segment is in another process, over TCP. mooncake-local: its segment is in the "
+        "calling process. redis: over a Unix socket.",
+        some_of(*Peer),
+    )
+    sizes: tuple[int, ...] = _workload((64 << 10, 1 << 20), "Block sizes.", size_list, positive=True)
+    batch: int = _workload(128, "Blocks per call. The default is that of SGLang's HiCache.", positive=True)
+    total: int = _workload(256 << 20, "Bytes to put and get per round, rounded up to whole batches.", parse_size, positive=True)
+    rounds: int = _workload(5, "Number of rounds after the warm-up. Each store runs once per round.", positive=True)
+    json: bool = option(False, "Print the results as JSON.", group="output")

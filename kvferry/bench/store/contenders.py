@@ -1,0 +1,132 @@
+"""The stores under test. Each starts its own servers, and moves rows of one ``[blocks, block_bytes]`` buffer."""
+
+from __future__ import annotations
+
+import importlib
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Protocol
+
+from kvferry.errors import ConfigError, InternalError
+from kvferry.launch.cluster import free_port
+from kvferry.options import set_foreign_variables
+from kvferry.workers.client import Client, KVSpec
+from kvferry.workers.device.pages import Bytes
+
+__all__ = ["Contender", "Kvferry", "Mooncake", "Redis"]
+
+_HOST = "127.0.0.1"
+_START_SECONDS = 60.0
+
+
+class Contender(Protocol):
+    def put(self, keys: list[str], rows: slice) -> None: ...
+
+    def get(self, keys: list[str], rows: slice) -> None: ...
+
+    def clear(self) -> None:
+        """Make room for the next round. This is not timed."""
+
+
+class Kvferry:
+    def __init__(self, stack: ExitStack, buffer: Bytes) -> None:
+        spec = KVSpec("bench", layers=1, heads=1, head_dim=buffer.shape[1], dtype="uint8", block_tokens=1, latent=True)
+        self._client = stack.enter_context(Client(spec, sidecar={"store_bytes": 2 * buffer.nbytes, "eviction": "lru"}))
+        self._cache = buffer.reshape(1, 1, len(buffer), 1, 1, -1)
+
+    def put(self, keys: list[str], rows: slice) -> None:
+        self._client.put_blocks(keys, self._cache[:, :, rows])
+
+    def get(self, keys: list[str], rows: slice) -> None:
+        self._client.get_blocks(keys, self._cache[:, :, rows])
+
+    def clear(self) -> None:
+        """Do nothing: the timed puts evict earlier rounds."""
+
+
+class Mooncake:
+    """Mooncake Store's zero-copy batch calls on a registered buffer."""
+
+    def __init__(self, stack: ExitStack, buffer: Bytes, *, is_local: bool) -> None:
+        set_foreign_variables(
+            {"MC_LOG_LEVEL": "ERROR", "GLOG_minloglevel": "2", "MC_TCP_BIND_ADDRESS": _HOST, "MC_STORE_MEMCPY": "1"}
+        )
+        module = _import("mooncake.store", "bench-peers")
+        folder, nbytes = Path(module.__file__).parent, max(2 * buffer.nbytes, 64 << 20)
+        port, metrics_port, holder_port = (free_port(_HOST, 0) for _ in range(3))
+        flags = [f"--rpc_address={_HOST}", f"--rpc_port={port}", f"--metrics_host={_HOST}", f"--metrics_port={metrics_port}"]
+        _start_server(stack, [str(folder / "mooncake_master"), *flags], (_HOST, port))
+        if not is_local:
+            flags = [f"--host={_HOST}", f"--port={holder_port}", f"--master_server_address={_HOST}:{port}"]
+            flags += ["--metadata_server=P2PHANDSHAKE", f"--global_segment_size={nbytes}"]
+            _start_server(stack, [str(folder / "mooncake_client"), *flags], (_HOST, holder_port))
+        self._store = module.MooncakeDistributedStore()
+        _check([self._store.setup(_HOST, "P2PHANDSHAKE", nbytes if is_local else 0, 16 << 20, "tcp", "", f"{_HOST}:{port}")])
+        stack.callback(self._store.close)
+        _check([self._store.register_buffer(buffer.ctypes.data, buffer.nbytes)])
+        self._addresses, self._size = [row.ctypes.data for row in buffer], buffer.shape[1]
+
+    def put(self, keys: list[str], rows: slice) -> None:
+        _check(self._store.batch_put_from(keys, self._addresses[rows], [self._size] * len(keys)))
+
+    def get(self, keys: list[str], rows: slice) -> None:
+        _check(self._store.batch_get_into(keys, self._addresses[rows], [self._size] * len(keys)))
+
+    def clear(self) -> None:
+        self._store.remove_all(force=True)
+
+
+class Redis:
+    """MSET and MGET through redis-py, without persistence."""
+
+    def __init__(self, stack: ExitStack, buffer: Bytes) -> None:
+        module = _import("redis", "redis")
+        path = f"{stack.enter_context(tempfile.TemporaryDirectory())}/redis.sock"
+        _start_server(
+            stack, ["redis-server", "--port", "0", "--unixsocket", path, "--save", "", "--dir", str(Path(path).parent)], path
+        )
+        self._redis = stack.enter_context(module.Redis(unix_socket_path=path, socket_timeout=_START_SECONDS))
+        self._rows = [row.data for row in buffer]
+
+    def put(self, keys: list[str], rows: slice) -> None:
+        self._redis.mset(dict(zip(keys, self._rows[rows], strict=True)))
+
+    def get(self, keys: list[str], rows: slice) -> None:
+        for row, value in zip(self._rows[rows], self._redis.mget(keys), strict=True):
+            row[:] = value
+
+    def clear(self) -> None:
+        self._redis.flushdb()
+
+
+def _import(module: str, extra: str) -> Any:
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise ConfigError(
+            f"cannot import {module}", why=str(error), hint=f"Install it: pip install 'kvferry[{extra}]'."
+        ) from error
+
+
+def _check(statuses: list[int]) -> None:
+    if min(statuses) < 0:
+        raise InternalError(f"a Mooncake Store call failed with status {min(statuses)}")
+
+
+def _start_server(stack: ExitStack, command: list[str], address: str | tuple[str, int]) -> None:
+    if shutil.which(command[0]) is None:
+        raise ConfigError(f"{command[0]} is not installed", hint="Install it, or change --against.")
+    process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+    stack.callback(process.kill)
+    deadline = time.monotonic() + _START_SECONDS
+    while process.poll() is None and time.monotonic() < deadline:
+        with socket.socket(socket.AF_UNIX if isinstance(address, str) else socket.AF_INET) as probe:
+            if probe.connect_ex(address) == 0:
+                return
+        time.sleep(0.05)
+    raise ConfigError(f"{command[0]} did not start", hint=f"For its output, run: {' '.join(command)}")

@@ -1,0 +1,1 @@
+"""``kvferry bench weights``: weight distribution through the Python client and torch.distributed."""
