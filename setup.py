@@ -11,6 +11,7 @@ import os
 import runpy
 import subprocess
 import sys
+import sysconfig
 import textwrap
 import zlib
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,8 @@ ROOT = Path(__file__).parent
 NATIVE = Path("kvferry/transfer/native")  # through the symlink, because an sdist contains only kvferry/
 SANITIZE = os.environ.get("KVFERRY_SANITIZE", "")
 REQUIRED = read_boolean("KVFERRY_REQUIRE_CORE") or bool(SANITIZE)
+# nanobind supports the stable ABI from Python 3.12 on, so one wheel serves all later versions.
+STABLE_ABI = sys.version_info >= (3, 12) and not sysconfig.get_config_var("Py_GIL_DISABLED")
 
 
 def has_header(name: str) -> bool:
@@ -55,6 +58,8 @@ def make_extension() -> Extension:
     library = Path(nanobind.source_dir())
     flags = ["-std=c++17", "-O3", "-g0", "-fvisibility=hidden", "-Wall", "-Wextra", "-Wno-missing-field-initializers"]
     flags += ["-fno-strict-aliasing"]
+    if STABLE_ABI:
+        flags += ["-DPy_LIMITED_API=0x030C0000"]
     if SANITIZE:
         flags += [f"-fsanitize={SANITIZE}", "-Wno-tsan", "-fno-omit-frame-pointer", "-g1", "-O1"]
     return Extension(
@@ -69,6 +74,7 @@ def make_extension() -> Extension:
         extra_compile_args=flags,
         extra_link_args=[f"-fsanitize={SANITIZE}"] if SANITIZE else ["-s"],
         language="c++",
+        py_limited_api=STABLE_ABI,
         optional=not REQUIRED,
     )
 
@@ -79,6 +85,8 @@ class BuildCore(build_ext):
     def run(self) -> None:
         super().run()
         if self.inplace or self.editable_mode:
+            if STABLE_ABI:  # Python would import a version-specific build first.
+                (ROOT / NATIVE / f"_core{sysconfig.get_config_var('EXT_SUFFIX')}").unlink(missing_ok=True)
             for extension in self.extensions:
                 if not Path(self.build_lib, self.get_ext_filename(extension.name)).exists():
                     for stale in (ROOT / NATIVE).glob("_core.*.so"):
@@ -117,6 +125,7 @@ class BuildCore(build_ext):
 
 
 if sys.platform == "linux":
-    setup(ext_modules=[make_extension()], cmdclass={"build_ext": BuildCore})
+    wheel_options = {"py_limited_api": "cp312"} if STABLE_ABI else {}
+    setup(ext_modules=[make_extension()], cmdclass={"build_ext": BuildCore}, options={"bdist_wheel": wheel_options})
 else:
     setup()
