@@ -1,13 +1,25 @@
-# The build targets are router, daemon and worker. docker/build.sh builds all three with the repository root as the context.
+# The build targets are router, daemon, vllm and worker. docker/build.sh builds them with the repository root as the context.
 # BASE can be any Debian or Ubuntu image that provides Python 3.11 or newer as python3.
 ARG BASE=debian:bookworm-slim
+ARG VLLM_IMAGE=vllm/vllm-openai:v0.32.0
+
+FROM scratch AS source
+COPY pyproject.toml setup.py constraints.txt README.md LICENSE /
+COPY scripts/build-wheel /scripts/
+COPY kvferry /kvferry
+COPY proto /proto
+COPY kvstore /kvstore
+COPY transfer /transfer
+COPY router /router
+COPY workers /workers
 
 FROM ${BASE} AS python
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends ca-certificates python3 python3-pyverbs \
  && rm -rf /var/lib/apt/lists/*
 # Create the socket and model directories here so that volumes mounted on them inherit their owner.
-RUN useradd --system --uid 10001 --user-group --home-dir /var/lib/kvferry --create-home --shell /usr/sbin/nologin kvferry \
+RUN groupadd --gid 10001 kvferry \
+ && useradd --uid 10001 --gid 10001 --home-dir /var/lib/kvferry --create-home --shell /usr/sbin/nologin kvferry \
  && install --directory --owner kvferry --group kvferry --mode 0750 /run/kvferry /var/lib/kvferry/models
 COPY docker/healthcheck.py /usr/local/lib/kvferry/healthcheck.py
 ENV PATH=/opt/kvferry/bin:/usr/local/bin:/usr/bin:/bin \
@@ -23,44 +35,64 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 RUN python3 -m venv /opt/kvferry
 WORKDIR /src
-COPY pyproject.toml setup.py constraints.txt README.md LICENSE ./
-COPY kvferry kvferry
-COPY proto proto
-COPY kvstore kvstore
-COPY transfer transfer
-COPY router router
-COPY workers workers
+COPY --from=source / ./
 RUN /opt/kvferry/bin/pip wheel --no-cache-dir --no-deps --wheel-dir /dist .
 
 FROM build AS build-router
-RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[router,redis]"
+RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[router,redis,certs,otel]"
 
 FROM build AS build-daemon
-RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[redis,object]"
+RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[redis,object,otel]"
 
 FROM build AS build-worker
 # The default is a CPU build of torch. Pass a CUDA index, or an empty value to use pip's configured index.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN /opt/kvferry/bin/pip install --no-cache-dir --no-deps ${TORCH_INDEX:+--index-url "${TORCH_INDEX}"} "$(grep '^torch==' constraints.txt)"
-RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[worker]"
+RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[worker,otel]"
+
+# The wheel for engine images. It needs Python 3.12 or newer and glibc 2.35 (Ubuntu 22.04) or newer.
+FROM python:3.12-slim-bookworm AS build-wheel
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends g++ libibverbs-dev libxxhash-dev \
+ && rm -rf /var/lib/apt/lists/*
+COPY --from=source / /src/
+RUN /src/scripts/build-wheel python3 /dist
+
+# vLLM with the connector. It keeps the base image's user and entry point, and also runs as user 10001.
+FROM ${VLLM_IMAGE} AS vllm
+RUN --mount=from=build-wheel,source=/dist,target=/dist \
+    uv pip install --no-cache --python "$(command -v python3)" --break-system-packages "$(ls /dist/kvferry-*.whl)[object]" \
+ && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.attachment' \
+ && kvferry drain --help >/dev/null \
+ && install --directory --owner 10001 --group 10001 /var/cache/engine
 
 FROM python AS router
+# The compose files run this script to fill volumes, which inherit the owner of these directories.
+COPY docker/create-secrets.sh /usr/local/lib/kvferry/create-secrets.sh
+RUN for name in ca router sidecar admin server keys engine; do install --directory --owner kvferry --group kvferry "/secrets/$name"; done
 COPY --from=build-router /opt/kvferry /opt/kvferry
-USER kvferry
+USER 10001
 EXPOSE 8000
 HEALTHCHECK --interval=5s --timeout=10s --start-period=60s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "http://127.0.0.1:8000/health"]
 ENTRYPOINT ["kvferry", "router", "--host", "0.0.0.0"]
 
 FROM python AS daemon
+# A non-root container loses an added IPC_LOCK capability on exec, unless its entry point has it as a file capability. This copy of
+# setpriv has it and passes it on. It grants nothing to a container that was started without the capability.
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends ibverbs-providers libcap2-bin \
+ && rm -rf /var/lib/apt/lists/* \
+ && cp /usr/bin/setpriv /usr/local/bin/setpriv-ipc-lock \
+ && setcap cap_ipc_lock=p /usr/local/bin/setpriv-ipc-lock
 COPY --from=build-daemon /opt/kvferry /opt/kvferry
-USER kvferry
+USER 10001
 EXPOSE 7100 7200
 HEALTHCHECK --interval=5s --timeout=10s --start-period=30s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "127.0.0.1:7100"]
 ENTRYPOINT ["kvferry", "daemon", "--listen", "0.0.0.0:7100", "--data-listen", "0.0.0.0:7200"]
 
 FROM python AS worker
 COPY --from=build-worker /opt/kvferry /opt/kvferry
-USER kvferry
+USER 10001
 EXPOSE 7300
 HEALTHCHECK --interval=5s --timeout=10s --start-period=120s CMD ["python", "/usr/local/lib/kvferry/healthcheck.py", "127.0.0.1:7300"]
 ENTRYPOINT ["kvferry", "worker", "--listen", "0.0.0.0:7300"]

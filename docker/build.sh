@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Builds the images kvferry-router, kvferry-daemon and kvferry-worker with Docker, or with Buildah if Docker is not running.
+# Builds the images kvferry-TARGET with Docker, or with Buildah if Docker is not running.
 #
 #   docker/build.sh [BUILD OPTION...]
+#   REGISTRY=registry.example.com/llm TAG=1 TARGETS='router daemon vllm' docker/build.sh
 #   docker/build.sh --build-arg BASE=ubuntu:24.04
 #   docker/build.sh --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu128
 #
 # TAG sets the image tag (default: latest). TARGETS selects the images (default: router daemon worker).
+# With REGISTRY, the images are named REGISTRY/kvferry-TARGET and pushed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -20,5 +22,7 @@ else
 fi
 
 for target in ${TARGETS:-router daemon worker}; do
-  "${build[@]}" --file docker/Dockerfile --target "$target" --tag "kvferry-$target:${TAG:-latest}" "$@" .
+  image=${REGISTRY:+${REGISTRY%/}/}kvferry-$target:${TAG:-latest}
+  "${build[@]}" --file docker/Dockerfile --target "$target" --tag "$image" "$@" .
+  if [[ -n ${REGISTRY:-} ]]; then "${build[0]}" push "$image"; fi
 done

@@ -1,8 +1,8 @@
 # A single-host cluster: a router, Redis as the directory, and one prefill and one decode worker, each with a sidecar daemon.
 #
 #   docker compose --file docker/compose.yaml up --build --detach --wait
-#   curl http://127.0.0.1:8000/v1/completions -H 'content-type: application/json' \
-#     -d '{"model": "SmolLM2-135M-Instruct", "prompt": "The capital of France is", "max_tokens": 16}'
+#
+# The API needs HTTPS and a key, and the services use mutual TLS. docs/containers.md shows how to send a request.
 #
 # The environment variables BASE and TORCH_INDEX are passed to docker/Dockerfile as build arguments.
 #
@@ -11,7 +11,7 @@
 # daemon and its worker, they use TCP.
 
 x-service: &service
-  user: kvferry
+  user: "10001:10001"
   init: true
   read_only: true
   cap_drop: [ALL]
@@ -26,11 +26,16 @@ x-build: &build
   args: &args
     BASE: ${BASE:-debian:bookworm-slim}
 
+x-member: &member
+  KVFERRY_MTLS_DIR: /mtls
+  KVFERRY_DIRECTORY: rediss://redis:6379?ssl_ca_certs=/mtls/ca.crt&ssl_certfile=/mtls/tls.crt&ssl_keyfile=/mtls/tls.key
+
 x-daemon: &daemon
   <<: *service
   image: kvferry-daemon
   build: {<<: *build, target: daemon}
-  volumes: ["run:/run/kvferry"]
+  environment: *member
+  volumes: ["run:/run/kvferry", "sidecar:/mtls:ro"]
   depends_on:
     redis: {condition: service_healthy}
 
@@ -38,30 +43,60 @@ x-worker: &worker
   <<: *service
   image: kvferry-worker
   build: {<<: *build, target: worker, args: {<<: *args, TORCH_INDEX: "${TORCH_INDEX-https://download.pytorch.org/whl/cpu}"}}
-  volumes: ["run:/run/kvferry", "models:/var/lib/kvferry/models"]
+  environment: {KVFERRY_MTLS_DIR: /mtls}
+  volumes: ["run:/run/kvferry", "sidecar:/mtls:ro", "models:/var/lib/kvferry/models"]
 
 services:
+  secrets: # creates the CA and the keys once, and renews the certificates on every start
+    <<: *service
+    build: {<<: *build, target: router}
+    entrypoint: [sh, /usr/local/lib/kvferry/create-secrets.sh]
+    restart: "no"
+    healthcheck: {disable: true}
+    volumes:
+      - ca:/secrets/ca
+      - router:/secrets/router
+      - sidecar:/secrets/sidecar
+      - admin:/secrets/admin
+      - server:/secrets/server
+      - keys:/secrets/keys
+      - engine:/secrets/engine
+
   redis:
+    <<: *service
     image: redis:7-alpine
-    command: [redis-server, --save, "", --appendonly, "no"] # no persistence: daemons register again after a restart
-    user: redis
-    read_only: true
-    cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
-    restart: unless-stopped
-    healthcheck: {test: [CMD, redis-cli, ping], interval: 2s, timeout: 2s, retries: 15}
+    # Clients authenticate by certificate. There is no persistence, because daemons register again after a restart.
+    command: >-
+      redis-server --save "" --protected-mode no --port 0 --tls-port 6379
+      --tls-ca-cert-file /tls/ca.crt --tls-cert-file /tls/tls.crt --tls-key-file /tls/tls.key
+    volumes: ["server:/tls:ro"]
+    depends_on:
+      secrets: {condition: service_completed_successfully}
+    healthcheck:
+      test: [CMD, redis-cli, --tls, --cacert, /tls/ca.crt, --cert, /tls/tls.crt, --key, /tls/tls.key, ping]
+      interval: 2s
+      timeout: 2s
+      retries: 15
 
   router:
     <<: *service
     image: kvferry-router
     build: {<<: *build, target: router}
-    command: [--directory, "redis://redis:6379"]
+    environment:
+      <<: *member
+      KVFERRY_HTTP_CERT_FILE: /tls/tls.crt
+      KVFERRY_HTTP_KEY_FILE: /tls/tls.key
+      KVFERRY_API_KEYS_FILE: /keys/api-keys.toml
     ports: ["127.0.0.1:8000:8000"]
-    volumes: ["models:/var/lib/kvferry/models:ro"] # the router loads the tokenizer from the workers' model directory
+    volumes:
+      - router:/mtls:ro
+      - server:/tls:ro
+      - keys:/keys:ro
+      - models:/var/lib/kvferry/models:ro # the router loads the tokenizer from the workers' model directory
     depends_on:
       redis: {condition: service_healthy}
     healthcheck: # check readiness, so that `up --wait` returns only once requests can be served
-      test: [CMD, python, /usr/local/lib/kvferry/healthcheck.py, "http://127.0.0.1:8000/ready"]
+      test: [CMD, python, /usr/local/lib/kvferry/healthcheck.py, "https://127.0.0.1:8000/ready"]
       interval: 5s
       timeout: 10s
       start_period: 180s
@@ -71,7 +106,6 @@ services:
     command:
       - --node=prefill-0
       - --socket-dir=/run/kvferry/prefill-0
-      - --directory=redis://redis:6379
       - --advertise=prefill-daemon:7100
       - --data-advertise=prefill-daemon:7200
   prefill-worker:
@@ -85,7 +119,6 @@ services:
     command:
       - --node=decode-0
       - --socket-dir=/run/kvferry/decode-0
-      - --directory=redis://redis:6379
       - --advertise=decode-daemon:7100
       - --data-advertise=decode-daemon:7200
   decode-worker:
@@ -94,6 +127,4 @@ services:
     depends_on:
       decode-daemon: {condition: service_healthy}
 
-volumes:
-  run:
-  models:
+volumes: {run: {}, models: {}, ca: {}, router: {}, sidecar: {}, admin: {}, server: {}, keys: {}, engine: {}}

@@ -1,23 +1,42 @@
-"""Container health check. Takes an http:// URL or a gRPC HOST:PORT, and exits with 0 if the service is healthy or 1 if not."""
+"""Container health check. Takes a URL or a gRPC HOST:PORT, and exits with 0 if the service is healthy or 1 if not.
 
+It follows the service's own KVFERRY_HTTP_CERT_FILE and KVFERRY_MTLS_DIR.
+"""
+
+import os
+import ssl
 import sys
 import urllib.request
+from pathlib import Path
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 TIMEOUT_SECONDS = 2.0
-# The service runs in this container, so ignore any proxy set in the environment.
-OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def check_http(url: str) -> None:
-    with OPENER.open(url, timeout=TIMEOUT_SECONDS):
+    if os.environ.get("KVFERRY_HTTP_CERT_FILE"):
+        url = url.replace("http://", "https://", 1)
+    # The service runs in this container and gets no credentials, so ignore any proxy and accept any certificate.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    with opener.open(url, timeout=TIMEOUT_SECONDS):
         pass  # open() raises on an error status
 
 
+def open_channel(target: str) -> grpc.Channel:
+    no_proxy = ("grpc.enable_http_proxy", 0)
+    directory = os.environ.get("KVFERRY_MTLS_DIR")
+    if not directory or target.startswith("unix:"):
+        return grpc.insecure_channel(target, [no_proxy])
+    credentials = grpc.ssl_channel_credentials(*(Path(directory, name).read_bytes() for name in ("ca.crt", "tls.key", "tls.crt")))
+    return grpc.secure_channel(target, credentials, [no_proxy, ("grpc.ssl_target_name_override", "sidecar.kvferry.internal")])
+
+
 def check_grpc(target: str) -> None:
-    with grpc.insecure_channel(target, options=[("grpc.enable_http_proxy", 0)]) as channel:
+    with open_channel(target) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
         response = stub.Check(health_pb2.HealthCheckRequest(), timeout=TIMEOUT_SECONDS)  # type: ignore[attr-defined] # not in the type stubs
     if response.status != health_pb2.HealthCheckResponse.SERVING:
@@ -27,7 +46,7 @@ def check_grpc(target: str) -> None:
 def main() -> int:
     target = sys.argv[1]
     try:
-        check_http(target) if target.startswith("http://") else check_grpc(target)
+        check_http(target) if target.startswith(("http://", "https://")) else check_grpc(target)
     except Exception as error:  # noqa: BLE001 - any failure means unhealthy
         print(f"{target}: {error}", file=sys.stderr)
         return 1

@@ -15,7 +15,7 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 DOCKER = Path(__file__).parents[2] / "docker"
-PATIENTLY = "import healthcheck, sys; healthcheck.SECONDS = 30; sys.exit(healthcheck.main())"
+PATIENTLY = "import healthcheck, sys; healthcheck.TIMEOUT_SECONDS = 30; sys.exit(healthcheck.main())"
 
 
 class _Well(BaseHTTPRequestHandler):

@@ -1,0 +1,120 @@
+{{- define "kvferry.name" -}}
+{{- $name := contains "kvferry" .Release.Name | ternary .Release.Name (print .Release.Name "-kvferry") -}}
+{{- .Values.fullnameOverride | default $name | trunc 53 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "kvferry.releaseLabels" -}}
+app.kubernetes.io/name: kvferry
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Arguments: root, component. */}}
+{{- define "kvferry.selector" -}}
+{{ include "kvferry.releaseLabels" (first .) }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* Arguments: root, component. It ends with the labels, so that a caller can add more. */}}
+{{- define "kvferry.metadata" -}}
+{{- $root := first . -}}
+name: {{ include "kvferry.name" $root }}-{{ last . }}
+namespace: {{ $root.Release.Namespace | quote }}
+labels:
+  {{- include "kvferry.selector" . | nindent 2 }}
+  app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
+  app.kubernetes.io/managed-by: {{ $root.Release.Service }}
+{{- end }}
+
+{{/* Prints a string or number. Helm reads YAML numbers as floats, and would print large ones with an exponent. */}}
+{{- define "kvferry.text" -}}
+{{- kindIs "string" . | ternary . (toJson .) -}}
+{{- end }}
+
+{{- define "kvferry.args" -}}
+{{- range . }}
+- {{ include "kvferry.text" . | quote }}
+{{- end }}
+{{- end }}
+
+{{/* Prints the entries of a list or map, or nothing if it is empty. */}}
+{{- define "kvferry.entries" -}}
+{{- with . }}{{ toYaml . }}{{ end -}}
+{{- end }}
+
+{{/* Arguments: root, build target, the container's values. */}}
+{{- define "kvferry.image" -}}
+{{- $root := first . -}}
+{{- $image := (last .).image -}}
+{{- if not $image -}}
+{{- $registry := required "Set image.registry to the registry that holds the images from docker/build.sh." $root.Values.image.registry -}}
+{{- $tag := include "kvferry.text" ($root.Values.image.tag | default $root.Chart.AppVersion) -}}
+{{- $image = printf "%s/kvferry-%s:%s" (trimSuffix "/" $registry) (index . 1) $tag -}}
+{{- end -}}
+image: {{ $image | quote }}
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+{{- end }}
+
+{{- define "kvferry.anyHost" -}}
+{{- eq .Values.ipFamily "IPv6" | ternary "::" "0.0.0.0" -}}
+{{- end }}
+
+{{/* The start of a pod template, up to its containers and volumes. Arguments: root, component, the pod's values. */}}
+{{- define "kvferry.pod" -}}
+{{- $pod := last . -}}
+metadata:
+  labels:
+    {{- include "kvferry.selector" (initial .) | nindent 4 }}
+    {{- include "kvferry.entries" $pod.labels | nindent 4 }}
+  annotations: {{ $pod.annotations | default dict | toJson }}
+spec:
+  {{- mergeOverwrite (include "kvferry.podDefaults" (initial .) | fromYaml) ($pod.spec | default dict) | toYaml | nindent 2 }}
+{{- end }}
+
+{{- define "kvferry.podDefaults" -}}
+{{- $values := (first .).Values -}}
+automountServiceAccountToken: false
+enableServiceLinks: false # The injected KVFERRY_* and VLLM_* variables would be read as options.
+imagePullSecrets: {{ toJson $values.image.pullSecrets }}
+terminationGracePeriodSeconds: {{ add $values.drainSeconds 30 }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- if eq (last .) "router" }}
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels: {{- include "kvferry.selector" . | nindent 8 }}
+{{- end }}
+{{- end }}
+
+{{/* A container's securityContext. The argument lists the capabilities to keep. */}}
+{{- define "kvferry.restricted" -}}
+allowPrivilegeEscalation: false
+capabilities: {drop: [ALL], add: {{ toJson . }}}
+{{- end }}
+
+{{/* The start of a NetworkPolicy, up to its ingress rules. Arguments: root, component. */}}
+{{- define "kvferry.networkPolicy" -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "kvferry.metadata" . | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "kvferry.selector" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+{{- end }}
+
+{{/* Comma-separated NetworkPolicy peers. Arguments: root, components. */}}
+{{- define "kvferry.peers" -}}
+{{- range $index, $component := rest . -}}
+{{- if $index }}, {{ end -}}
+{podSelector: {matchLabels: {{ include "kvferry.selector" (list (first $) $component) | fromYaml | toJson }}}}
+{{- end -}}
+{{- end }}

@@ -1,0 +1,73 @@
+{{/* The sidecar container. It receives root, role and sidecar (the pool's merged values). */}}
+{{- define "kvferry.sidecar" -}}
+{{- $rdma := .root.Values.rdma -}}
+{{- $host := eq .root.Values.ipFamily "IPv6" | ternary "[$(POD_IP)]" "$(POD_IP)" -}}
+{{- $limits := dict -}}
+{{- if $rdma.enabled -}}
+{{- if not (or $rdma.resources .sidecar.resources.claims) }}{{ fail "rdma.enabled needs rdma.resources, the resource of your RDMA device plugin." }}{{ end -}}
+{{- $limits = deepCopy $rdma.resources -}}
+{{- end -}}
+{{- with .sidecar.hugePages }}{{ $_ := set $limits "hugepages-2Mi" . }}{{ end -}}
+{{- if and (or .sidecar.diskBytes .sidecar.objectUrl) (not .sidecar.storeBytes) -}}
+{{- fail (printf "The %s pool's sidecar.diskBytes and sidecar.objectUrl need sidecar.storeBytes." .role) -}}
+{{- end -}}
+name: sidecar
+restartPolicy: Always
+{{ include "kvferry.image" (list .root "daemon" .sidecar) }}
+{{- if $rdma.enabled }}
+{{- /* A non-root process loses added capabilities on exec, unless the program has them as file capabilities. */}}
+command: [setpriv-ipc-lock, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvferry, daemon]
+{{- else }}
+command: [kvferry, daemon]
+{{- end }}
+args:
+  - --node=$(POD_NAME)
+  - --role={{ .role }}
+  - --socket-dir=/run/kvferry
+  - --listen={{ $host }}:7100
+  - --data-listen={{ $host }}:7200
+  - --metrics-listen={{ $host }}:9410
+  {{- /* Pods cannot reach each other's sockets, so shared memory is not an option. */}}
+  - --path={{ $rdma.enabled | ternary ($rdma.allowTcpFallback | ternary "allow=rdma,tcp" "rdma") "tcp" }}
+  {{- with .sidecar.storeBytes }}
+  - --store-bytes={{ include "kvferry.text" . }}
+  {{- end }}
+  {{- with .sidecar.diskBytes }}
+  - --disk-dir=/var/cache/kvferry/blocks
+  - --disk-bytes={{ include "kvferry.text" . }}
+  {{- end }}
+  {{- with .sidecar.objectUrl }}
+  - {{ print "--object-url=" . | quote }}
+  {{- end }}
+  {{- if .sidecar.hugePages }}
+  - --arena-dir=/hugepages
+  {{- end }}
+  {{- include "kvferry.args" .sidecar.args | indent 2 }}
+env:
+  - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+  - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+  {{- include "kvferry.memberEnv" .root | nindent 2 }}
+  {{- include "kvferry.entries" .sidecar.env | nindent 2 }}
+envFrom: {{ toJson .sidecar.envFrom }}
+ports:
+  - {name: control, containerPort: 7100}
+  - {name: data, containerPort: 7200}
+  - {name: metrics, containerPort: 9410}
+startupProbe: {httpGet: {path: /health, port: metrics}, periodSeconds: 2, failureThreshold: 150}
+livenessProbe: {httpGet: {path: /health, port: metrics}, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe: {httpGet: {path: /ready, port: metrics}, periodSeconds: 5, timeoutSeconds: 5}
+resources: {{ mergeOverwrite (dict "limits" $limits) .sidecar.resources | toJson }}
+securityContext:
+  readOnlyRootFilesystem: true
+  {{- include "kvferry.restricted" ($rdma.enabled | ternary (list "IPC_LOCK") list) | nindent 2 }}
+volumeMounts:
+  - {name: sockets, mountPath: /run/kvferry}
+  {{- include "kvferry.memberMounts" .root | nindent 2 }}
+  {{- if .sidecar.diskBytes }}
+  - {name: disk, mountPath: /var/cache/kvferry}
+  {{- end }}
+  {{- if .sidecar.hugePages }}
+  - {name: hugepages, mountPath: /hugepages}
+  {{- end }}
+  {{- include "kvferry.entries" .sidecar.volumeMounts | nindent 2 }}
+{{- end }}

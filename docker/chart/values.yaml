@@ -1,0 +1,134 @@
+# docs/kubernetes.md explains these values, and values.schema.json checks them.
+
+image:
+  # The chart uses REGISTRY/kvferry-{router,daemon,vllm}:TAG, as built by docker/build.sh. The registry is required.
+  registry: ""
+  tag: "" # default: the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+model:
+  name: "" # required: a Hugging Face model ID, or a path in one of engine.volumeMounts
+  servedName: ""
+  hfTokenSecret: "" # a Secret with the key HF_TOKEN
+
+router:
+  replicas: 2
+  image: "" # a complete image reference, in place of the one derived above
+  args: []
+  env: []
+  envFrom: []
+  volumeMounts: []
+  resources:
+    requests: {cpu: 1, memory: 512Mi}
+  service:
+    type: ClusterIP
+    port: 8000
+    annotations: {}
+    sessionAffinity: None
+  pod: {} # the same keys as `pod` below
+
+# A pool's engine, sidecar and pod are merged over the top-level ones. Lists are replaced.
+prefill:
+  replicas: 1 # null leaves the count to an autoscaler
+  engine: {}
+  sidecar: {}
+  pod: {}
+decode:
+  replicas: 1
+  engine: {}
+  sidecar: {}
+  pod: {}
+
+engine:
+  kind: vllm
+  image: ""
+  tensorParallelSize: 1
+  gpuResource: nvidia.com/gpu # one is requested per rank; "" requests none
+  connector: {} # connector settings, such as staging_bytes
+  args: []
+  env: []
+  envFrom: []
+  volumeMounts: []
+  resources: {}
+  runAsRoot: false
+  cacheClaim: "" # a PersistentVolumeClaim for downloaded weights and compiled kernels; default: an emptyDir
+  shmSize: 8Gi
+  startupSeconds: 1800
+  # Replacing a pod needs spare GPUs. Without them, use maxSurge: 0 and maxUnavailable: 1.
+  rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+
+sidecar:
+  image: ""
+  storeBytes: 0 # the KV store of each rank, such as 8Gi
+  diskBytes: 0 # the store's disk tier for each rank, in an emptyDir
+  objectUrl: "" # the store's object tier; pass credentials through envFrom or the service account
+  hugePages: 0 # an amount of 2 MiB huge pages that holds all arenas, such as 12Gi
+  args: []
+  env: []
+  envFrom: []
+  volumeMounts: []
+  resources:
+    # The arenas count as the sidecar's memory: ranks x (staging_bytes + storeBytes). Add 2Gi to that.
+    requests: {cpu: 1, memory: 4Gi}
+
+# Settings of the engine pods.
+pod:
+  labels: {}
+  annotations: {}
+  volumes: []
+  spec: {} # further PodSpec fields, such as nodeSelector, tolerations, affinity or serviceAccountName
+
+rdma:
+  enabled: false
+  resources: {} # required if enabled: the device plugin's resource, such as {rdma/hca_shared_devices_a: 1}
+  allowTcpFallback: false
+
+redis:
+  image: redis:7.4-alpine
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+  pod: {}
+  external:
+    url: "" # replaces the bundled Redis
+    secret: "" # mounted at /run/secrets/redis, for options such as password_file and ssl_ca_certs
+
+tls:
+  # helm: a CA that the chart creates. certManager: Certificates from issuerRef. existing: your own Secrets. none: plaintext.
+  source: helm
+  days: 365
+  issuerRef: {}
+  https: true # false serves the API as plain HTTP, for a gateway that terminates TLS
+  hosts: [] # further DNS names for the API's certificate
+  # Existing Secrets with ca.crt, tls.crt and tls.key. Each replaces the certificate that the chart would issue.
+  secrets: {router: "", sidecar: "", admin: "", https: "", redis: ""}
+
+auth:
+  enabled: true
+  # A Secret with the keys api-keys.toml, engine-api-key and redis-password. By default, the chart generates one.
+  existingSecret: ""
+
+networkPolicy:
+  enabled: true
+  clients: [] # NetworkPolicy peers that may reach the API; empty allows all
+  # Peers that may scrape metrics if monitoring.serviceMonitor is set.
+  monitoring:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+monitoring:
+  serviceMonitor: false # needs the Prometheus Operator, as does prometheusRule
+  prometheusRule: false
+  grafanaDashboard: false
+  interval: 15s
+  labels: {}
+
+drainSeconds: 120 # how long a terminating pod may finish its requests
+logFormat: json
+ipFamily: IPv4
+clusterDomain: cluster.local
+fullnameOverride: ""

@@ -1,0 +1,15 @@
+#!/bin/sh
+# Fills /secrets for the compose files. It keeps an existing CA and existing keys.
+set -eu
+umask 077
+cd /secrets
+kvferry certs /secrets --hosts redis,router
+
+for file in keys/user-key keys/admin-key engine/api-key; do
+  [ -s $file ] || python -c 'import secrets; print(secrets.token_hex(20))' >$file
+done
+if [ ! -s keys/api-keys.toml ]; then
+  for role in user admin; do
+    printf '[[keys]]\nname = "%s"\nrole = "%s"\nkey = "%s"\n\n' $role $role "$(cat keys/$role-key)"
+  done >keys/api-keys.toml
+fi

@@ -1,0 +1,25 @@
+import contextlib
+import os
+
+import pytest
+
+from tests.deploy.runtime import Runtime
+
+
+@pytest.fixture
+def runtime(tmp_path):
+    if os.geteuid() != 0:
+        pytest.skip("namespaces and other users need root")
+    with contextlib.ExitStack() as stack:
+        yield Runtime(tmp_path, stack)
+
+
+@pytest.fixture(scope="session")
+def model(tmp_path_factory):
+    """A tiny Llama that every user can read."""
+    from tests.tiny_models import tiny_llama
+
+    directory = tiny_llama(tmp_path_factory.mktemp("model") / "tiny", head_dim=32)
+    for path in (directory, *directory.iterdir()):
+        path.chmod(0o755)
+    return directory

@@ -1,0 +1,42 @@
+"""Calls Helm on the chart, isolated from the user's clusters and configuration."""
+
+import base64
+import json
+import os
+import subprocess
+import tempfile
+from pathlib import Path
+
+import yaml
+
+CHART = Path(__file__).parents[2] / "docker/chart"
+_REQUIRED = {"image": {"registry": "registry.example.com"}, "model": {"name": "org/model"}}
+
+
+class HelmError(Exception):
+    pass
+
+
+def helm(*arguments, values=None, kubeconfig=os.devnull):
+    with tempfile.TemporaryDirectory() as home:
+        result = subprocess.run(
+            ["helm", *arguments, *(() if values is None else ("--values=-",))],
+            input=json.dumps(_REQUIRED | (values or {})),
+            env={"PATH": os.environ["PATH"], "HOME": home, "KUBECONFIG": str(kubeconfig)},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+    if result.returncode:
+        raise HelmError(result.stdout + result.stderr)
+    return result.stdout
+
+
+def render(values):
+    """Return the objects of a release named kvferry, by (kind, name)."""
+    documents = yaml.safe_load_all(helm("template", "kvferry", CHART, values=values))
+    return {(each["kind"], each["metadata"]["name"]): each for each in documents if each}
+
+
+def decode(secret, key):
+    return base64.b64decode(secret["data"][key]).decode()

@@ -1,0 +1,138 @@
+"""A stand-in for a container runtime, which needs root.
+
+A container has its own root directory, user and capabilities, and a network namespace on an isolated bridge.
+In place of an image, it sees the host's system directories, this checkout and the test environments, all read-only.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from tests.deploy import enter
+
+ROOT = Path(__file__).parents[2]
+DOCKERFILE = (ROOT / "docker/Dockerfile").read_text()
+# The interpreter that stands in for each engine image. Other images use this one.
+ENGINE_PYTHONS = {"vllm": os.environ.get("KVFERRY_VLLM_PYTHON", "")}
+_ENTRY_POINTS = {"python": "", "python3": "", "kvferry": "-m kvferry.cli", "vllm": "-m vllm.entrypoints.cli.main"}
+_SYSTEM_DIRECTORIES = ("/bin", "/etc", "/lib", "/lib64", "/sbin", "/sys", "/usr")
+
+
+class Container:
+    """Runs commands with one set of mounts, variables and credentials."""
+
+    def __init__(self, runtime, name, spec):
+        self._runtime, self._spec = runtime, spec
+        self.log = runtime.folder / f"{name}.log"
+        self.process = None
+        self.may_exit = False
+
+    def start(self, command):
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(self._wrap(command), stdout=log, stderr=log, start_new_session=True)
+        self._runtime.containers.append(self)
+        self._runtime.stack.callback(self._kill)
+
+    def execute(self, command):
+        return subprocess.run(self._wrap(command), capture_output=True, text=True, timeout=300, check=False)
+
+    def read_status(self, field):
+        return re.search(rf"^{field}:\s+(\S+)", Path(f"/proc/{self.process.pid}/status").read_text(), re.MULTILINE)[1]
+
+    def _wrap(self, command):
+        return [sys.executable, "-IS", enter.__file__, json.dumps(self._spec | {"command": command})]
+
+    def _kill(self):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
+
+class Runtime:
+    """Hosts and containers that last until ``stack`` closes. Until then, the calling thread is on their bridge."""
+
+    def __init__(self, folder, stack):
+        self.folder, self.stack, self.containers = folder, stack, []
+        self._numbers = itertools.count()
+        self._networks = {}
+        (folder / "hosts").write_text("127.0.0.1 localhost\n")
+        (folder / "resolv.conf").write_text("nameserver 127.0.0.1\n")
+        stack.callback(enter.join_network, stack.enter_context(Path("/proc/thread-self/ns/net").open()))  # noqa: SIM115
+        with self._create_network().open() as namespace:
+            enter.join_network(namespace)
+        _ip("link add name pods address 02:00:00:00:00:01 up type bridge")
+        _ip("address add 10.88.0.1/24 dev pods")
+
+    def add_host(self, *names):
+        """Create a network namespace that ``names`` resolve to, and return its address."""
+        number, network = len(self._networks) + 2, self._create_network()
+        address = f"10.88.0.{number}"
+        self._networks[address] = network
+        _ip(f"link add veth{number} master pods up type veth peer name eth0 netns {network.name}")
+        _ip(f"-n {network.name} address add {address}/24 dev eth0")
+        _ip(f"-n {network.name} link set eth0 up")
+        with (self.folder / "hosts").open("a") as hosts:
+            print(address, *names, file=hosts)
+        return address
+
+    def create_directory(self, mode=0o755, uid=0, gid=0):
+        path = self.folder / str(next(self._numbers))
+        path.mkdir()
+        os.chown(path, uid, gid)
+        path.chmod(mode)
+        return path
+
+    def create_container(self, name, *, target, address, env, mounts, uid, gid, is_read_only, capabilities=()):
+        """Prepare a container of the Dockerfile's ``target``. ``mounts`` maps each path to (source, is_read_only)."""
+        python = ENGINE_PYTHONS.get(target, sys.executable)
+        shared = (*_SYSTEM_DIRECTORIES, ROOT, sys.base_prefix, Path(python).parents[1])
+        table = {path: (path, True) for path in shared if Path(path).exists()}
+        table |= {"/dev": ("/dev", False), "/proc": ("/proc", False), "/image": (self._create_image(python), True)}
+        table |= {f"/etc/{file}": (self.folder / file, True) for file in ("hosts", "resolv.conf")}
+        table["/dev/shm"] = (self.create_directory(0o1777), False)
+        if not is_read_only:
+            table["/tmp"] = (self.create_directory(0o1777), False)
+        spec = {
+            "root": str(self.create_directory()),
+            "network": str(self._networks[address]),
+            "mounts": {str(path): (str(source), flag) for path, (source, flag) in (table | mounts).items()},
+            "env": {"PATH": "/image:/usr/bin:/bin", "PYTHONPATH": str(ROOT), "HOME": "/var/lib/kvferry"} | env,
+        }
+        return Container(self, name, spec | {"uid": uid, "gid": gid, "capabilities": list(capabilities)})
+
+    def wait_for(self, condition, what, seconds=900, interval=0.5):
+        """Poll ``condition``. Fail with the logs if a container exits or the time runs out."""
+        deadline = time.monotonic() + seconds
+        while not condition():
+            for container in self.containers:
+                assert container.may_exit or container.process.poll() is None, container.log.read_text()[-8000:]
+            assert time.monotonic() < deadline, "\n".join([what, *(each.log.read_text()[-1500:] for each in self.containers)])
+            time.sleep(interval)
+
+    def _create_image(self, python):
+        image = self.create_directory()
+        for name, arguments in _ENTRY_POINTS.items():
+            (image / name).write_text(f'#!/bin/sh\nexec "{python}" {arguments} "$@"\n')
+            (image / name).chmod(0o755)
+        capability, name = re.search(r"setcap (\S+) /usr/local/bin/(\S+)", DOCKERFILE).groups()
+        subprocess.run(["setcap", capability, shutil.copy("/usr/bin/setpriv", image / name)], check=True)
+        return image
+
+    def _create_network(self):
+        name = f"kvferry-deploy-{os.getpid()}-{next(self._numbers)}"
+        _ip(f"netns add {name}")
+        self.stack.callback(_ip, f"netns delete {name}")
+        _ip(f"-n {name} link set lo up")
+        return Path("/run/netns", name)
+
+
+def _ip(arguments):
+    subprocess.run(["ip", *arguments.split()], check=True)
