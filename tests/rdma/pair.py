@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,21 +63,23 @@ async def daemons(
     limited: str = "",
     pool_bytes: int = POOL_BYTES,
     context: int = CONTEXT,
+    flags: tuple[Sequence[str], Sequence[str]] = ((), ()),
 ) -> AsyncIterator[Pair]:
     """Control is by unix sockets, which no network namespace keeps apart; pages have the cable between the hosts only.
 
-    ``limited``: the daemon, "p" or "d", that may lock little memory.
+    ``limited``: the daemon, "p" or "d", that may lock little memory. ``flags``: extra flags for each daemon.
     """
     socket = folder / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         started = []
-        for name, host in zip(("p", "d"), hosts, strict=True):
+        for name, host, extra in zip(("p", "d"), hosts, flags, strict=True):
             listen = (f"--listen=unix:{folder / name}.control", f"--data-listen={host.ipv4}:0", f"--path={path}")
             daemon = Daemon(
                 name,
                 folder,
                 f"unix:{socket}",
                 *listen,
+                *extra,
                 pool_bytes=pool_bytes,
                 within=(*host.command, *(LIMITED if name == limited else ())),
             )
