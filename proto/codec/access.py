@@ -26,6 +26,8 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "DaemonService/GetLookups": (_ADMIN, _ROUTER),
     "DaemonService/GetStatus": (_ADMIN, _ROUTER, _SIDECAR),
     "DaemonService/ListPrompts": (_ADMIN, _ROUTER),
+    "DaemonService/LocateBlocks": (_ADMIN, _ROUTER),
+    "DaemonService/MapBlocks": (_ADMIN, _ROUTER),
     "DaemonService/OpenGrant": (_ROUTER,),
     "DaemonService/PinPrompt": (_ADMIN, _ROUTER),
     "DaemonService/ReadBlocks": (_SIDECAR,),
