@@ -59,9 +59,9 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.cli.status": "kvferry.launch.status",
     "kvferry.cli.vllm_cluster": "kvferry.launch.vllm_cluster",
     "kvferry.cli.undivided": "kvferry.cli.baseline",
-    "kvferry.cli.blocks.elsewhere": "kvferry.cli.blocks.miss_causes",
+    "kvferry.cli.blocks.elsewhere": "kvferry.router.admin.control.miss_causes",
     "kvferry.cli.blocks.keeping": "kvferry.cli.blocks.retention",
-    "kvferry.cli.blocks.prompts": "kvferry.cli.blocks.prefixes",
+    "kvferry.cli.blocks.prompts": "kvferry.cli.blocks.session",
     "kvferry.cli.checks.talk": "kvferry.cli.checks.peer_protocol",
     # kvferry.kvstore
     "kvferry.kvstore.daemon.announced": "kvferry.kvstore.daemon.attachment.push_queues",

@@ -17,14 +17,23 @@ from kvferry.kvstore.holds import Block
 from kvferry.stored import MapBlocks, TierMap
 from kvferry.types import BlockState
 
-__all__ = ["MAX_CELLS", "CellState", "Columns", "build_map", "describe_blocks", "describe_records", "merge_slots"]
+__all__ = [
+    "DEFAULT_CELLS",
+    "MAX_CELLS",
+    "CellState",
+    "Columns",
+    "build_map",
+    "describe_blocks",
+    "describe_records",
+    "merge_slots",
+]
 
 S = TypeVar("S")
 
 MAX_CELLS = 8192
 """Also the number of slots that a map examines, so that its cost does not depend on the size of the tier."""
 
-_DEFAULT_CELLS = 256
+DEFAULT_CELLS = 256
 _UNKNOWN = 255
 
 
@@ -74,14 +83,16 @@ def describe_records(records: Sequence[Record | None], tenants: Mapping[int, Nam
     )
 
 
-def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], Columns], wanted: MapBlocks) -> TierMap:
+def build_map(
+    tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], Columns], wanted: MapBlocks, max_samples: int = MAX_CELLS
+) -> TierMap:
     """Map the wanted range of ``slots``, which is clipped to their number."""
     end = min(wanted.end or len(slots), len(slots))
     start = min(wanted.start, end)
     if start == end:
         return TierMap(tier, len(slots), start, end, 1)
-    per_cell = math.ceil((end - start) / min(wanted.max_cells or _DEFAULT_CELLS, MAX_CELLS))
-    stride = math.ceil((end - start) / MAX_CELLS)  # At most per_cell.
+    per_cell = math.ceil((end - start) / min(wanted.max_cells or DEFAULT_CELLS, max_samples))
+    stride = math.ceil((end - start) / max_samples)  # At most per_cell.
     start_of_last = start + (end - start - 1) // per_cell * per_cell
     positions = np.arange(start, end, stride)
     sample = slots[start:end:stride]

@@ -413,12 +413,15 @@ class BlockCounts(_message.Message):
     OWNED_FIELD_NUMBER: _builtins.int
     LEASED_FIELD_NUMBER: _builtins.int
     QUARANTINED_FIELD_NUMBER: _builtins.int
+    IDLE_FIELD_NUMBER: _builtins.int
     total: _builtins.int
     free: _builtins.int
     cached: _builtins.int
     owned: _builtins.int
     leased: _builtins.int
     quarantined: _builtins.int
+    idle: _builtins.int
+    """Approximate number of cached blocks that replicas of hot prefixes may replace."""
     def __init__(
         self,
         *,
@@ -428,10 +431,11 @@ class BlockCounts(_message.Message):
         owned: _builtins.int = ...,
         leased: _builtins.int = ...,
         quarantined: _builtins.int = ...,
+        idle: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cached", b"cached", "free", b"free", "leased", b"leased", "owned", b"owned", "quarantined", b"quarantined", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cached", b"cached", "free", b"free", "idle", b"idle", "leased", b"leased", "owned", b"owned", "quarantined", b"quarantined", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,8 @@ from kvferry.kvstore.directory import Directory
 from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import views
+from kvferry.router.admin.service import AdminService
+from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
 from kvferry.router.api.auth import Authenticator, KeyRole, get_engine_headers, has_role
 from kvferry.router.api.errors import handle_errors, json_response
@@ -59,6 +61,7 @@ class Router:
         self.cluster = Cluster(directory, channels, clock, metrics)
         self.backend = CombinedBackend(self.cluster, config)
         self._admission = Admission(config, self.cluster)
+        self.admin = AdminService(config, self._admission, self.backend)
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
         self._stop_seconds = config.stop_seconds
         self._stopping = asyncio.Event()
@@ -73,6 +76,7 @@ class Router:
                 web.get("/ready", self._get_ready),
                 web.get("/metrics", self._get_metrics),
                 web.get("/admin/state.json", self._get_state),
+                create_http_route(self.admin),
                 *(web.get(path, partial(_get_page, *page)) for path, page in _PAGES.items()),
             ]
         )
@@ -82,7 +86,9 @@ class Router:
 
     async def watch_cluster(self) -> None:
         """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
-        await self.cluster.run(self.backend)
+        async with asyncio.TaskGroup() as tasks:
+            _ = tasks.create_task(self.admin.run())
+            await self.cluster.run(self.backend)
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve HTTP until :meth:`stop` is called and the requests in flight have finished or used up their grace period."""
@@ -115,6 +121,7 @@ class Router:
 
     async def close(self) -> None:
         """Finish releasing the KV blocks of ended requests, then close all connections."""
+        await self.admin.close()
         await self.cluster.close()
         await self.backend.close()
 

@@ -24,6 +24,7 @@ from kvferry.router.lifecycle import Attempts, Rules
 from kvferry.router.registry import Record
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.router.steps import Part
+from kvferry.router.timeline import Timeline
 
 __all__ = ["Run"]
 
@@ -66,6 +67,7 @@ class Run(Generic[T]):
         self.cached_tokens: int | None = None
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
+        self.timeline = Timeline()
         self._request = request
         self._cluster = cluster
         self._now = cluster.clock.now
@@ -203,6 +205,7 @@ class Run(Generic[T]):
         self._tasks[part] = asyncio.create_task(self._run_step(part, work, done), context=self._context.copy())
 
     async def _run_step(self, part: Part, work: Callable[[], Awaitable[None]], done: steps.Event | None) -> None:
+        span = self.timeline.begin(part.value, self._now()) if part in (Part.PREFILL, Part.DECODE) else None
         try:
             with tracing.start_child(part.value, is_call=part is not Part.CHOICE):
                 tracing.annotate(attempt=self.attempts)
@@ -212,15 +215,21 @@ class Run(Generic[T]):
         except Exception as error:
             log.exception("internal error during %s", part.value)
             done = steps.Failed(part, self._locate(InternalError(f"{part.value} failed", why=type(error).__name__), part))
+        finally:
+            if span is not None:
+                span.end = self._now()
         if done is not None:
             await self.emit(done)
 
     async def _choose(self) -> None:
         pair = self._only
         if pair is None:
+            lookup = self.timeline.begin("lookup", self._now())
             self._demand = await self._request.prepare()
+            lookup.end = self._now()
             prefill, decode = await self._cluster.acquire(self._demand, self._failures, self._expires_at())
             self._loaded = {Part.PREFILL: prefill, Part.DECODE: decode}
+            self.timeline.note_choice(self._cluster.registry, self._demand, (prefill, decode))
             pair = Pair(prefill.instance, decode.instance)
         if pair.is_aggregated:
             self._unload(Part.PREFILL)

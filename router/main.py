@@ -22,6 +22,8 @@ from kvferry.lifeline import die_with_parent
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.redact import redact
+from kvferry.router.admin.control.search import find_replicas
+from kvferry.router.admin.transports import create_grpc_handlers
 from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
@@ -65,7 +67,9 @@ class DirectoryService:
     async def report(self, report: InventoryReport, _: rpc.Call) -> InventoryDigest:
         return await self._directory.report(report)
 
-    async def locate(self, keys: Sequence[BlockKey], _: rpc.Call) -> tuple[Replica, ...]:
+    async def locate(self, keys: Sequence[BlockKey] | str, _: rpc.Call) -> tuple[Replica, ...]:
+        if isinstance(keys, str):
+            return await find_replicas(await self._directory.nodes(), keys)
         return await self._directory.locate(keys)
 
 
@@ -91,9 +95,18 @@ async def _serve(config: RouterConfig) -> None:
         listener = stack.enter_context(_listen(config.host, config.port, get_idle_seconds(config)))
         router = Router(config, directory)
         stack.push_async_callback(router.close)
+        await _serve_admin(router, config.admin_listen, stack)
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)
         await router.serve(listener)
+
+
+async def _serve_admin(router: Router, address: str, stack: AsyncExitStack) -> None:
+    server = await rpc.new_server([create_grpc_handlers(router.admin, router.authenticator)])
+    router.admin.grpc_address = rpc.bind(server, address)
+    await server.start()
+    stack.push_async_callback(server.stop, _STOP_SECONDS)
+    log.info("admin API on %s", router.admin.grpc_address)
 
 
 async def _open_directory(config: RouterConfig, stack: AsyncExitStack) -> Directory:

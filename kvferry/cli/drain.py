@@ -4,99 +4,66 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from kvferry import security
+from kvferry.cli.admin_client import AdminClient, RouterApi, connect_directly
 from kvferry.config import DrainConfig
-from kvferry.control import Drain, DrainProgress
-from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
+from kvferry.errors import ConfigError
 from kvferry.kvstore.socket_paths import resolve_socket_dir
-from kvferry.launch.http import ask_nodes
 from kvferry.launch.status import EXIT_FAILED
-from kvferry.proto.codec import api, rpc
+from kvferry.proto import admin_pb2 as pb
 from kvferry.redact import redact
 
 __all__ = ["run"]
-
-# A node that has not reported completion this long after the drain timeout is considered hung.
-_GRACE_SECONDS = 10.0
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The result of draining one node. ``cut_off`` counts the requests and hand-offs aborted at the timeout."""
-
-    node: str
-    cut_off: int
-    handed_over: int
-    successor: str | None
-    why: str
-    error: str | None
 
 
 def run(config: DrainConfig) -> int:
     """Drain the nodes and return 0 if all of them finished, otherwise 1. Raises ConfigError for an unknown node."""
     security.configure(config.mtls_dir)
-    targets = _resolve_nodes(config.nodes, config.router)
-    show: Callable[[str], None] = (lambda line: None) if config.json else (lambda line: print(line, flush=True))
-    outcomes = asyncio.run(_drain_all(targets, config.timeout, show))
+    operations = asyncio.run(_drain_all(config))
     if config.json:
-        print(json.dumps([asdict(outcome) for outcome in outcomes]))
-    return EXIT_FAILED if any(outcome.error for outcome in outcomes) else 0
+        print(json.dumps([_to_json(each) for each in operations]))
+    return EXIT_FAILED if any(each.error for each in operations) else 0
 
 
-def _resolve_nodes(nodes: Sequence[str], router: str) -> dict[str, str]:
-    """Map each node to the address of its control API. The router is queried only for nodes given by name."""
-    local = {node: f"unix:{resolve_socket_dir(Path(node))}/control.sock" for node in nodes if node.startswith("/")}
-    named = [node for node in nodes if node not in local and not node.rpartition(":")[2].isdecimal()]
-    known = dict(ask_nodes(router, lambda node: (str(node["node"]), str(node["control"])))) if named else {}
-    unknown = [node for node in named if node not in known]
-    if unknown:
+async def _drain_all(config: DrainConfig) -> list[pb.Operation]:
+    """Drain concurrently. The router is used only for nodes given by name."""
+    router, nodes = RouterApi(config.router, config), dict.fromkeys(config.nodes)
+    addresses = {node: node for node in nodes if node.rpartition(":")[2].isdecimal()}
+    addresses |= {node: f"unix:{resolve_socket_dir(Path(node))}/control.sock" for node in nodes if node.startswith("/")}
+    named = [node for node in nodes if node not in addresses]
+    known = await router.list_targets() if named else {}
+    if unknown := [node for node in named if node not in known]:
         raise ConfigError(
             f"there is no node {', '.join(map(redact, unknown))}",
-            why=f"the router at {router} knows {', '.join(sorted(known)) or 'no nodes'}",
+            why=f"the router at {config.router} knows {', '.join(sorted(known)) or 'no nodes'}",
             hint="Check the name and --router, or give the HOST:PORT of the node's control API.",
         )
-    return {node: known.get(node, node) for node in nodes} | local
+    async with connect_directly(router, known | addresses) as direct:
+        by_name = AdminClient(router.send) if named and router.has_key and await router.serves_admin_api() else direct
+        return await asyncio.gather(*(_drain(by_name if node in named else direct, node, config) for node in nodes))
 
 
-async def _drain_all(targets: dict[str, str], seconds: float, show: Callable[[str], None]) -> list[Outcome]:
-    return await asyncio.gather(*(_drain(node, control, seconds, show) for node, control in targets.items()))
+async def _drain(client: AdminClient, node: str, config: DrainConfig) -> pb.Operation:
+    last_line = ""
+
+    def show(operation: pb.Operation) -> None:
+        nonlocal last_line
+        line = f"{node} failed to drain: {operation.error}" if operation.error else operation.summary
+        if line != last_line and not config.json:
+            print(last_line := line, flush=True)
+
+    request = pb.DrainInstanceRequest(instance=node, timeout_seconds=config.timeout, background=True)
+    return await client.follow((await client.call(request, pb.DrainInstanceResponse)).operation, show)
 
 
-async def _drain(node: str, control: str, seconds: float, show: Callable[[str], None]) -> Outcome:
-    channel = rpc.connect(control)
-    last: DrainProgress | None = None
-    try:
-        async for progress in rpc.stream(channel, api.DRAIN, Drain(seconds), seconds + _GRACE_SECONDS, node):
-            if last is None or _format_progress(progress) != _format_progress(last):
-                show(f"{node} {_format_progress(progress)}")
-            last = progress
-        if last is None or not last.done:
-            raise PeerUnavailableError("the node exited before the drain finished", where=Where(peer=node))
-    except KvferryError as error:
-        show(f"{node} failed to drain: {error}")
-        return _outcome(node, last, error)
-    finally:
-        await channel.close()
-    return _outcome(node, last, None)
-
-
-def _outcome(node: str, last: DrainProgress | None, error: KvferryError | None) -> Outcome:
-    if last is None:
-        return Outcome(node, 0, 0, None, "", str(error))
-    successor = str(last.successor) if last.successor else None
-    return Outcome(node, last.holders, last.handed_over, successor, last.why, None if error is None else str(error))
-
-
-def _format_progress(progress: DrainProgress) -> str:
-    """Describe drain progress in one line."""
-    running = f"{progress.holders} request{'' if progress.holders == 1 else 's'}"
-    stored = f"{progress.handed_over} cached blocks migrated" + (f" to {progress.successor}" if progress.successor else "")
-    if progress.why and progress.done:
-        stored += f" ({progress.why})"
-    if not progress.done:
-        return f"is draining: {running} in flight, {stored}"
-    return f"has drained{f', aborting {running}' if progress.holders else ''}: {stored}"
+def _to_json(operation: pb.Operation) -> dict[str, object]:
+    return {
+        "node": operation.instance,
+        "cut_off": operation.num_requests,
+        "handed_over": operation.num_blocks_done,
+        "successor": operation.destination or None,
+        "why": operation.detail,
+        "error": operation.error or None,
+    }

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
 
 from rich.console import Console
 
-from kvferry.config import Engine, UpCommandConfig
+from kvferry.config import Engine, UpCommandConfig, UpConfig
 from kvferry.errors import ConfigError
-from kvferry.launch.cluster import processes
+from kvferry.launch.cluster import ProcessSpec, free_port, processes
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.launch.vllm_cluster import vllm_processes
 
@@ -23,22 +27,49 @@ def run(config: UpCommandConfig) -> int:
     if config.store_bytes and not is_vllm:
         raise ConfigError("--store-bytes requires --engine vllm", hint="The reference engine caches prefixes in --pool-bytes.")
 
+    key, address = config.admin_key or secrets.token_urlsafe(24), _reserve(config.admin_listen)
+    details: dict[str, str] = {}
+
+    def build_specs(cluster: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
+        router, *others = (vllm_processes if is_vllm else processes)(cluster, run_dir, model_dir, port)
+        details.update(_list_engine_urls(others), logs=str(run_dir / "logs"))
+        environment = (*router.environment, ("KVFERRY_ADMIN_KEY", key))  # ps would show a flag.
+        return [replace(router, arguments=(*router.arguments, f"--admin-listen={address}"), environment=environment), *others]
+
     async def until_interrupted(running: RunningCluster) -> int:
-        _print_banner(console, running)
+        # A key that the user chose may be long-lived, so it is not printed.
+        link = f"{running.url}/admin" + ("" if config.admin_key else f"#key={key}")
+        _print_banner(
+            console, running, {"OpenAI base URL": f"{running.url}/v1", "dashboard": link, "gRPC admin API": address, **details}
+        )
         await asyncio.Event().wait()
         return 0
 
-    build_specs = vllm_processes if is_vllm else processes
     return with_cluster(config, console, until_interrupted, build_specs, interrupted=0)
 
 
-def _print_banner(console: Console, running: RunningCluster) -> None:
-    """Print the API URL, the status page and a sample request."""
+def _reserve(address: str) -> str:
+    """Replace port 0 by a free port, so that the address stays the same when the router restarts."""
+    host, _, port = address.rpartition(":")
+    return f"{host}:{free_port(host.strip('[]'), 0)}" if port == "0" else address
+
+
+def _list_engine_urls(specs: Sequence[ProcessSpec]) -> dict[str, str]:
+    flag = "--engine-url="
+    return {
+        spec.name.removesuffix("-daemon"): each.removeprefix(flag)
+        for spec in specs
+        for each in spec.arguments
+        if each.startswith(flag)
+    }
+
+
+def _print_banner(console: Console, running: RunningCluster, addresses: Mapping[str, str]) -> None:
+    """Print the cluster's addresses and a sample request."""
     question = [{"role": "user", "content": "What is a KV cache?"}]
     body = json.dumps({"model": running.model, "messages": question, "max_tokens": 60, "temperature": 0})
     lines = [
-        f"OpenAI base URL  {running.url}/v1",
-        f"cluster state    {running.url}/admin",
+        *(f"{label:<16} {value}" for label, value in addresses.items()),
         "",
         f"curl {running.url}/v1/chat/completions -H 'content-type: application/json' -d '{body}'",
         "",

@@ -36,7 +36,7 @@ from kvferry.config.common import (
 )
 from kvferry.options import option
 from kvferry.types import DiskWrite, Verify
-from kvferry.values import parse_size
+from kvferry.values import parse_size, parse_target
 
 
 def _parse_engine(text: str) -> Engine:
@@ -113,6 +113,10 @@ class UpCommandConfig(_EngineClusterConfig):
         "Sliding-window models do not use the store.",
         parse_size,
     )
+    admin_key: str = option(
+        "", "Key for admin actions and prompt search.", group="security", secret=True, default_text="generated at start-up"
+    )
+    admin_listen: str = cluster_option("127.0.0.1:0", "Address of the gRPC admin API. Port 0 selects a free port.", parse_target)
     prefill_tp_size: int = model_option(
         1, "Tensor-parallel size of each prefill instance. Requires --engine vllm.", positive=True, metavar="N"
     )

@@ -52,6 +52,9 @@ class RouterConfig(MtlsOptions):
     directory_listen: str = cluster_option(
         "127.0.0.1:0", "Address on which daemons register with the embedded directory. May be unix:PATH.", values.parse_target
     )
+    admin_listen: str = cluster_option(
+        "127.0.0.1:0", "Address of the gRPC admin API. Port 0 selects a free port. May be unix:PATH.", values.parse_target
+    )
     request_timeout: float | None = request_timeout_option()
     idle_timeout: float | None = http_option(
         None,

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import MISSING, dataclass
 
 from kvferry import values
+from kvferry.config.admin import AdminClientOptions
 from kvferry.config.choices import PathPolicy
 from kvferry.config.common import (
     parse_timeout,
@@ -71,7 +72,7 @@ class DoctorConfig(MtlsOptions):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class DrainConfig(MtlsOptions):
+class DrainConfig(AdminClientOptions):
     """Take nodes out of service. Each finishes its requests, migrates its cached blocks to a peer, and exits."""
 
     nodes: tuple[str, ...] = option(

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import ssl
 import urllib.error
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from http.client import HTTPException
 from typing import Any, TypeVar
 
@@ -18,13 +19,21 @@ __all__ = ["ask_nodes", "get"]
 T = TypeVar("T")
 
 
-def get(url: str, body: bytes | None = None, seconds: float = 5.0) -> tuple[int | None, bytes]:
+def get(
+    url: str,
+    body: bytes | None = None,
+    seconds: float = 5.0,
+    headers: Mapping[str, str] | None = None,
+    tls: ssl.SSLContext | None = None,
+) -> tuple[int | None, bytes]:
     """Send a GET request, or a POST if there is a JSON ``body``, and return the status and response body.
 
     The status is None if the connection fails or times out. Proxy variables are ignored, because the URLs are cluster-internal.
     """
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
     request = urllib.request.Request(url, body, {"content-type": "application/json"} if body is not None else {})  # noqa: S310
+    for name, value in (headers or {}).items():
+        request.add_unredirected_header(name, value)  # A key must not follow a redirect to another host.
     try:
         with opener.open(request, timeout=seconds) as response:
             return response.status, response.read()
@@ -35,11 +44,13 @@ def get(url: str, body: bytes | None = None, seconds: float = 5.0) -> tuple[int 
         return None, b""
 
 
-def ask_nodes(router: str, read: Callable[[dict[str, Any]], T]) -> list[T]:
+def ask_nodes(
+    router: str, read: Callable[[dict[str, Any]], T], headers: Mapping[str, str] | None = None, tls: ssl.SSLContext | None = None
+) -> list[T]:
     """Fetch /admin/state.json from the ``router`` URL and apply ``read`` to each node's entry.
 
     Raises:
-        ConfigError: ``router`` is not a valid URL.
+        ConfigError: ``router`` is not a valid URL, or refuses the caller's key.
         PeerUnavailableError: The router is unreachable or returns an error status.
         ProtocolError: The response has an unexpected format.
     """
@@ -47,10 +58,14 @@ def ask_nodes(router: str, read: Callable[[dict[str, Any]], T]) -> list[T]:
         router = parse_url(router)
     except ValueError as error:
         raise ConfigError(f"--router cannot be {redact(router)!r}", why=str(error)) from None
-    status, body = get(f"{router}/admin/state.json")
+    status, body = get(f"{router}/admin/state.json", headers=headers, tls=tls)
     if status == 404 and router.endswith("/admin"):  # The dashboard URL that `kvferry up` prints.
-        status, body = get(f"{router}/state.json")
+        status, body = get(f"{router}/state.json", headers=headers, tls=tls)
+    if status in (401, 403):
+        raise ConfigError(f"the router at {router} needs a valid key", why=f"HTTP status {status}", hint="Set --admin-key-file.")
     hint = "Set --router URL, or address each daemon by the HOST:PORT of its control API."
+    if status is None and router.startswith("https:"):
+        hint = f"If a private CA signed its certificate, set --http-ca-file. {hint}"
     if status != 200:
         why = "the connection failed or timed out" if status is None else f"HTTP status {status}"
         raise PeerUnavailableError(f"no router answers at {router}", why=why, hint=hint)

@@ -64,8 +64,11 @@ def vllm_processes(
             connector = _connector(socket_dir=str(sidecar.socket_dir))
             server = vllm_server(config, f"{node}-vllm", model_dir, engine_port, connector)
             parallel = [f"--tensor-parallel-size={sizes[role]}"] if sizes[role] > 1 else []
+            # The dashboard maps vLLM's cache from its events. They contain token IDs, so they stay off the network.
+            events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"ipc://{run_dir}/{node}.events"}
+            publishing = [f"--kv-events-config={json.dumps(events)}"] if config is options else []
             specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(sidecar))))
-            specs.append(replace(server, arguments=(*server.arguments, *parallel, *shlex.split(options.vllm_args))))
+            specs.append(replace(server, arguments=(*server.arguments, *parallel, *publishing, *shlex.split(options.vllm_args))))
     return specs
 
 

@@ -472,7 +472,7 @@ REPORT_INVENTORY: Rpc[InventoryReport, InventoryDigest] = Rpc(
     Wire(directory_pb2.ReportInventoryRequest, directory.write_report, directory.read_report),
     Wire(directory_pb2.ReportInventoryResponse, directory.write_digest, directory.read_digest),
 )
-LOCATE: Rpc[Sequence[BlockKey], tuple[Replica, ...]] = Rpc(
+LOCATE: Rpc[Sequence[BlockKey] | str, tuple[Replica, ...]] = Rpc(
     _DIRECTORY,
     "Locate",
     Wire(directory_pb2.LocateRequest, directory.write_locate, directory.read_locate),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import re
 from collections.abc import Sequence
 
 from kvferry.control import Announce
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.placements import InventoryDigest, InventoryReport, Replica
 from kvferry.node import NodeInfo
 from kvferry.proto import directory_pb2
@@ -69,12 +71,17 @@ def read_digest(message: directory_pb2.ReportInventoryResponse) -> InventoryDige
     return InventoryDigest(message.blocks, message.xor)
 
 
-def write_locate(value: Sequence[BlockKey]) -> directory_pb2.LocateRequest:
-    return directory_pb2.LocateRequest(keys=value)
+def write_locate(value: Sequence[BlockKey] | str) -> directory_pb2.LocateRequest:
+    return directory_pb2.LocateRequest(key=value) if isinstance(value, str) else directory_pb2.LocateRequest(keys=value)
 
 
-def read_locate(message: directory_pb2.LocateRequest) -> Sequence[BlockKey]:
-    return read_keys(message.keys)
+def read_locate(message: directory_pb2.LocateRequest) -> Sequence[BlockKey] | str:
+    """Return the key chain, or the hex digits of its last key. JSON clients decode digits in ``keys`` as base64."""
+    if len(message.keys) == 1 and len(only := message.keys[0]) != KEY_BYTES:
+        for spelling in (only, base64.b64encode(only)):
+            if re.fullmatch(b"[0-9a-f]{8,32}", spelling):
+                return spelling.decode()
+    return read_keys(message.keys) or message.key or ()
 
 
 def write_replicas(value: tuple[Replica, ...]) -> directory_pb2.LocateResponse:

@@ -75,6 +75,7 @@ class Admission:
     def __init__(self, config: RouterConfig, cluster: Cluster) -> None:
         self.cluster = cluster
         self.running: set[Exchange] = set()
+        self.on_finish: Callable[[Exchange, str], None] = lambda exchange, endpoint: None
         self.max_body_bytes = config.max_body_bytes
         self.total_seconds = config.request_timeout or math.inf
         self.idle_seconds = get_idle_seconds(config)
@@ -99,6 +100,7 @@ class Admission:
         finally:
             self.running.discard(exchange)
             exchange.record()
+            self.on_finish(exchange, endpoint.name)
         return exchange.response
 
     def abort_all(self) -> None:
@@ -130,7 +132,8 @@ class Exchange:
         self._admission = admission
         self._endpoint = endpoint
         self.request = request
-        self._run: Run[Any] | None = None
+        self.tenant = ""
+        self.run: Run[Any] | None = None
         self._timeout = asyncio.timeout(min(admission.total_seconds, self.idle_seconds))
         self._is_serving = self._is_aborted = False
 
@@ -138,11 +141,13 @@ class Exchange:
         """Combine the API key, the namespace header and the body's fields. Stored keys depend on the Latin-1 decoding."""
         values = self.request.headers.getall(NAMESPACE_HEADER, ())
         names = [value.encode(errors="surrogateescape").decode("latin-1") for value in values]
-        return self.principal.confine(Tenant.parse(names, kv_namespace, cache_salt))
+        tenant = self.principal.confine(Tenant.parse(names, kv_namespace, cache_salt))
+        self.tenant = (tenant.name or tenant.salt).encode(errors="replace").decode()
+        return tenant
 
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
-        self._run = run
+        self.run = run
         self._end_idle_timeout()
 
     def _end_idle_timeout(self) -> None:
@@ -230,7 +235,7 @@ class Exchange:
         seconds = self._admission.cluster.clock.now() - self.arrived
         metrics.counter("requests").labels(name, self.outcome).inc()
         metrics.histogram("request_seconds").labels(name, self.outcome).observe(seconds)
-        if run := self._run:
+        if run := self.run:
             if run.prompt_tokens:
                 metrics.counter("tokens").labels("prompt").inc(run.prompt_tokens)
                 metrics.counter("tokens").labels("completion").inc(run.completion_tokens)

@@ -8,6 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from pydantic_core import to_json
+
 from kvferry.config import RouterConfig
 from kvferry.errors import KvferryError, NoWorkersError
 from kvferry.handoff import HandoffReport
@@ -22,6 +24,7 @@ from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm import endpoints as vllm_endpoints
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.cluster import Cluster
+from kvferry.router.engine_cache import EngineCache
 from kvferry.router.instances import VLLM, Instance, Pair
 
 __all__ = ["CombinedBackend"]
@@ -31,7 +34,7 @@ class CombinedBackend:
     """Sends a request to the reference workers if they serve its model and route, and otherwise to vLLM."""
 
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
-        tokenizers = Tokenizers()
+        tokenizers = self._tokenizers = Tokenizers()
         self.reference = ReferenceBackend(cluster, config.placement, tokenizers)
         self.vllm = VllmBackend(cluster, config, open_session())
         shared = {each.path: each for each in reference_endpoints.create(self.reference, tokenizers)}
@@ -58,6 +61,17 @@ class CombinedBackend:
 
     def resolve_model(self, name: str) -> str:
         return (self.reference if not self.vllm.monitors or self._is_reference(name) else self.vllm).resolve_model(name)
+
+    async def tokenize(self, body: dict[str, Any]) -> Sequence[int]:
+        """Return the token IDs for the body of a /tokenize request. Raises KvferryError."""
+        if not self.vllm.monitors or self._is_reference(body["model"]):
+            return (await reference_endpoints.tokenize(self.reference, self._tokenizers, to_json(body)))[1]
+        return await self.vllm.tokenize(body)
+
+    def list_engine_caches(self) -> dict[str, EngineCache]:
+        """Return the caches of the engines that allocate their own blocks, by instance label."""
+        listed = self.vllm.cluster.registry.records
+        return {each.instance.label: each.cache for name, each in self.vllm.monitors.items() if name in listed}
 
     async def close(self) -> None:
         await self.vllm.close()

@@ -13,10 +13,10 @@ from kvferry.errors import KvferryError
 from kvferry.router.instances import REFERENCE, Pair
 from kvferry.router.registry import Record, Registry
 
-__all__ = ["Demand", "Failures", "choose_pair"]
+__all__ = ["MIN_HIT_RATIO", "Demand", "Failures", "choose_pair"]
 
 # A smaller hit counts as a miss. Otherwise the first instance to cache a common system prompt would attract nearly all requests.
-_MIN_HIT_RATIO = 0.3
+MIN_HIT_RATIO = 0.3
 # Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
 _MAX_FAILURES = 3
 _COOLDOWN_COST = 1e6
@@ -66,7 +66,7 @@ def choose_pair(registry: Registry, demand: Demand, failures: Failures, now: flo
     if demand.only:
         record = None if failures.decodes else registry.records.get(demand.only)
         return Pair(record.instance, record.instance) if record else None
-    hits = {name: ratio for name, ratio in demand.hit_ratios.items() if ratio >= _MIN_HIT_RATIO}
+    hits = {name: ratio for name, ratio in demand.hit_ratios.items() if ratio >= MIN_HIT_RATIO}
     if not demand.aggregated and len(failures.prefills) < _MAX_FAILURES:
         for avoided in (failures.pairs, ()):
             if pair := _find_cheapest(registry, demand, hits, failures, avoided, now):

@@ -301,7 +301,16 @@ class StoreClient:
             extra_keys = [find.weights.encode()] if find.weights else []
             keys = block_keys(find.namespace, worker.fingerprint, worker.layout.block_tokens, find.token_ids, extra_keys)
             got = await self._request(
-                session, api.ACQUIRE, Acquire(prefill_owner(find.request), tuple(keys), len(keys), find.namespace)
+                session,
+                api.ACQUIRE,
+                Acquire(
+                    prefill_owner(find.request),
+                    tuple(keys),
+                    len(keys),
+                    find.namespace,
+                    find.weights,
+                    tuple(name[-8:] for name in find.names),
+                ),
             )
             with self._copying:
                 if got is not None and self._session is session:

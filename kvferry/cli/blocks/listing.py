@@ -4,136 +4,135 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rich.console import Console
 from rich.markup import escape
 
-from kvferry.cli.blocks.nodes import Asked, Place, ask_all, places, show_silent
-from kvferry.cli.blocks.options import FindConfig, ListConfig, NodesConfig
-from kvferry.cli.blocks.prefixes import StoredText, is_key, stored_text
+from kvferry.cli.admin_client import AdminClient
+from kvferry.cli.blocks.options import (
+    FindConfig,
+    ListConfig,
+    NodesConfig,
+)
+from kvferry.cli.blocks.session import build_query, get_optional, is_key, report_failures, with_client
 from kvferry.cli.blocks.tables import ago, new_console, new_table, size
-from kvferry.control import Empty, ListPrompts
-from kvferry.errors import KvferryError
-from kvferry.launch.status import EXIT_FAILED
-from kvferry.node import NodeStatus
-from kvferry.proto.codec import api
-from kvferry.stored import StoredPrompt, StoredPrompts
+from kvferry.errors import ConfigError
+from kvferry.proto import admin_pb2 as pb
 
 __all__ = ["find", "show"]
 
 _SHOWN_DIGITS = 12
 _MAX_MATCHES = 50
-_MAX_LIMIT = 2**32 - 1  # The RPC field is a uint32.
 
 
 def show(config: ListConfig) -> int:
     """Print the most recently used prefixes of each selected node."""
-    return _list(config, ListPrompts("", min(config.most, _MAX_LIMIT), disk=True))
+    return _list(config, "", config.most)
 
 
 def find(config: FindConfig) -> int:
     """Print how much of a text each node has cached or, given a block key, the prefixes that contain that block."""
     if is_key(config.prompt):
-        return _list(config, ListPrompts(config.prompt, _MAX_MATCHES, disk=True))
-    found = asyncio.run(stored_text(config, disk=True))
+        return _list(config, config.prompt, _MAX_MATCHES)
+    request = pb.LocatePrefixRequest(prefix=build_query(config), instance=config.node)
+    response = with_client(config, lambda client: client.call(request, pb.LocatePrefixResponse))
     if config.json:
-        print(json.dumps([_match_to_json(each) for each in found], indent=2))
-        return _get_exit_status(found)
-    console = new_console()
+        unknown = dict.fromkeys(("stored", "blocks", "block_tokens", "tiers"))
+        failed = [{"node": each.instance, "error": each.error, **unknown} for each in response.failures]
+        print(json.dumps([*map(_match_to_json, response.matches), *failed], indent=2))
+    else:
+        _show_matches(response.matches, is_chat=config.chat)
+    return report_failures(config, response.failures)
+
+
+def _show_matches(matches: Sequence[pb.PrefixMatch], *, is_chat: bool) -> None:
     numeric = ("cached blocks", "total blocks", "cached tokens")
-    table = new_table("node", *numeric, right=numeric)
-    for each in found:
-        if isinstance(each.answer, StoredText):
-            text = each.answer
-            table.add_row(escape(each.place.node), str(text.stored), str(len(text.keys)), str(text.stored * text.block_tokens))
-    console.print(table)
-    if sizes := [each.answer.block_tokens for each in found if isinstance(each.answer, StoredText) and not each.answer.keys]:
-        chat_hint = "" if config.chat else "add --chat for a chat message, "
+    console, table = new_console(), new_table("node", *numeric, "blocks by tier", right=numeric)
+    for each in matches:
+        counts = each.num_cached_blocks, each.num_blocks, each.num_cached_blocks * each.block_tokens
+        table.add_row(
+            escape(each.instance), *map(str, counts), ", ".join(f"{tier.tier} {tier.num_blocks}" for tier in each.tiers)
+        )
+    console.print(table if matches else "No reachable instance of this model has a KV store (--store-bytes).")
+    if sizes := [each.block_tokens for each in matches if each.block_tokens and not each.num_blocks]:
+        chat_hint = "" if is_chat else "add --chat for a chat message, "
         console.print(
             f"The text is shorter than one block ({min(sizes)} tokens), and only full blocks are cached. "
             f"Give more text, {chat_hint}or give at least 8 hex digits of a key."
         )
-    show_silent(console, found)
-    return _get_exit_status(found)
 
 
-def _list(config: NodesConfig, request: ListPrompts) -> int:
-    found, sizes = asyncio.run(_fetch(config, request))
+def _list(config: NodesConfig, key: str, limit: int) -> int:
+    async def fetch_one(client: AdminClient, name: str) -> tuple[str, pb.ListPrefixesResponse]:
+        request = pb.ListPrefixesRequest(instance=name, key=key, leaves_only=True)
+        response = await client.list_all(request, pb.ListPrefixesResponse, limit)
+        del response.prefixes[limit:]
+        return name, response
+
+    async def fetch(client: AdminClient) -> dict[str, pb.ListPrefixesResponse]:
+        listed = await client.list_all(pb.ListInstancesRequest(instance=config.node), pb.ListInstancesResponse)
+        return dict(await asyncio.gather(*(fetch_one(client, each.name) for each in listed.instances if each.pools)))
+
+    if not (found := with_client(config, fetch)):
+        raise ConfigError("no nodes found", why="no sidecar is registered")
     if config.json:
-        print(json.dumps([_to_json(each, sizes.get(each.place, 0)) for each in found], indent=2))
+        print(json.dumps([_to_json(*each) for each in found.items()], indent=2))
     else:
-        console = new_console()
-        _show_prefixes(console, found, sizes)
-        show_silent(console, found)
-    return _get_exit_status(found)
+        _show_prefixes(found)
+    return report_failures(config, (failure for each in found.values() for failure in each.failures))
 
 
-async def _fetch(config: NodesConfig, request: ListPrompts) -> tuple[list[Asked[StoredPrompts]], dict[Place, int]]:
-    """Fetch each node's prefixes and its block size in bytes."""
-    nodes = await places(config)
-    found, statuses = await asyncio.gather(ask_all(nodes, api.LIST_PROMPTS, request), ask_all(nodes, api.GET_STATUS, Empty()))
-    workers = {each.place: each.answer.info.worker for each in statuses if isinstance(each.answer, NodeStatus)}
-    return found, {place: worker.layout.block_bytes for place, worker in workers.items() if worker is not None}
-
-
-def _show_prefixes(console: Console, found: Sequence[Asked[StoredPrompts]], sizes: dict[Place, int]) -> None:
-    table = new_table("key", "node", "blocks", "size", "last used", "pin", "namespace", right=("blocks", "size"))
-    rows = [(each.place, prompt) for each in found if isinstance(each.answer, StoredPrompts) for prompt in each.answer.prompts]
-    for place, prompt in sorted(rows, key=lambda row: (row[1].on_disk, row[1].idle_seconds or 0.0)):
+def _show_prefixes(found: Mapping[str, pb.ListPrefixesResponse]) -> None:
+    table = new_table("key", "node", "blocks", "size", "hits", "last used", "pin", "namespace", right=("blocks", "size", "hits"))
+    console, rows = new_console(), [prefix for each in found.values() for prefix in each.prefixes]
+    for prefix in sorted(rows, key=lambda each: (_is_on_disk(each), each.idle_seconds)):
+        last_used = f"{ago(prefix.idle_seconds)} ago" if prefix.HasField("idle_seconds") else "in use"
         table.add_row(
-            prompt.key.hex()[:_SHOWN_DIGITS],
-            escape(place.node),
-            str(prompt.blocks),
-            size(prompt.blocks * sizes.get(place, 0)),
-            _format_last_used(prompt),
-            prompt.pin.value if prompt.pin else "",
-            escape(prompt.namespace),
+            prefix.key[:_SHOWN_DIGITS],
+            escape(prefix.replicas[0].instance),
+            str(prefix.num_blocks),
+            size(prefix.size_bytes),
+            str(prefix.num_hits),
+            "on disk" if _is_on_disk(prefix) else last_used,
+            prefix.pin,
+            escape(prefix.tenant),
         )
     console.print(table if rows else "No cached prefixes found.")
-    for each in found:
-        if isinstance(each.answer, StoredPrompts) and each.answer.total > len(each.answer.prompts):
-            console.print(f"{escape(each.place.node)} has {each.answer.total} prefixes; use `list --limit` to show more.")
+    for name, each in found.items():
+        if each.total_size > len(each.prefixes):
+            console.print(f"{escape(name)} has {each.total_size} prefixes; use `list --limit` to show more.")
 
 
-def _format_last_used(prompt: StoredPrompt) -> str:
-    if prompt.on_disk:
-        return "on disk"
-    return "in use" if prompt.idle_seconds is None else f"{ago(prompt.idle_seconds)} ago"
+def _is_on_disk(prefix: pb.Prefix) -> bool:
+    return prefix.replicas[0].tier == "disk"
 
 
-def _to_json(each: Asked[StoredPrompts], block_bytes: int) -> dict[str, Any]:
-    if isinstance(each.answer, KvferryError):
-        return {"node": each.place.node, "error": str(each.answer), "total": None, "prompts": []}
-    prompts = [_prefix_to_json(prompt, block_bytes) for prompt in each.answer.prompts]
-    return {"node": each.place.node, "error": None, "total": each.answer.total, "prompts": prompts}
+def _to_json(name: str, listed: pb.ListPrefixesResponse) -> dict[str, Any]:
+    if listed.failures:
+        return {"node": name, "error": listed.failures[0].error, "total": None, "prompts": []}
+    return {"node": name, "error": None, "total": listed.total_size, "prompts": [*map(_prefix_to_json, listed.prefixes)]}
 
 
-def _prefix_to_json(prompt: StoredPrompt, block_bytes: int) -> dict[str, Any]:
+def _prefix_to_json(prefix: pb.Prefix) -> dict[str, Any]:
     return {
-        "key": prompt.key.hex(),
-        "blocks": prompt.blocks,
-        "bytes": prompt.blocks * block_bytes,
-        "namespace": None if prompt.on_disk else prompt.namespace,
-        "idle_seconds": prompt.idle_seconds,
-        "pin": prompt.pin and prompt.pin.value,
-        "on_disk": prompt.on_disk,
+        "key": prefix.key,
+        "blocks": prefix.num_blocks,
+        "bytes": prefix.size_bytes,
+        "namespace": get_optional(prefix, "tenant"),
+        "idle_seconds": get_optional(prefix, "idle_seconds"),
+        "pin": prefix.pin or None,
+        "on_disk": _is_on_disk(prefix),
+        "hits": prefix.num_hits,
     }
 
 
-def _match_to_json(each: Asked[StoredText]) -> dict[str, Any]:
-    if isinstance(each.answer, KvferryError):
-        return {"node": each.place.node, "error": str(each.answer), "stored": None, "blocks": None, "block_tokens": None}
-    text = each.answer
+def _match_to_json(match: pb.PrefixMatch) -> dict[str, Any]:
     return {
-        "node": each.place.node,
+        "node": match.instance,
         "error": None,
-        "stored": text.stored,
-        "blocks": len(text.keys),
-        "block_tokens": text.block_tokens,
+        "stored": match.num_cached_blocks,
+        "blocks": match.num_blocks,
+        "block_tokens": match.block_tokens,
+        "tiers": {each.tier: each.num_blocks for each in match.tiers},
     }
-
-
-def _get_exit_status(found: Sequence[Asked[Any]]) -> int:
-    return EXIT_FAILED if any(isinstance(each.answer, KvferryError) for each in found) else 0

@@ -6,7 +6,7 @@ import dataclasses
 import re
 from dataclasses import dataclass
 
-from kvferry.config import MtlsOptions
+from kvferry.config.admin import AdminClientOptions
 from kvferry.options import option
 from kvferry.values import list_of, parse_name, parse_target, parse_url
 
@@ -41,23 +41,23 @@ def _parse_prompt(text: str) -> str:
     return key[1] if key else text
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodesConfig(MtlsOptions):
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class NodesConfig(AdminClientOptions):
     """Node selection and output format, shared by all subcommands."""
 
     router: str = option("http://127.0.0.1:8000", "Router that lists the nodes and tokenizes text.", parse_url, group=_NODES)
     daemon: tuple[str, ...] = option(
         (),
-        "Control addresses of the daemons to query, instead of those that the router lists. Append #store0 for a store pool.",
+        "Control addresses of the daemons to query, instead of those that the router lists. Append #store0 for only that pool.",
         list_of(_parse_daemon),
         group=_NODES,
         metavar="HOST:PORT",
     )
-    node: str = option("", "Select one node, or all pools of a sidecar.", parse_name, variable="BLOCKS_NODE", group=_NODES)
+    node: str = option("", "Select an instance, or one pool.", parse_name, variable="BLOCKS_NODE", group=_NODES)
     json: bool = option(False, "Print the result as JSON.")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class StatesConfig(NodesConfig):
     """Count each node's KV blocks by state, or show their owners. The actions below manage cached prefixes."""
 
@@ -68,26 +68,26 @@ class StatesConfig(NodesConfig):
     block: int | None = option(None, "Show the owners of this block ID. Implies --held.", group=_OWNERS, metavar="ID")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class NamespacesConfig(NodesConfig):
     """Show each namespace's block usage, cache hits and miss reasons."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class ExplainConfig(NodesConfig):
     """Show which blocks of a recent request were cache hits, and the reason for each miss."""
 
     request: str = option(dataclasses.MISSING, "Request ID from the response or the router's log.", parse_name, operand="REQUEST")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class ListConfig(NodesConfig):
     """List cached prefixes, most recently used first. A prefix of a longer entry is not listed separately."""
 
     most: int = option(20, "Maximum number of prefixes per node.", aliases=("--limit",))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class PromptConfig(NodesConfig):
     """Identifies a cached prefix by its text or its block key."""
 
@@ -102,24 +102,24 @@ class PromptConfig(NodesConfig):
     namespace: str = option("", "Tenant namespace in which to look up the text.", parse_name, group=_TEXT)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class FindConfig(PromptConfig):
     """Show how much of a prompt each node has cached."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class PinConfig(PromptConfig):
     """Protect the cached prefix of a prompt from eviction."""
 
     hard: bool = option(False, "Never evict the prefix. By default it is evicted only when no unpinned block is left.")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class UnpinConfig(PromptConfig):
     """Remove the pin from a cached prefix, so that the normal eviction policy applies."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class MigrateConfig(PromptConfig):
     """Copy a cached prefix to another node at background priority. The source is --node, or the node with the longest match."""
 
@@ -127,6 +127,6 @@ class MigrateConfig(PromptConfig):
     move: bool = option(False, "Evict the prefix from the source after copying it.")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class EvictConfig(PromptConfig):
     """Evict a cached prefix and all prefixes that extend it. Blocks that are in use or shared with other prefixes are kept."""

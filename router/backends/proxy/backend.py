@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
 import aiohttp
+from pydantic_core import from_json, to_json
 
 from kvferry.config import Placement, RouterConfig
-from kvferry.errors import KvferryError, NoWorkersError, PeerUnavailableError, Stage, StaleGrantError, Where
+from kvferry.errors import InvalidRequestError, KvferryError, NoWorkersError, PeerUnavailableError, Stage, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
@@ -28,6 +29,7 @@ __all__ = ["ProxyBackend"]
 M = TypeVar("M", bound=ProxyMonitor)
 
 _CALL_SECONDS = 2.0
+_TOKENIZE_SECONDS = 30.0
 # Pause in requests for hand-off reports to a sidecar that is unreachable or too old to provide them.
 _REPORT_PAUSE_SECONDS = 10.0
 _RETENTION_SECONDS = 120.0
@@ -109,6 +111,22 @@ class ProxyBackend(ABC, Generic[M]):
         """Return ``name``, or the first decode instance's base model if the request names none."""
         decodes = () if name else self.cluster.registry.find_standalone(ANY_MODEL, self.engine)
         return name or next((model for each in decodes for model in each.instance.models if model), ANY_MODEL)
+
+    async def tokenize(self, body: Mapping[str, Any]) -> list[int]:
+        """Tokenize an operator's text on the least loaded instance of its model. Raises KvferryError."""
+        records = [each for name, each in self.cluster.registry.records.items() if name in self.monitors and each.is_ready]
+        if not (serving := [each for each in records if {body["model"], ANY_MODEL}.intersection(each.instance.models)]):
+            raise NoWorkersError("no instance is ready to tokenize the text", hint="Give token IDs or a key instead.")
+        client = self.monitors[min(serving, key=lambda each: each.load).instance.name].client
+        headers = {"content-type": "application/json", **client.key.get_headers()}
+        try:
+            _, raw = await asyncio.wait_for(client.fetch("/tokenize", headers, to_json(body)), _TOKENIZE_SECONDS)
+        except TimeoutError:
+            raise PeerUnavailableError("tokenizing the text timed out", where=Where(peer=client.name)) from None
+        try:
+            return [int(token) for token in from_json(raw)["tokens"]]
+        except (ValueError, LookupError, TypeError):  # The response is not quoted, because it may repeat the text.
+            raise InvalidRequestError(f"{client.name} could not tokenize the text", hint="Its log names the cause.") from None
 
     async def refresh_models(self, model: str, headers: Mapping[str, str]) -> None:
         """List models with a request's credentials: on key-protected instances, or everywhere if ``model`` is unknown.

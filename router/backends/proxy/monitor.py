@@ -12,6 +12,7 @@ from pydantic_core import from_json
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.cluster import Cluster
+from kvferry.router.engine_cache import EngineCache
 from kvferry.router.instances import ANY_MODEL, Instance, KvFormat
 from kvferry.types import Role
 
@@ -23,6 +24,7 @@ class ProxyMonitor:
 
     Attributes:
         store: The KV store of its first rank.
+        cache: The engine's own KV cache, as far as a subclass fills it in.
         requires_key: The instance lists its models only to authenticated clients.
         progressed_at: When a check last saw the engine make progress.
     """
@@ -32,6 +34,7 @@ class ProxyMonitor:
         self.instance = Instance(client.name, role, kv_format=KvFormat(engine=engine), standalone=True)
         self.adapters: list[str] = []
         self.store: NodeInfo | None = None
+        self.cache = EngineCache()
         self.requires_key = False
         self.reports_paused_until = -math.inf
         self.progressed_at = -math.inf
@@ -55,6 +58,7 @@ class ProxyMonitor:
             if status == 200:
                 self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
                 self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
+                self.cache.models = tuple(name for name in self.instance.models if name not in self.adapters)
         except (ValueError, KeyError, TypeError):
             return 502 if status == 200 else status, {}
         return status, body

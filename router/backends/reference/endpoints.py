@@ -12,6 +12,7 @@ from pydantic_core import from_json
 
 from kvferry.errors import OverloadedError, Stage, Where
 from kvferry.generation import FinishReason, Token
+from kvferry.node import WorkerInfo
 from kvferry.router.api.errors import json_response
 from kvferry.router.api.exchange import DONE, Endpoint, Exchange
 from kvferry.router.backends.reference.backend import ReferenceBackend
@@ -22,7 +23,7 @@ from kvferry.router.backends.reference.text import Piece, TextStream
 from kvferry.router.backends.reference.tokenizer import Tokenizers
 from kvferry.router.dispatch import Run
 
-__all__ = ["create", "usage"]
+__all__ = ["create", "tokenize", "usage"]
 
 _MAX_INLINE_BYTES = 32 << 10
 _MAX_CONCURRENT_TOKENIZE = 8
@@ -46,6 +47,13 @@ def usage(run: Run[Piece]) -> dict[str, Any]:
         "total_tokens": run.prompt_tokens + run.completion_tokens,
         "prompt_tokens_details": {"cached_tokens": run.cached_tokens},
     }
+
+
+async def tokenize(backend: ReferenceBackend, tokenizers: Tokenizers, raw: bytes) -> tuple[WorkerInfo, tuple[int, ...]]:
+    """Return a worker of the model that a completion or chat request names, and the prompt's token IDs."""
+    body = await asyncio.to_thread(_parse_either, raw)
+    worker = backend.find_worker(body.model)
+    return worker, await asyncio.to_thread(prompt_ids, body, await tokenizers.of(worker), worker.context)
 
 
 async def _generate(
@@ -112,9 +120,7 @@ async def _tokenize(
         what = f"the limit of {_MAX_CONCURRENT_TOKENIZE} concurrent /tokenize requests is reached"
         raise OverloadedError(what, where=Where(stage=Stage.ADMISSION), hint="Retry later.")
     async with slots:
-        body = await asyncio.to_thread(_parse_either, raw)
-        worker = backend.find_worker(body.model)
-        ids = await asyncio.to_thread(prompt_ids, body, await tokenizers.of(worker), worker.context)
+        worker, ids = await tokenize(backend, tokenizers, raw)
     exchange.respond(json_response({"model": worker.model, "count": len(ids), "max_model_len": worker.context, "tokens": ids}))
 
 

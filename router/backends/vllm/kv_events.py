@@ -4,37 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from bisect import bisect_left
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-__all__ = ["CacheMirror", "hash_blocks"]
+from kvferry.keys import Namespace
+from kvferry.router.engine_cache import EngineCache, hash_blocks
+
+__all__ = ["CacheMirror"]
 
 log = logging.getLogger(__name__)
 
 _MAX_SOCKETS = 1 << 14
 
 
-def hash_blocks(parent: Hashable, tokens: Sequence[int], block_size: int) -> list[int]:
-    """Return a hash chain over the full blocks. vLLM's own hashes depend on its configuration and may be randomly seeded."""
-    ends = range(block_size, len(tokens) + 1, block_size)
-    return [parent := hash((parent, *tokens[end - block_size : end])) for end in ends]
-
-
 class CacheMirror:
-    """A subscription to one publisher.
+    """A subscription to one publisher, which keeps ``cache`` current.
 
     Attributes:
         block_size: Tokens per block, or 0 until the first block is stored.
         is_complete: No event was missed since the cache was last empty, so a block that is absent here is not cached.
     """
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, cache: EngineCache) -> None:
         self.endpoint = endpoint
         self.block_size = 0
         self.is_complete = False
-        self._by_engine_hash: dict[Hashable, int] = {}
-        self._cached: set[int] = set()
+        self._cached, cache.has_events = cache, True
         self._task = asyncio.create_task(self._subscribe())
 
     def count_cached(self, hashes: Sequence[int]) -> int:
@@ -43,6 +40,7 @@ class CacheMirror:
 
     def close(self) -> None:
         self._task.cancel()
+        self._stop()
 
     async def _subscribe(self) -> None:
         import msgspec  # Most routers never need these two.
@@ -66,11 +64,15 @@ class CacheMirror:
                     await asyncio.sleep(0)  # Receiving does not yield while there is a backlog.
         except (zmq.ZMQError, msgspec.DecodeError, ValueError, LookupError, TypeError) as error:
             log.warning("cannot read the KV events at %s; using routing history instead: %r", self.endpoint, error)
-            self._clear(is_complete=False)
-            self.block_size = 0
+            self._stop()
+
+    def _stop(self) -> None:
+        self._clear(is_complete=False)
+        self.block_size, self._cached.has_events = 0, False
 
     def _clear(self, *, is_complete: bool) -> None:
-        self._by_engine_hash, self._cached, self.is_complete = {}, set(), is_complete
+        self._cached.clear()
+        self.is_complete = is_complete
 
     def _apply(self, event: dict[str, Any]) -> None:
         if event["type"] == "AllBlocksCleared":
@@ -78,15 +80,18 @@ class CacheMirror:
         elif event.get("medium") not in ("GPU", None) or event.get("group_idx"):
             return  # vLLM calls its own cache "GPU" on every device. The directory covers KV stores.
         elif event["type"] == "BlockRemoved":
-            self._cached.difference_update(self._by_engine_hash.pop(each, None) for each in event["block_hashes"])
+            self._cached.remove(event["block_hashes"])
         elif event["type"] == "BlockStored":
             self.block_size, previous = event["block_size"], event["parent_block_hash"]
             # The extra keys of a prompt's first block are its adapter name and its cache salt.
-            scope = tuple(map(str, (event.get("extra_keys") or [None])[0] or ()))
-            parent = scope if previous is None else self._by_engine_hash.get(previous)
+            extra_keys = (event.get("extra_keys") or [None])[0] or ()
+            scope = tuple(map(str, extra_keys))
+            parent = scope if previous is None else self._cached.translate(previous)
             hashes = hash_blocks(parent, event["token_ids"], self.block_size)
             if parent is None or len(hashes) != len(event["block_hashes"]):  # Sliding-window layers skip blocks.
                 self.is_complete = False
             else:
-                self._by_engine_hash.update(zip(event["block_hashes"], hashes, strict=True))
-                self._cached.update(hashes)
+                salts = [each for each in extra_keys[bool(event.get("lora_name")) :] if isinstance(each, str)]
+                namespace = self._cached.get_namespace(parent) if isinstance(parent, int) else "".join(salts[-1:])
+                self._cached.block_tokens = self.block_size
+                self._cached.add(event["block_hashes"], hashes, Namespace(namespace or ""), time.monotonic())

@@ -24,6 +24,7 @@ from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.backends.vllm.kv_events import CacheMirror
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM
+from kvferry.security import is_loopback
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -38,6 +39,8 @@ _EJECTION_SECONDS = 30.0
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
 _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
+_NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,9})"')
+_USAGE = re.compile(rb"\nvllm:kv_cache_usage_perc\{.*\} (\d[\d.e+-]*)")
 _BLOCK_SIZE = re.compile(rb'\nvllm:cache_config_info\{(?:.*,)?block_size="(\d+)"')
 
 
@@ -86,7 +89,7 @@ class Monitor(ProxyMonitor):
                 self.requires_key = listing in (401, 403)
                 if health >= 300 and listing != 200 and not self.requires_key:  # A proxy may expose only /v1.
                     raise PeerUnavailableError("the URL is not a vLLM server", where=where, why=f"/health returned HTTP {health}")
-                if next_scrape == -math.inf and follows_events and self.instance.role.prefills:
+                if next_scrape == -math.inf and follows_events:
                     with contextlib.suppress(PeerUnavailableError):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
                 if self._pending_since < math.inf or now() >= next_scrape:
@@ -121,22 +124,28 @@ class Monitor(ProxyMonitor):
             await self._send_canary()
 
     def _subscribe(self, sources: bytes) -> None:
-        """Follow the instance's KV events if it has one TCP publisher. Its host is used, because vLLM reports a wildcard."""
-        try:
+        """Follow the instance's KV events if it has one publisher. For TCP its host is used, because vLLM reports a wildcard."""
+        endpoint, host = "", urlsplit(self.client.name).hostname or ""
+        host = f"[{host}]" if ":" in host else host
+        with contextlib.suppress(ValueError, AttributeError, LookupError, TypeError):
             [source] = from_json(sources).values()
-            host, port = urlsplit(self.client.name).hostname or "", urlsplit(source["endpoint"]).port
-        except (ValueError, AttributeError, LookupError, TypeError):
-            host, port = "", None
-        endpoint = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+            if source["endpoint"].startswith("ipc://") and is_loopback(f"{host}:0"):
+                endpoint = source["endpoint"]
+            elif port := urlsplit(source["endpoint"]).port:
+                endpoint = f"tcp://{host}:{port}"
         if self.mirror is None or self.mirror.endpoint != endpoint:
             self.close()
-            self.mirror = CacheMirror(endpoint) if port else None
+            self.mirror = CacheMirror(endpoint, self.cache) if endpoint else None
 
     def _read_metrics(self, text: bytes) -> None:
         if (progress := _PROGRESS.findall(text)) != self._progress:
             self._progress = progress
             self._note_progress()
         handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
+        num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.search(text), self.cache
+        cache.num_blocks, cache.usage = int(num_blocks[1]) if num_blocks else 0, float(usage[1]) if usage else 0.0
+        if block_size and not len(cache):
+            cache.block_tokens = int(block_size[1])
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
         settings = (("block_size", block_size[1].decode()),) if handoffs and block_size else ()
         self._update(kv_format=replace(self.instance.kv_format, settings=settings))

@@ -11,8 +11,8 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.keys import Namespace, block_keys
-from kvferry.router.backends.vllm.kv_events import hash_blocks
 from kvferry.router.backends.vllm.monitor import Monitor
+from kvferry.router.engine_cache import hash_blocks
 from kvferry.router.scheduling.index import Index
 
 __all__ = ["refine_hits"]

@@ -7,10 +7,10 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.cli.blocks.miss_causes import Guess, Sighting, guesses, refined
 from kvferry.keys import Fingerprint, Namespace
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
+from kvferry.router.admin.control.miss_causes import Guess, Sighting, guesses, refined
 from kvferry.stored import LookupPart, MissReason
 from kvferry.types import Role
 

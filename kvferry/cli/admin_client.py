@@ -1,0 +1,191 @@
+"""Connects a command to the control plane.
+
+With a key, the router runs each call. Without one, or with ``--daemon``, this process runs the same code against the sidecars,
+so the caller needs access to their control ports, which tenants do not have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from google.protobuf import json_format
+from google.protobuf.message import Message
+
+from kvferry.clock import SystemClock
+from kvferry.config.admin import AdminClientOptions
+from kvferry.errors import (
+    ConfigError,
+    InvalidRequestError,
+    KvferryError,
+    PeerUnavailableError,
+    ProtocolError,
+    UnauthenticatedError,
+    Where,
+    error_class,
+    read_reason,
+)
+from kvferry.launch.http import ask_nodes, get
+from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec.admin import HTTP_PREFIX
+from kvferry.proto.codec.channels import Channels
+from kvferry.router.admin.control.fleet import Fleet
+from kvferry.router.admin.control.paging import MAX_PAGE_SIZE
+from kvferry.router.admin.control.plane import ControlPlane
+from kvferry.router.api.keys import check_key
+from kvferry.text_files import parse_secret, read_file
+
+__all__ = ["AdminClient", "RouterApi", "connect", "connect_directly"]
+
+M = TypeVar("M", bound=Message)
+
+_HTTP_SECONDS = 60.0
+_POLL_SECONDS = 0.1
+
+
+class AdminClient:
+    """Calls AdminService. The type of a request selects the method. Every call may raise KvferryError."""
+
+    def __init__(self, send: Callable[[str, Message], Awaitable[Message]]) -> None:
+        self._send = send
+
+    async def call(self, request: Message, response_type: type[M]) -> M:
+        response = await self._send(request.DESCRIPTOR.name.removesuffix("Request"), request)
+        assert isinstance(response, response_type)  # noqa: S101
+        return response
+
+    async def list_all(self, request: Any, response_type: type[M], limit: float = float("inf")) -> M:
+        """Return the pages of a listing merged into one response, stopping once it has ``limit`` entries."""
+        merged = response_type()
+        while True:
+            request.page_size = int(max(1, min(limit, MAX_PAGE_SIZE)))
+            page: Any = await self.call(request, response_type)
+            merged.MergeFrom(page)
+            request.page_token, limit = page.next_page_token, limit - request.page_size
+            if not request.page_token or limit <= 0:
+                return merged
+
+    async def follow(self, operation: pb.Operation, show: Callable[[pb.Operation], object]) -> pb.Operation:
+        """Pass an operation's progress to ``show`` until it ends, and return its final state."""
+        while True:
+            show(operation)
+            if operation.state != "running":
+                return operation
+            await asyncio.sleep(_POLL_SECONDS)
+            operation = (await self.call(pb.GetOperationRequest(id=operation.id), pb.GetOperationResponse)).operation
+
+
+class RouterApi:
+    """The HTTP API of the router at ``url``. Raises ConfigError if the key or the CA file is unusable."""
+
+    def __init__(self, url: str, options: AdminClientOptions) -> None:
+        self._url = url.removesuffix("/admin")
+        try:
+            key = parse_secret(read_file(options.admin_key_file)) if options.admin_key_file else options.admin_key
+            self._headers = {"authorization": f"Bearer {check_key(key)}"} if key else {}
+        except ValueError as error:
+            raise ConfigError("cannot use the admin key", why=str(error)) from None
+        try:
+            self._tls = ssl.create_default_context(cafile=options.http_ca_file) if options.http_ca_file else None
+        except OSError as error:
+            raise ConfigError(f"cannot use --http-ca-file {options.http_ca_file}", why=str(error)) from None
+        self.has_key = bool(key)
+
+    async def serves_admin_api(self) -> bool:
+        """Return whether AdminService responds, which it does not in version 0.1. Raises UnauthenticatedError for a wrong key."""
+        try:
+            session = await AdminClient(self.send).call(pb.GetSessionRequest(), pb.GetSessionResponse)
+        except (PeerUnavailableError, ProtocolError):
+            return False
+        if self.has_key and not session.is_admin and session.name == "anonymous":
+            raise UnauthenticatedError(f"the router at {self._url} does not accept the admin key")
+        return True
+
+    async def send(self, method: str, request: Message) -> Message:
+        seconds = 5.0 if method == "GetSession" else _HTTP_SECONDS
+        body = await self._post(HTTP_PREFIX + method, json_format.MessageToDict(request), seconds)
+        response: Message = getattr(pb, f"{method}Response")()
+        return json_format.ParseDict(body, response, ignore_unknown_fields=True)
+
+    async def list_targets(self) -> dict[str, str]:
+        def read(node: dict[str, Any]) -> tuple[str, str]:
+            return str(node["node"]), str(node["control"])
+
+        return dict(await asyncio.to_thread(ask_nodes, self._url, read, self._headers, self._tls))
+
+    async def tokenize(self, body: dict[str, Any]) -> Sequence[int]:
+        try:
+            return [int(token) for token in (await self._post("/tokenize", body, _HTTP_SECONDS))["tokens"]]
+        except (ProtocolError, ValueError, KeyError, TypeError) as error:
+            why = error.why if isinstance(error, ProtocolError) else "it returned no tokens"
+            raise InvalidRequestError(f"the router at {self._url} could not tokenize the text", why=why) from error
+
+    async def _post(self, path: str, request: object, seconds: float) -> dict[str, Any]:
+        status, raw = await asyncio.to_thread(
+            get, self._url + path, json.dumps(request).encode(), seconds, self._headers, self._tls
+        )
+        if status is None:
+            raise PeerUnavailableError(f"cannot reach a router at {self._url}", hint="Set --router URL.")
+        try:
+            body = dict(json.loads(raw))
+            if status == 200:
+                return body
+            if "reason" in body:
+                raise error_class(read_reason(body["reason"]))(body["message"], hint=body["hint"])
+            why = str(body["error"]["message"])
+        except (ValueError, KeyError, TypeError):
+            why = "the server is not a compatible kvferry router"
+        if status in (401, 403):
+            raise UnauthenticatedError(f"the router at {self._url} refused the call", why=why, hint="Set --admin-key-file.")
+        raise ProtocolError(f"{self._url}{path} failed", why=why)
+
+
+@contextlib.asynccontextmanager
+async def connect(router: RouterApi, daemons: Sequence[str], *, needs_admin: bool) -> AsyncIterator[AdminClient]:
+    """Yield a client for the sidecars at the addresses ``daemons`` or, if there are none, for the router's cluster."""
+    if not daemons and (router.has_key or not needs_admin) and await router.serves_admin_api():
+        yield AdminClient(router.send)
+        return
+    async with connect_directly(router, {} if daemons else await router.list_targets(), daemons) as client:
+        yield client
+
+
+@contextlib.asynccontextmanager
+async def connect_directly(
+    router: RouterApi, named: Mapping[str, str], daemons: Sequence[str] = ()
+) -> AsyncIterator[AdminClient]:
+    """Yield a client that calls sidecars itself: the gRPC targets in ``named``, and all pools of ``daemons``."""
+    channels, targets = Channels(SystemClock(), float("inf")), dict(named)
+    plane = ControlPlane(fleet := Fleet(channels, lambda: targets, router.tokenize))
+    try:
+        targets.update(await _identify(fleet, daemons))
+        yield AdminClient(plane.call)
+    finally:
+        await plane.close()
+        await channels.close()
+
+
+async def _identify(fleet: Fleet, daemons: Sequence[str]) -> dict[str, str]:
+    """Return the targets of the given pools and their sidecars' stores by node name. Raises if none responds."""
+    pools, targets = await asyncio.gather(*(fleet.fetch_pool(each, each) for each in daemons)), {}
+    errors: list[KvferryError] = [each.error for each in pools if each.error]
+    if errors and len(errors) == len(pools):
+        raise PeerUnavailableError(
+            f"cannot reach a daemon at {daemons[0]}",
+            where=Where(peer=daemons[0]),
+            why=errors[0].why or errors[0].what,
+            hint="Use the HOST:PORT that the daemon logs as control= at start-up.",
+        )
+    for pool in pools:
+        targets[name := str(pool.status.info.address.node) if pool.status else pool.control] = pool.control
+        rank = 0
+        while pool.status and "#" not in pool.control:
+            store = await fleet.fetch_pool(f"{name}.store{rank}", f"{pool.control}#store{rank}")
+            if store.status is None or store.status.info.address.node != store.node:  # Version 0.1 ignores the route.
+                break
+            targets[store.node], rank = store.control, rank + 1
+    return targets

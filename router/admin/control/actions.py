@@ -1,0 +1,196 @@
+"""Pin, unpin, evict, migrate and drain. Each applies to all ranks of an instance, and reports its progress in an Operation."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+
+from kvferry.control import CopyProgress, CopyPrompt, Drain, DrainProgress, ListPrompts, PinPrompt
+from kvferry.errors import ConfigError, InvalidRequestError, LayoutMismatchError, NotFoundError, PeerUnavailableError, Where
+from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec import api, rpc
+from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
+from kvferry.router.admin.control.search import Match, find_prefix, parse_digits
+from kvferry.types import NodeId, Pin
+
+__all__ = ["drain", "evict", "migrate", "pin", "unpin"]
+
+_DEFAULT_DRAIN_SECONDS = 60.0
+# A node that has not reported completion this long after the drain timeout is considered hung.
+_GRACE_SECONDS = 10.0
+_LIST_HINT = "Run `kvferry blocks list` to see the cached prefixes."
+
+
+async def pin(fleet: Fleet, request: pb.PinPrefixRequest, operation: pb.Operation) -> None:
+    level = Pin.HARD if request.hard else Pin.SOFT
+    await _change(
+        fleet, request.prefix, operation, "pinned", lambda pool, key: fleet.call(pool, api.PIN_PROMPT, PinPrompt(key, level))
+    )
+
+
+async def unpin(fleet: Fleet, request: pb.UnpinPrefixRequest, operation: pb.Operation) -> None:
+    await _change(
+        fleet, request.prefix, operation, "unpinned", lambda pool, key: fleet.call(pool, api.PIN_PROMPT, PinPrompt(key, None))
+    )
+
+
+async def evict(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Operation) -> None:
+    """Evict a prefix where it is fully cached, because a partial match belongs to a different prompt."""
+    await _change(
+        fleet, request.prefix, operation, "evicted", lambda pool, key: fleet.call(pool, api.EVICT_PROMPT, key), whole=True
+    )
+
+
+async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.Operation) -> None:
+    """Copy each rank's blocks to the same rank of the destination. After a failure, it keeps the blocks that have arrived."""
+    operation.destination = destination = request.destination
+    if not destination:
+        raise InvalidRequestError("destination: is required", field="destination")
+    source = await _select_source(fleet, request)
+    keys, stores = _choose_keys(source, request.prefix, source.num_in_memory), source.member.stores
+    operation.instance, operation.key, operation.num_blocks = source.member.name, keys[0], source.num_in_memory
+    _require_all_ranks(source)
+    targets = await _find_targets(fleet, source.member, destination)
+    progress = dict.fromkeys(stores, CopyProgress(0, 0, 0))
+
+    async def copy(pool: Pool, key: str, target: str) -> None:
+        wanted = CopyPrompt(key, NodeId(target), operation.id)
+        # The stream has no overall deadline, because the sidecar applies one to each step.
+        async with aclosing(rpc.stream(fleet.channels.to(pool.control), api.COPY_PROMPT, wanted, None, pool.node)) as steps:
+            async for step in steps:
+                progress[pool], operation.num_blocks = step, step.blocks
+                operation.num_blocks_done = min(each.stored for each in progress.values())
+                operation.num_blocks_copied = max(each.copied for each in progress.values())
+                operation.summary = (
+                    f"{destination} now has {operation.num_blocks_done} blocks of the prefix; "
+                    f"{operation.num_blocks_copied} copied from {operation.instance}"
+                )
+
+    if request.move:
+        await _require_leaf(fleet, stores[0], keys[0])
+    for error in await asyncio.gather(*map(copy, stores, keys, targets), return_exceptions=True):
+        if error is not None:
+            raise error
+    if request.move:
+        await _require_leaf(fleet, stores[0], keys[0])  # A request may have extended the prefix during the copy.
+        evictions = (fleet.call(pool, api.EVICT_PROMPT, key) for pool, key in zip(stores, keys, strict=True))
+        operation.num_blocks_evicted = max(await asyncio.gather(*evictions))
+        operation.summary += f", {operation.num_blocks_evicted} evicted there"
+
+
+async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Operation) -> None:
+    name, targets = request.instance, fleet.list_targets()
+    seconds = request.timeout_seconds if request.HasField("timeout_seconds") else _DEFAULT_DRAIN_SECONDS
+    if not 0 <= seconds < math.inf:
+        raise InvalidRequestError("timeout_seconds: must be a finite number of at least 0", field="timeout_seconds")
+    if name not in targets:
+        raise NotFoundError(f"unknown node {name!r}", why=f"known nodes: {', '.join(targets) or 'none'}", field="instance")
+    steps = rpc.stream(fleet.channels.to(targets[name]), api.DRAIN, Drain(seconds), seconds + _GRACE_SECONDS, name)
+    async with aclosing(steps):
+        async for progress in steps:
+            operation.num_requests, operation.num_blocks_done = progress.holders, progress.handed_over
+            operation.destination, operation.detail = str(progress.successor or ""), progress.why
+            operation.summary = f"{name} {_format_drain(progress)}"
+            if progress.done:
+                return
+    raise PeerUnavailableError("the node exited before the drain finished", where=Where(peer=name))
+
+
+async def _change(
+    fleet: Fleet,
+    query: pb.PrefixQuery,
+    operation: pb.Operation,
+    done: str,
+    call: Callable[[Pool, str], Awaitable[int]],
+    *,
+    whole: bool = False,
+) -> None:
+    """Apply ``call`` on every rank to the longest match in memory or, with ``whole`` or a key, to the exact prefix."""
+    found, unreachable = await find_prefix(fleet, query, operation.instance)
+    matches = {each.member: each for each in found if each.ranks}
+
+    async def apply(member: Member) -> int:
+        match = matches[member]
+        keys = _choose_keys(match, query, match.num_blocks if whole or query.key else match.num_in_memory)
+        _require_all_ranks(match)
+        counts = await asyncio.gather(*(call(pool, key) for pool, key in zip(member.stores, keys, strict=True) if key))
+        if any(counts):
+            operation.key = keys[0]
+        return max(counts, default=0)
+
+    changed, failures = await fan_out(matches, apply)
+    operation.results.extend(pb.InstanceResult(instance=member.name, num_blocks=count) for member, count in changed.items())
+    operation.results.extend(pb.InstanceResult(instance=each.instance, error=each.error) for each in (*failures, *unreachable))
+    operation.num_blocks = operation.num_blocks_done = sum(changed.values())
+    operation.error = "; ".join(f"{each.instance}: {each.error}" for each in operation.results if each.error)
+    if names := [member.name for member, count in changed.items() if count]:
+        operation.summary = f"{operation.num_blocks} blocks {done} on {', '.join(names)}"
+    elif not operation.error:
+        if any(each.num_cached == each.num_blocks > 0 for each in found):
+            why = {"evicted": "in use or pinned", "pinned": "only on disk", "unpinned": "not pinned"}[done]
+            raise ConfigError(f"no blocks were {done}", why=f"the prefix is {why}")
+        raise NotFoundError(f"no blocks were {done}", why="no selected sidecar has the prefix cached", hint=_LIST_HINT)
+
+
+def _choose_keys(match: Match, query: pb.PrefixQuery, num_blocks: int) -> list[str]:
+    """Return each rank's key. The query's own key stands in where the chain is unknown, as for a block without its ancestors."""
+    return [key or (query.key and parse_digits(query.key)) for key in match.get_keys(num_blocks)]
+
+
+def _require_all_ranks(match: Match) -> None:
+    if match.num_cached and len({bool(each.keys) for each in match.ranks}) > 1:
+        raise ConfigError(
+            f"the key does not identify the prefix on every rank of {match.member.name}",
+            why="each rank has its own keys, which are linked when a request uses the prefix there",
+            hint="Give the text or token IDs instead, or select one pool.",
+        )
+
+
+async def _select_source(fleet: Fleet, request: pb.MigratePrefixRequest) -> Match:
+    """Select the instance, other than the destination, that has the longest match in memory. A key must match in full."""
+    matches, _ = await find_prefix(fleet, request.prefix, request.instance)
+    others = [each for each in matches if each.num_in_memory and each.member.name != request.destination]
+    if not (others := [each for each in others if not request.prefix.key or each.num_in_memory == each.num_blocks]):
+        why = f"no reachable node other than {request.destination} has it cached in memory"
+        raise NotFoundError("the prefix cannot be copied", why=why, hint=_LIST_HINT)
+    return max(others, key=lambda each: each.num_in_memory)
+
+
+async def _find_targets(fleet: Fleet, source: Member, destination: str) -> list[str]:
+    """Return the destination's node for each rank of the source."""
+    try:
+        [member] = await fleet.select(destination)
+    except NotFoundError:  # With --daemon, only the source may know it, from the directory.
+        routes = [pool.control.partition("#")[2] for pool in source.stores]
+        return [f"{destination.removesuffix(f'.{route}')}.{route}" if route else destination for route in routes]
+    if member.error:
+        raise member.error
+    if not member.stores:
+        raise ConfigError(f"{destination} has no KV store", hint="Start its sidecar with --store-bytes, and attach an engine.")
+    if len(member.stores) != len(source.stores):
+        why = f"it has {len(member.stores)} ranks, and {source.name} has {len(source.stores)}"
+        raise LayoutMismatchError(f"{destination} cannot use these blocks", why=why)
+    return [pool.node for pool in member.stores]
+
+
+async def _require_leaf(fleet: Fleet, pool: Pool, key: str) -> None:
+    """Raise ConfigError if longer prefixes extend this one: a move would evict them without copying them."""
+    listed = await fleet.call(pool, api.LIST_PROMPTS, ListPrompts(key, 1, disk=True))
+    if listed.total > 1 or not all(each.key.hex().startswith(key) for each in listed.prompts):
+        raise ConfigError(
+            "the prefix cannot be moved",
+            why=f"{pool.node} would also evict the longer prefixes that extend it ({listed.total})",
+            hint="Copy it instead, or move one of the keys that `kvferry blocks find KEY` lists.",
+        )
+
+
+def _format_drain(progress: DrainProgress) -> str:
+    running = f"{progress.holders} request{'' if progress.holders == 1 else 's'}"
+    stored = f"{progress.handed_over} cached blocks migrated" + (f" to {progress.successor}" if progress.successor else "")
+    if not progress.done:
+        return f"is draining: {running} in flight, {stored}"
+    return f"has drained{f', aborting {running}' if progress.holders else ''}: {stored}" + f" ({progress.why})" * bool(
+        progress.why
+    )

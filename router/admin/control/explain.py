@@ -1,0 +1,103 @@
+"""Collects a request's cache lookups from the sidecars, and finds out why blocks were missed."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+
+from kvferry.control import FindBlocks, PromptKeys
+from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError
+from kvferry.node import WorkerInfo
+from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec import api
+from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
+from kvferry.router.admin.control.miss_causes import Guess, Sighting, guesses, refined
+from kvferry.stored import Lookup, LookupPart, MissReason
+from kvferry.types import RequestId, Role
+
+__all__ = ["explain_request"]
+
+
+async def explain_request(
+    fleet: Fleet, request: pb.ExplainRequestRequest, record: pb.RequestRecord | None = None, *, compares: bool = True
+) -> pb.ExplainRequestResponse:
+    """Explain a request. Raises NotFoundError if there is neither a lookup nor the router's ``record``.
+
+    ``compares`` searches for missed blocks under other tenants and models, which reveals what those have cached.
+    """
+    if not (request_id := RequestId(request.request_id.strip())):
+        raise InvalidRequestError("request_id: is required", field="request_id")
+
+    async def fetch(member: Member) -> list[Lookup]:
+        ranks = await asyncio.gather(*(fleet.call(pool, api.GET_LOOKUPS, request_id) for pool in member.stores))
+        return list(min(filter(None, ranks), key=_count_hits, default=()))
+
+    found, failures = await fan_out(await fleet.select(request.instance), fetch)
+    reported_at = time.monotonic()
+    lookups = sorted(((member, each) for member in found for each in found[member]), key=lambda each: -each[1].age_seconds)
+    if not lookups and record is None:
+        unreachable = ", ".join(each.instance for each in failures)
+        raise NotFoundError(
+            f"no node has a record of request {request_id!r}",
+            why="each daemon keeps its latest 1,024 lookups; prompts below one block and vLLM without a store make none"
+            + (f"; {unreachable} did not respond" if unreachable else ""),
+            hint="Use the `id` field of the response, or the `request=` value in the router's log.",
+        )
+    response, stores = pb.ExplainRequestResponse(request=record, failures=failures), [each for each in found if each.stores]
+    for member, lookup in lookups:
+        parts, problem = lookup.parts, ""
+        if (worker := member.stores[0].worker) and any(part.missed is MissReason.NEVER_STORED for part in parts):
+            problem = "this needs the admin key"
+            if compares:
+                parts, problem = await _refine(fleet, stores, worker, lookup, reported_at - lookup.age_seconds)
+        response.lookups.add(
+            instance=member.name,
+            request_id=lookup.request,
+            stage=lookup.stage.value,
+            tenant=lookup.namespace,
+            age_seconds=lookup.age_seconds,
+            block_tokens=member.block_tokens,
+            parts=map(_describe_part, parts),
+            not_compared=problem,
+        )
+    return response
+
+
+async def _refine(
+    fleet: Fleet, members: Sequence[Member], worker: WorkerInfo, lookup: Lookup, looked_up_at: float
+) -> tuple[tuple[LookupPart, ...], str]:
+    """Search for blocks that were cached under other key parameters before the lookup. Return the parts, and any obstacle."""
+
+    async def search(guess: Guess) -> list[Sighting]:
+        wanted = PromptKeys(lookup.request, guess.namespace, guess.fingerprint, guess.block_tokens)
+        if not (keys := await fleet.call(Pool(worker.target, worker.target), api.GET_PROMPT_KEYS, wanted)):
+            return []
+        older = FindBlocks(keys, time.monotonic() - looked_up_at)
+        found, _ = await fan_out(members, lambda each: fleet.call(each.stores[0], api.FIND_BLOCKS, older))
+        return [Sighting(guess, member.name, num_blocks * guess.block_tokens) for member, num_blocks in found.items()]
+
+    pools = [each.stores[0] for each in members]
+    namespaces = {use.namespace for each in pools if each.status for use in each.status.namespaces}
+    alternatives = guesses(lookup.namespace, worker, namespaces, [each.worker for each in pools if each.worker])
+    if alternatives and worker.role is Role.STORE:
+        return lookup.parts, "only the reference engine keeps recent prompts"
+    try:
+        seen = [sighting for guess in alternatives for sighting in await search(guess)]
+    except KvferryError as error:
+        return lookup.parts, str(error)
+    return refined(lookup.parts, worker.layout.block_tokens, seen), ""
+
+
+def _count_hits(lookups: Sequence[Lookup]) -> int:
+    return sum(part.blocks for each in lookups for part in each.parts if part.missed is None)
+
+
+def _describe_part(part: LookupPart) -> pb.LookupOutcome:
+    return pb.LookupOutcome(
+        first_block=part.first,
+        num_blocks=part.blocks,
+        outcome=part.missed.value if part.missed else "found",
+        detail=part.detail,
+        seconds_before=part.seconds_before,
+    )

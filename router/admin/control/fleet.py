@@ -1,0 +1,176 @@
+"""Groups the cluster's pools into instances, and calls their sidecars."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+from kvferry.control import Empty
+from kvferry.errors import KvferryError, NotFoundError
+from kvferry.node import NodeStatus, WorkerInfo
+from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.redact import redact
+from kvferry.router.admin.control.memo import Memo
+from kvferry.router.engine_cache import EngineCache
+from kvferry.types import Role
+
+__all__ = ["Fleet", "Member", "Pool", "Tokenize", "fan_out", "get_instance_name", "list_pools"]
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+
+Tokenize = Callable[[dict[str, Any]], Awaitable[Sequence[int]]]
+"""Returns the token IDs for the body of a /tokenize request."""
+
+_CALL_SECONDS = 5.0
+_MAX_POOLS = 1 << 16
+# Results for a few pools are always fresh. Beyond that they are cached, so that polling costs the same in any cluster.
+_NUM_UNCACHED_POOLS = 8
+_REFRESH_SECONDS_PER_POOL = 0.1
+_ROLE_ORDER = (Role.PREFILL, Role.BOTH, Role.DECODE, Role.STORE, None)
+_STORE_ROUTE = re.compile(r"#store\d+$")
+
+
+def get_instance_name(node: str, control: str) -> str:
+    """Return the name of the sidecar that hosts the pool ``node`` at the gRPC target ``control``."""
+    return node.removesuffix(f".{control.partition('#')[2]}") if "#" in control else node
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Pool:
+    """A pool with its status, or with the error from requesting that."""
+
+    node: str
+    control: str
+    status: NodeStatus | None = None
+    error: KvferryError | None = None
+
+    @property
+    def worker(self) -> WorkerInfo | None:
+        return self.status.info.worker if self.status else None
+
+
+@dataclass(frozen=True, eq=False)
+class Member:
+    """An instance: the selected pools of one sidecar, and the engine's own cache if the router follows it."""
+
+    name: str
+    pools: Sequence[Pool]
+    cache: EngineCache | None = None
+
+    @cached_property
+    def stores(self) -> list[Pool]:
+        """The reachable pools that cache prefixes, one per rank."""
+        usable = [each for each in self.pools if each.status and each.status.pool.total and not each.status.engine_managed]
+        if stores := [each for each in usable if _STORE_ROUTE.search(each.control)]:
+            return [each for each in stores if each.worker] or stores  # An engine may have restarted with fewer ranks.
+        return [each for each in usable if "#" not in each.control and self.cache is None]
+
+    @cached_property
+    def worker(self) -> WorkerInfo | None:
+        """The engine as its sidecar announces it, or else the worker of the first store."""
+        engines = (each.status.info.engine for each in self.pools if each.status)
+        return next((each.worker for each in engines if each), self.stores[0].worker if self.stores else None)
+
+    @property
+    def model(self) -> str:
+        return self.worker.model if self.worker else "" if self.cache is None else next(iter(self.cache.models), "")
+
+    @property
+    def block_tokens(self) -> int:
+        worker = (self.stores[0].worker if self.stores else None) or self.worker
+        return worker.layout.block_tokens if worker else 0 if self.cache is None else self.cache.block_tokens
+
+    @property
+    def block_bytes(self) -> int:
+        """The size of a cached block over all ranks."""
+        return sum(each.worker.layout.block_bytes for each in self.stores if each.worker)
+
+    @property
+    def error(self) -> KvferryError | None:
+        return next((each.error for each in self.pools if each.error), None)
+
+
+class Fleet:
+    """The sidecars and engines that the control plane works on.
+
+    Args:
+        list_targets: Returns each pool's gRPC target by node name.
+        list_caches: Returns the engines' own caches by instance name.
+    """
+
+    def __init__(
+        self,
+        channels: Channels,
+        list_targets: Callable[[], Mapping[str, str]],
+        tokenize: Tokenize,
+        list_caches: Callable[[], Mapping[str, EngineCache]] = dict,
+    ) -> None:
+        self.channels = channels
+        self.list_targets = list_targets
+        self.tokenize = tokenize
+        self.statuses: Memo[Pool] = Memo(_MAX_POOLS)
+        self._list_caches = list_caches
+
+    def get_refresh_seconds(self, selector: str = "") -> float:
+        """Return how long results about the selected instance, or the whole cluster, may be cached."""
+        return 0.0 if selector else max(0, len(self.list_targets()) - _NUM_UNCACHED_POOLS) * _REFRESH_SECONDS_PER_POOL
+
+    async def select(self, selector: str = "", *, fresh: bool = False) -> list[Member]:
+        """Return the instance or pool that ``selector`` names, or all instances, prefill first. Raises NotFoundError."""
+        targets, caches, max_age = self.list_targets(), self._list_caches(), 0 if fresh else self.get_refresh_seconds(selector)
+        wanted = [each for each in targets.items() if selector in ("", each[0], get_instance_name(*each))]
+        pools = await asyncio.gather(*(self.statuses.get(each, max_age, partial(self.fetch_pool, *each)) for each in wanted))
+        groups: dict[str, list[Pool]] = {name: [] for name in caches if selector in ("", name)}
+        for pool in sorted(pools, key=lambda each: _order_naturally(each.node)):
+            groups.setdefault(selector or get_instance_name(pool.node, pool.control), []).append(pool)
+        if selector and not groups:
+            raise NotFoundError(
+                f"unknown node {selector!r}", why=f"known nodes: {', '.join(targets) or 'none'}", field="instance"
+            )
+        members = [Member(name, groups[name], caches.get(name)) for name in sorted(groups, key=_order_naturally)]
+        return sorted(members, key=lambda each: _ROLE_ORDER.index(each.worker.role if each.worker else None))
+
+    async def call(self, pool: Pool, method: rpc.Rpc[Q, A], request: Q) -> A:
+        return await rpc.call(self.channels.to(pool.control), method, request, _CALL_SECONDS, pool.node)
+
+    async def fetch_pool(self, node: str, control: str) -> Pool:
+        try:
+            return Pool(node, control, await self.call(Pool(node, control), api.GET_STATUS, Empty()))
+        except KvferryError as error:
+            return Pool(node, control, error=error)
+
+
+def list_pools(members: Iterable[Member]) -> list[tuple[Member, Pool]]:
+    return [(member, pool) for member in members for pool in member.pools]
+
+
+async def fan_out(
+    members: Iterable[Member], work: Callable[[Member], Awaitable[A]]
+) -> tuple[dict[Member, A], list[pb.InstanceFailure]]:
+    """Run ``work`` concurrently for each reachable instance, and return the results and the failures."""
+
+    async def attempt(member: Member) -> tuple[Member, A | KvferryError]:
+        try:
+            return member, member.error or await work(member)
+        except KvferryError as error:
+            return member, error
+
+    results, failures = dict[Member, A](), []
+    for member, result in await asyncio.gather(*map(attempt, members)):
+        if isinstance(result, KvferryError):
+            failures.append(pb.InstanceFailure(instance=member.name, error=redact(str(result))))
+        else:
+            results[member] = result
+    return results, failures
+
+
+def _order_naturally(name: str) -> str:
+    """Return a sort key that puts store2 before store10."""
+    return re.sub("[0-9]+", lambda digits: digits[0].zfill(12), name)

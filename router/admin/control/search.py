@@ -1,0 +1,220 @@
+"""Finds a prefix on every rank of every instance, given its text, token IDs, key or request ID."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+
+from kvferry.control import FindBlocks, ListPrompts
+from kvferry.errors import InvalidRequestError, KvferryError, ProtocolError, UnknownModelError
+from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys, is_derived
+from kvferry.kvstore.block_map import merge_slots
+from kvferry.kvstore.placements import Replica, replicas
+from kvferry.node import NodeInfo
+from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec import api, rpc
+from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
+from kvferry.router.api.tenants import Tenant
+from kvferry.router.engine_cache import hash_blocks
+from kvferry.stored import LocateBlocks, LocatedBlocks
+from kvferry.types import Role
+
+__all__ = ["Match", "find_prefix", "find_replicas", "locate_prefix", "parse_digits"]
+
+_CALL_SECONDS = 5.0
+_Failures = list[pb.InstanceFailure]
+
+
+@dataclass(slots=True)
+class Match:
+    """What one instance has of a prefix. ``ranks`` parallels its stores, and has no keys where they are unknown."""
+
+    member: Member
+    ranks: list[LocatedBlocks]
+    num_blocks: int = 0
+    engine_slots: list[int] = field(default_factory=list)
+
+    @property
+    def num_cached(self) -> int:
+        """The length of the prefix that all ranks have, as far as their keys are known."""
+        return min((each.num_cached for each in self.ranks if each.keys or each.num_cached), default=0)
+
+    @property
+    def num_in_memory(self) -> int:
+        return min((each.num_in_memory for each in self.ranks if each.keys or each.num_cached), default=0)
+
+    def get_keys(self, num_blocks: int) -> list[str]:
+        """Return each rank's key for the first ``num_blocks`` blocks, or "" where it is unknown."""
+        return [each.keys[num_blocks - 1].hex() if 0 < num_blocks <= len(each.keys) else "" for each in self.ranks]
+
+
+def parse_digits(key: str) -> str:
+    """Normalize a key as a user typed it. Raises InvalidRequestError."""
+    if not (digits := re.fullmatch("(?:0x)?([0-9a-f]{8,32})", key.strip().lower())):
+        raise InvalidRequestError("key: must be 8 to 32 hex digits", field="key")
+    return digits[1]
+
+
+async def locate_prefix(fleet: Fleet, request: pb.LocatePrefixRequest) -> pb.LocatePrefixResponse:
+    found, failures = await find_prefix(fleet, request.prefix, request.instance)
+    matches = [_describe(each) for each in found]
+    best = max(matches, key=lambda each: each.num_cached_blocks * max(each.block_tokens, 1), default=pb.PrefixMatch())
+    return pb.LocatePrefixResponse(matches=matches, key=best.key, failures=failures)
+
+
+async def find_prefix(fleet: Fleet, query: pb.PrefixQuery, selector: str) -> tuple[list[Match], _Failures]:
+    """Search the selected instances.
+
+    Raises:
+        InvalidRequestError: The query is malformed, or needs a model.
+        UserError: The instance or the model is unknown.
+    """
+    if sum(map(bool, (query.text, query.token_ids, query.key, query.request_id.strip()))) != 1:
+        raise InvalidRequestError("prefix: set exactly one of text, token_ids, key and request_id", field="prefix")
+    wanted = LocateBlocks(key=query.key and parse_digits(query.key), request=query.request_id.strip())
+    members = await fleet.select(selector, fresh=True)
+    return await (_find_by_name(fleet, members, wanted) if wanted.key or wanted.request else _find_tokens(fleet, members, query))
+
+
+async def find_replicas(nodes: Sequence[NodeInfo], key: str) -> tuple[Replica, ...]:
+    """Return the reachable pools that have the whole prefix. The directory itself cannot expand an abbreviated last key."""
+    wanted = LocateBlocks(key=parse_digits(key))
+
+    async def count_blocks(node: NodeInfo) -> int:
+        async with rpc.connect(node.control) as channel:
+            try:
+                return (await rpc.call(channel, api.LOCATE_BLOCKS, wanted, _CALL_SECONDS, str(node.address))).num_cached
+            except InvalidRequestError:  # The digits are ambiguous.
+                raise
+            except KvferryError:
+                return 0
+
+    counts = await asyncio.gather(*map(count_blocks, nodes))
+    return replicas((node.address, count) for node, count in zip(nodes, counts, strict=True) if count)
+
+
+async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.PrefixQuery) -> tuple[list[Match], _Failures]:
+    model, tenant = _select_model(query.model, members), Tenant.parse((), query.tenant, query.cache_salt or None)
+    prompt = {"messages": [{"role": "user", "content": query.text}]} if query.chat else {"prompt": query.text}
+    tokens = tuple(query.token_ids or await fleet.tokenize({"model": model, **prompt}))
+
+    def get_namespace(*, as_salt: bool) -> Namespace:
+        if is_derived(tenant.name) and not tenant.salt:  # It was copied from a listing.
+            return Namespace(tenant.name)
+        return Namespace(tenant.vllm_salt) if as_salt else tenant.namespace
+
+    @cache
+    def compute_keys(namespace: Namespace, fingerprint: Fingerprint, size: int, salt: str) -> asyncio.Task[list[BlockKey]]:
+        extra_keys = [salt.encode()] if salt else []
+        return asyncio.create_task(asyncio.to_thread(block_keys, namespace, fingerprint, size, tokens, extra_keys))
+
+    @cache
+    def compute_hashes(size: int) -> list[int]:
+        return hash_blocks(tuple(filter(None, [get_namespace(as_salt=True)])), tokens, size)
+
+    async def search_rank(pool: Pool) -> LocatedBlocks:
+        if pool.status is None or (worker := pool.worker) is None:
+            return LocatedBlocks()
+        namespace = get_namespace(as_salt=worker.role is Role.STORE)
+        keys = await compute_keys(namespace, worker.fingerprint, worker.layout.block_tokens, pool.status.key_salt)
+        return await _locate(fleet, pool, LocateBlocks(tuple(keys)))
+
+    async def search(member: Member) -> Match:
+        ranks = await asyncio.gather(*map(search_rank, member.stores))
+        slots = member.cache.find_slots(compute_hashes(member.cache.block_tokens)) if member.cache else []
+        return Match(member, ranks, member.block_tokens and len(tokens) // member.block_tokens, slots)
+
+    serving = [each for each in members if each.error or (each.model == model and (each.stores or each.cache is not None))]
+    matches, failures = await fan_out(serving, search)
+    return list(matches.values()), failures
+
+
+async def _find_by_name(fleet: Fleet, members: Sequence[Member], wanted: LocateBlocks) -> tuple[list[Match], _Failures]:
+    """Get the key chains from the pools that know the key or request, then look for parts of them on all other pools."""
+    chains: dict[object, tuple[BlockKey, ...]] = {}
+
+    def get_kind(pool: Pool) -> object:
+        return (pool.worker.fingerprint, pool.worker.layout.block_tokens) if pool.worker else pool
+
+    async def resolve(member: Member) -> list[LocatedBlocks]:
+        ranks: list[LocatedBlocks] = []
+        for rank, pool in enumerate(member.stores):
+            linked = ranks[0].rank_keys[rank - 1 :] if rank and wanted.key else ()
+            ranks.append(await _locate(fleet, pool, LocateBlocks(key=linked[0].hex()) if linked else wanted))
+            chains[get_kind(pool)] = max(chains.get(get_kind(pool), ()), ranks[-1].keys, key=len)
+        return ranks
+
+    async def complete(member: Member) -> Match:
+        ranks = resolved[member]
+        for rank, pool in enumerate(member.stores):
+            if len(chain := chains[get_kind(pool)]) > len(ranks[rank].keys):
+                ranks[rank] = await _locate(fleet, pool, LocateBlocks(chain))
+        return Match(member, ranks, max((len(each.keys) or each.num_cached for each in ranks), default=0))
+
+    resolved, failures = await fan_out([each for each in members if each.error or each.stores or each.cache is not None], resolve)
+    completed, more_failures = await fan_out(resolved, complete)
+    matches = list(completed.values())
+    _find_in_engines(matches)
+    return matches, failures + more_failures
+
+
+def _find_in_engines(matches: Sequence[Match]) -> None:
+    """Fill in the engine slots. This needs one engine that still caches the blocks that it has stored."""
+    hashes, model = list[int](), ""
+    for match in matches:
+        if (engine := match.member.cache) and match.ranks:
+            known = [each for each in map(engine.translate, match.ranks[0].engine_hashes) if each is not None]
+            if len(known) > len(hashes):
+                hashes, model = known, match.member.model
+    for match in matches:
+        if match.member.cache and match.member.model == model:
+            match.engine_slots = match.member.cache.find_slots(hashes)
+
+
+async def _locate(fleet: Fleet, pool: Pool, wanted: LocateBlocks) -> LocatedBlocks:
+    try:
+        found = await fleet.call(pool, api.LOCATE_BLOCKS, wanted)
+    except ProtocolError:  # Sidecars of version 0.1 report only lengths.
+        if wanted.request:
+            raise
+        num_cached, num_in_memory = [await _count_blocks(fleet, pool, wanted, disk=disk) for disk in (True, False)]
+        found = LocatedBlocks(num_cached=num_cached, num_in_memory=num_in_memory)
+    return replace(found, keys=wanted.keys or found.keys)
+
+
+async def _count_blocks(fleet: Fleet, pool: Pool, wanted: LocateBlocks, *, disk: bool) -> int:
+    if not wanted.key:
+        return await fleet.call(pool, api.FIND_BLOCKS, FindBlocks(wanted.keys, disk=disk))
+    return sum(each.blocks for each in (await fleet.call(pool, api.LIST_PROMPTS, ListPrompts(wanted.key, 1, disk))).prompts)
+
+
+def _select_model(name: str, members: Sequence[Member]) -> str:
+    served = {each.model for each in members} - {""}
+    name = next((each.model for each in members if each.cache is not None and name in each.cache.models), name)
+    if name in served or (not name and len(served) == 1):
+        return name or served.pop()
+    why, hint = f"served models: {', '.join(sorted(served)) or 'none'}", "Select one with --model or the model field."
+    if name:
+        raise UnknownModelError(f"unknown model {name!r}", why=why, hint=hint, field="model")
+    raise InvalidRequestError("cannot determine which model to use", why=why, hint=hint, field="model")
+
+
+def _describe(match: Match) -> pb.PrefixMatch:
+    first = match.ranks[0] if match.ranks else LocatedBlocks()
+    described = pb.PrefixMatch(
+        instance=match.member.name,
+        num_blocks=match.num_blocks,
+        num_cached_blocks=match.num_cached,
+        block_tokens=match.member.block_tokens,
+        key=next(iter(match.get_keys(match.num_cached)), ""),
+    )
+    for tier, slots in (("engine", match.engine_slots), ("host", first.host_slots), ("disk", first.disk_slots)):
+        if slots:
+            ranges = [pb.SlotRange(start=each.start, end=each.stop) for each in merge_slots(slots)]
+            described.tiers.add(tier=tier, num_blocks=len(slots), ranges=ranges)
+    if first.num_in_objects:
+        described.tiers.add(tier="object", num_blocks=first.num_in_objects)
+    return described

@@ -1,0 +1,96 @@
+"""Follows each instance's state in the registry, reports changes as events, and remembers instances that have vanished."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from kvferry.redact import redact
+from kvferry.router.admin.events import EventLog
+from kvferry.router.cluster import Cluster
+from kvferry.router.records import Record
+
+__all__ = ["Health", "HealthTracker", "describe_state", "get_severity"]
+
+_GONE_SECONDS = 600.0
+_STATES = {
+    "ready": ("info", "is ready"),
+    "draining": ("warning", "is draining"),
+    "paused": ("warning", "is paused"),
+    "not_ready": ("warning", "is not ready"),
+    "no_engine": ("error", "has no engine"),
+    "unreachable": ("error", "is unreachable"),
+    "gone": ("error", "is gone"),
+}
+
+
+def get_severity(state: str) -> str:
+    return _STATES[state][0]
+
+
+def describe_state(name: str, state: str, cause: str) -> str:
+    return f"{name} {_STATES[state][1]}" + (f": {cause}" if cause else "")
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """An instance's state, and its current or last registry entry."""
+
+    record: Record
+    state: str
+    cause: str = ""
+    gone_at: float = 0.0
+
+
+class HealthTracker:
+    """Tracks the instances that take requests. Add a name to ``drained`` if its disappearance is expected."""
+
+    def __init__(self, cluster: Cluster, events: EventLog) -> None:
+        self.instances: dict[str, Health] = {}
+        self.drained: set[str] = set()
+        self._cluster = cluster
+        self._events = events
+        self._is_directory_down = False
+
+    def update(self) -> bool:
+        """Compare with the registry, and return whether any state has changed."""
+        before, self.instances = self.instances, dict(self._read_registry())
+        changed = [name for name, each in self.instances.items() if name not in before or before[name].state != each.state]
+        for name in changed:
+            health = self.instances[name]
+            severity = get_severity(health.state) if name in before else "info"
+            self._events.add("instance", severity, name, describe_state(name, health.state, health.cause))
+        if (is_down := self._cluster.directory_error is not None) != self._is_directory_down:
+            self._is_directory_down = is_down
+            message = "the directory is unreachable" if is_down else "the directory is reachable again"
+            self._events.add("directory", "error" if is_down else "info", "", message)
+        self.drained &= self.instances.keys() - {name for name in changed if self.instances[name].state == "ready"}
+        return bool(changed) or before.keys() != self.instances.keys()
+
+    def _read_registry(self) -> Iterator[tuple[str, Health]]:
+        registry, now = self._cluster.registry, self._cluster.clock.now()
+        records = {each.instance.label: each for each in registry.records.values()}
+        yield from ((name, _assess(record)) for name, record in records.items())
+        missing = self.instances.keys() - records.keys()
+        nodes = {str(node.address.node): node for node in registry.nodes()} if missing else {}
+        for name in sorted(missing):
+            last, node = self.instances[name], nodes.get(name)
+            if node is not None:
+                cause = "" if node.draining else "the engine has exited or detached from its sidecar"
+                yield name, Health(last.record, "draining" if node.draining else "no_engine", cause)
+            elif last.state == "draining" or name in self.drained:
+                self._events.add("instance", "info", name, f"{name} has drained and left")
+            elif last.state == "gone":
+                if now - last.gone_at < _GONE_SECONDS:
+                    yield name, last
+            elif name not in registry.records:  # Otherwise a sidecar has given a name to an instance known by its URL.
+                yield name, replace(last, state="gone", cause="its sidecar has left the directory", gone_at=now)
+
+
+def _assess(record: Record) -> Health:
+    if record.is_paused:
+        return Health(record, "paused")
+    if record.is_ready:
+        return Health(record, "ready")
+    error = next((status.error for side in record.pairs for status in side.values() if status.error), None)
+    return Health(record, "not_ready", redact(str(error)) if error else "no health check or test hand-off has succeeded yet")

@@ -1,0 +1,108 @@
+"""Joins what sidecars report with what the router observes: instances, links and warnings."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+from kvferry.handoff import HandoffRecord
+from kvferry.proto import admin_pb2 as pb
+from kvferry.redact import redact
+from kvferry.router.admin.control.fleet import Member, list_pools
+from kvferry.router.admin.control.usage import describe_member
+from kvferry.router.admin.health import Health, describe_state, get_severity
+from kvferry.router.cluster import Cluster
+from kvferry.router.registry import Registry
+from kvferry.types import is_probe
+
+__all__ = ["describe_cluster", "describe_instances"]
+
+_MAX_LINKS = 256
+_MAX_WARNINGS = 100
+# The request IDs of transfers between stores.
+_COPY_PREFIXES = ("fetch-", "migration-", "pull-", "read-")
+
+
+def describe_instances(members: Sequence[Member], health: Mapping[str, Health], *, with_gone: bool) -> list[pb.Instance]:
+    instances = [describe_member(each) for each in members]
+    if with_gone:
+        instances += [pb.Instance(name=name, state="ready") for name in sorted(health.keys() - {each.name for each in members})]
+    for instance in instances:
+        if (observed := health.get(instance.name)) is None:
+            continue
+        known = observed.record.instance
+        instance.role, instance.engine, instance.num_requests = known.role.value, known.kv_format.engine, observed.record.load
+        instance.model, instance.url = instance.model or known.models[0], known.name if known.standalone else ""
+        if instance.state in ("ready", observed.state):
+            instance.state, instance.cause = observed.state, observed.cause
+    return instances
+
+
+def describe_cluster(
+    cluster: Cluster, members: Sequence[Member], health: Mapping[str, Health], notices: Iterable[str]
+) -> pb.GetClusterResponse:
+    """Return the links and warnings. ``notices`` are additional warnings about the whole cluster."""
+    registry, instances = cluster.registry, describe_instances(members, health, with_gone=True)
+    links = _describe_links(registry, members)
+    problems = [
+        (get_severity(each.state), each.name, describe_state(each.name, each.state, each.cause))
+        for each in instances
+        if each.state != "ready"
+    ]
+    if cluster.directory_error:
+        problems.append(("error", "", f"The directory is unreachable: {redact(str(cluster.directory_error))}"))
+    if not registry.is_ready() and not registry.is_directory_only():
+        problems.append(("error", "", "No instances are ready to serve requests."))
+    problems += [
+        ("warning", member.name, f"{pool.node} has {pool.status.pool.quarantined} blocks in quarantine")
+        for member, pool in list_pools(members)
+        if pool.status and pool.status.pool.quarantined
+    ]
+    by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
+    problems += [("warning", each.prefill, f"{each.prefill} → {each.decode}: {cause}") for cause, each in by_cause.items()]
+    problems += [("warning", "", notice) for notice in notices]
+    problems.sort(key=lambda each: each[0] != "error")
+    return pb.GetClusterResponse(
+        ready=registry.is_ready(),
+        models=sorted({each.model for each in instances} - {""}),
+        warnings=[
+            pb.ClusterWarning(severity=level, instance=name, message=text) for level, name, text in problems[:_MAX_WARNINGS]
+        ],
+        links=links,
+    )
+
+
+def _describe_links(registry: Registry, members: Sequence[Member]) -> list[pb.Link]:
+    owners = {pool.node: member.name for member in members for pool in member.pools}
+    handoffs: dict[tuple[str, str], list[HandoffRecord]] = defaultdict(list)
+    for member, pool in list_pools(members):
+        for record in pool.status.handoffs if pool.status else ():
+            if (target := owners.get(record.report.target.node)) and not record.report.request.startswith(_COPY_PREFIXES):
+                handoffs[member.name, target].append(record)
+    links = defaultdict(lambda: pb.Link(state="ready"), {ends: _summarize(records) for ends, records in handoffs.items()})
+    for status in registry.statuses():
+        if not status.pair.is_aggregated:
+            link = links[status.pair.prefill.label, status.pair.decode.label]
+            link.path = link.path or (status.report.path.value if status.report else "")
+            if status.state.value != "ready":
+                link.state, link.cause = status.state.value, redact(str(status.error or ""))
+    for each in registry.incompatible():
+        links[each.prefill.label, each.decode.label] = pb.Link(state="incompatible", cause=each.error.why)
+    for ends, link in links.items():
+        link.prefill, link.decode = ends
+    return sorted(links.values(), key=lambda each: (each.state == "ready", each.prefill, each.decode))[:_MAX_LINKS]
+
+
+def _summarize(records: Sequence[HandoffRecord]) -> pb.Link:
+    """Summarize one link's transfers. Probes are tiny, so they give the rate only until there are requests."""
+    requests = [each for each in records if not is_probe(each.report.request)]
+    complete = [each.report for each in requests or records if each.error is None]
+    latest, seconds = min(records, key=lambda each: each.age_seconds).report, sum(each.transfer_seconds for each in complete)
+    return pb.Link(
+        state="fallback" if latest.detail else "ready",
+        cause=latest.detail,
+        path=latest.path.value,
+        bytes_per_second=sum(each.bytes for each in complete) / seconds if seconds else 0,
+        num_handoffs=len(requests),
+        num_failed=sum(each.error is not None for each in requests),
+    )

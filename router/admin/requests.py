@@ -1,0 +1,142 @@
+"""The router's recent requests, for waterfalls and routing explanations. No prompt or output is retained."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from dataclasses import dataclass, field
+
+from kvferry.handoff import HandoffReport
+from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admin.control.paging import take_page
+from kvferry.router.api.exchange import Exchange
+from kvferry.router.instances import Pair
+from kvferry.router.timeline import Span, Timeline
+
+__all__ = ["FinishedRequest", "RequestLog"]
+
+_MAX_REQUESTS = 2048
+
+
+@dataclass(slots=True)
+class FinishedRequest:
+    """A summary that is cheap to make. ``time`` is the arrival in Unix seconds, and ``arrived`` on the timeline's clock."""
+
+    id: str
+    time: float
+    arrived: float
+    seconds: float
+    endpoint: str
+    model: str
+    tenant: str
+    outcome: str
+    aggregation_reason: str = ""
+    pair: Pair | None = None
+    report: HandoffReport | None = None
+    timeline: Timeline = field(default_factory=Timeline)
+    num_attempts: int = 0
+    prompt_tokens: int = 0
+    output_tokens: int = 0
+    cached_tokens: int | None = None
+    ttft: float | None = None
+    tpot: float | None = None
+
+    @staticmethod
+    def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
+        seconds, fields = now - exchange.arrived, exchange.log_fields
+        model, reason = str(fields.get("model", "")), str(fields.get("undivided", ""))
+        summary = FinishedRequest(
+            exchange.id,
+            time.time() - seconds,
+            exchange.arrived,
+            seconds,
+            endpoint,
+            model,
+            exchange.tenant,
+            exchange.outcome,
+            reason,
+        )
+        if run := exchange.run:
+            summary.pair, summary.report, summary.timeline = run.pair, run.report, run.timeline
+            summary.num_attempts, summary.ttft = run.attempts, run.ttft_seconds
+            summary.prompt_tokens, summary.output_tokens = run.prompt_tokens, run.completion_tokens
+            summary.cached_tokens = run.cached_tokens if isinstance(run.cached_tokens, int) else None  # An engine supplied it.
+            if run.first_token_at is not None and run.completion_tokens > 1:
+                summary.tpot = (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
+        return summary
+
+
+class RequestLog:
+    def __init__(self) -> None:
+        self._requests: deque[FinishedRequest] = deque(maxlen=_MAX_REQUESTS)
+
+    def add(self, request: FinishedRequest) -> None:
+        self._requests.appendleft(request)
+
+    def list_requests(self, request: pb.ListRequestsRequest) -> pb.ListRequestsResponse:
+        found = [each for each in self._requests if each.outcome != "ok"] if request.failed_only else list(self._requests)
+        if name := request.instance:
+            found = [each for each in found if each.pair and name in (each.pair.prefill.label, each.pair.decode.label)]
+        response = pb.ListRequestsResponse()
+        response.requests.extend(map(_describe, take_page(found, request, response)))
+        return response
+
+    def find(self, request_id: str) -> pb.RequestRecord | None:
+        """Return a request with its routing, given its ID or one that an engine derived from it, such as ``cmpl-ID-0``."""
+        derived = f"-{request_id.partition('-')[2]}-", f"-{request_id}-"
+        found = [each for each in self._requests if any(text.startswith(f"-{each.id}-") for text in derived)]
+        if not found:
+            return None
+        request = max(found, key=lambda each: len(each.id))
+        record, timeline = _describe(request), request.timeline
+        record.routing.reason = timeline.explain_choice() or "The request ended before it was routed."
+        if request.aggregation_reason:
+            record.routing.reason += f" There was no hand-off ({request.aggregation_reason})."
+        record.routing.candidates.extend(pb.RoutingCandidate(**each._asdict()) for each in timeline.candidates)
+        return record
+
+
+def _describe(request: FinishedRequest) -> pb.RequestRecord:
+    def get_offset(moment: float) -> float:
+        return min(max(moment - request.arrived, 0), request.seconds)
+
+    pair, report = request.pair, request.report
+    return pb.RequestRecord(
+        id=request.id,
+        time=request.time,
+        endpoint=request.endpoint,
+        model=request.model,
+        tenant=request.tenant,
+        outcome=request.outcome,
+        prefill=pair.prefill.label if pair and not pair.is_aggregated else "",
+        decode=pair.decode.label if pair else "",
+        num_attempts=request.num_attempts,
+        num_prompt_tokens=request.prompt_tokens,
+        num_output_tokens=request.output_tokens,
+        num_cached_tokens=request.cached_tokens,
+        duration_seconds=request.seconds,
+        ttft_seconds=request.ttft,
+        path=report.path.value if report else "",
+        transfer_bytes=report.bytes if report else 0,
+        stages=[
+            pb.RequestStage(name=each.name, start_seconds=get_offset(each.start), end_seconds=get_offset(each.end))
+            for each in _list_stages(request)
+        ],
+    )
+
+
+def _list_stages(request: FinishedRequest) -> list[Span]:
+    """Add the time spent waiting between the recorded spans, and the transfer, of which only the duration is measured."""
+    stages, busy_until = list[Span](), request.arrived
+    for span in request.timeline.spans:
+        if span.start > busy_until and not (span.name == "decode" and stages and stages[-1].name == "prefill"):
+            stages.append(Span("queue", busy_until, span.start))
+        stages.append(span)
+        busy_until = max(busy_until, span.end)
+    prefills = [index for index, each in enumerate(stages) if each.name == "prefill"]
+    if (report := request.report) and request.pair and prefills:
+        # A reference worker's prefill call ends with the transfer. Other engines respond first, and send the remainder after.
+        remainder = min(report.tail_seconds, report.transfer_seconds) if request.pair.decode.standalone else 0.0
+        end = min(stages[prefills[-1]].end + remainder, request.arrived + request.seconds)
+        stages.insert(prefills[-1] + 1, Span("transfer", end - report.transfer_seconds, end))
+    return stages

@@ -1,0 +1,175 @@
+"""AdminService on a router: adds access control, caching, the audit log and the router's own views to the control plane."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any
+
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
+from pydantic_core import to_json
+
+from kvferry import __version__
+from kvferry.config import RouterConfig
+from kvferry.logs import shown
+from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admin import overview
+from kvferry.router.admin.control.explain import explain_request
+from kvferry.router.admin.control.fleet import Fleet
+from kvferry.router.admin.control.memo import Memo
+from kvferry.router.admin.control.paging import take_page
+from kvferry.router.admin.control.plane import ACTIONS, ControlPlane
+from kvferry.router.admin.events import EventLog
+from kvferry.router.admin.health import HealthTracker
+from kvferry.router.admin.privacy import conceal, needs_admin
+from kvferry.router.admin.requests import FinishedRequest, RequestLog
+from kvferry.router.admin.series import TimeSeries
+from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
+from kvferry.router.api.exchange import Admission, Exchange
+from kvferry.router.backends.combined import CombinedBackend
+from kvferry.security import list_warnings
+
+__all__ = ["AdminService", "Reply"]
+
+audit = logging.getLogger("kvferry.audit")
+
+_POLLED_METHODS = ("GetBlockMap", "GetCluster", "ListHolds", "ListInstances", "ListPrefixes", "ListTenants")
+_MAX_CACHED_REPLIES = 64
+_TRACK_SECONDS = 0.5
+_TRACK_SECONDS_PER_INSTANCE = 0.002
+_UNLOGGED_ENDPOINTS = ("tokenize", "detokenize", "messages_count_tokens")
+
+
+@dataclass(frozen=True)
+class Reply:
+    """A response, whose JSON is encoded once however many pages are open."""
+
+    message: Message
+
+    @cached_property
+    def json(self) -> bytes:
+        return to_json(MessageToDict(self.message, always_print_fields_with_no_presence=True))
+
+
+class AdminService:
+    """Serves the unary methods for any transport. Keep :meth:`run` running meanwhile, and call :meth:`close` afterwards."""
+
+    def __init__(self, config: RouterConfig, admission: Admission, backend: CombinedBackend) -> None:
+        cluster = self._cluster = admission.cluster
+        self.grpc_address = ""
+        self.events = EventLog()
+        self.fleet = Fleet(
+            cluster.channels,
+            lambda: {node.address.node: node.control for node in cluster.registry.nodes()},
+            backend.tokenize,
+            backend.list_engine_caches,
+        )
+        self._config = config
+        self._admission = admission
+        self._plane = ControlPlane(self.fleet, self._record_operation)
+        self._health = HealthTracker(cluster, self.events)
+        self._requests = RequestLog()
+        self._series = TimeSeries(time.time())
+        self._replies: Memo[Reply] = Memo(_MAX_CACHED_REPLIES)
+        admission.on_finish = self._record_request
+
+    async def run(self) -> None:
+        """Track the instances' health until cancelled. This calls no sidecar."""
+        while True:
+            self._track_health()
+            await asyncio.sleep(max(_TRACK_SECONDS, _TRACK_SECONDS_PER_INSTANCE * len(self._health.instances)))
+
+    async def close(self) -> None:
+        await self._replies.close()
+        await self._plane.close()
+
+    async def call(self, method: str, request: Any, principal: Principal, peer: str) -> Reply:
+        """Serve one call from the network address ``peer``. Raises AccessError or KvferryError."""
+        is_admin, caller = principal.has_role(KeyRole.ADMIN), f"{principal.name} ({peer})"
+        if method in ACTIONS and not is_admin:
+            audit.warning("%s", shown(did=ACTIONS[method].__name__, outcome="denied", by=caller))
+        principal.require(KeyRole.ADMIN if needs_admin(method, request) else KeyRole.VIEWER)
+        if method == "GetSession":
+            return Reply(self._describe_session(principal))
+        respond = partial(self._respond, method, request, caller, is_admin=is_admin)
+        if method not in _POLLED_METHODS:
+            return await respond()
+        max_age = self.fleet.get_refresh_seconds(getattr(request, "instance", ""))
+        return await self._replies.get((method, request.SerializeToString(), is_admin), max_age, respond)
+
+    async def _respond(self, method: str, request: Any, caller: str, *, is_admin: bool) -> Reply:
+        response: Message
+        match method:
+            case "GetCluster":
+                response = await self._describe_cluster()
+            case "ListInstances":
+                response = await self._list_instances(request)
+            case "GetTimeSeries":
+                response = self._series.sample(request.window_seconds, time.time())
+            case "ListRequests":
+                response = self._requests.list_requests(request)
+            case "ListEvents":
+                response = self.events.list_events(request)
+            case "ExplainRequest":
+                record = self._requests.find(request.request_id.strip())
+                response = await explain_request(self.fleet, request, record, compares=is_admin)
+            case _:
+                response = await self._plane.call(method, request, caller)
+        if not is_admin:
+            conceal(response)
+        return Reply(response)
+
+    def _describe_session(self, principal: Principal) -> pb.GetSessionResponse:
+        config = self._config
+        return pb.GetSessionResponse(
+            name=principal.name,
+            is_admin=principal.has_role(KeyRole.ADMIN),
+            has_admin_key=any((config.admin_key, config.admin_key_file, config.api_keys_file)),
+            version=__version__,
+            grpc_address=self.grpc_address,
+        )
+
+    async def _describe_cluster(self) -> pb.GetClusterResponse:
+        self._track_health()
+        config, members = self._config, await self.fleet.select()
+        addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
+        notices = (*list_warnings(addresses), *list_http_warnings(config))
+        response = overview.describe_cluster(self._cluster, members, self._health.instances, notices)
+        response.num_requests_running, response.refresh_seconds = len(self._admission.running), self.fleet.get_refresh_seconds()
+        return response
+
+    async def _list_instances(self, request: pb.ListInstancesRequest) -> pb.ListInstancesResponse:
+        self._track_health()
+        members, response = await self.fleet.select(request.instance), pb.ListInstancesResponse()
+        instances = overview.describe_instances(members, self._health.instances, with_gone=not request.instance)
+        response.instances.extend(take_page(instances, request, response))
+        return response
+
+    def _track_health(self) -> None:
+        if self._health.update():
+            self._clear_caches()
+
+    def _clear_caches(self) -> None:
+        self._replies.clear()
+        self.fleet.statuses.clear()
+
+    def _record_request(self, exchange: Exchange, endpoint: str) -> None:
+        if endpoint not in _UNLOGGED_ENDPOINTS:
+            request = FinishedRequest.from_exchange(exchange, endpoint, self._cluster.clock.now())
+            self._requests.add(request)
+            self._series.add(request)
+
+    def _record_operation(self, operation: pb.Operation) -> None:
+        details = {name: getattr(operation, name) or None for name in ("instance", "destination", "key", "summary", "error")}
+        audit.info("%s", shown(did=operation.action, outcome=operation.state, by=operation.caller, id=operation.id, **details))
+        if operation.state == "running":
+            return
+        self._clear_caches()
+        if operation.action == "drain" and not operation.error:
+            self._health.drained.add(operation.instance)
+        severity, message = ("warning", f"{operation.action} failed") if operation.error else ("info", operation.summary)
+        self.events.add("operation", severity, operation.instance, message)

@@ -1,0 +1,78 @@
+"""Records when a request passed through each stage, and what the scheduler saw when it routed it. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import NamedTuple
+
+from kvferry.router.records import Record
+from kvferry.router.registry import Registry
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
+
+__all__ = ["Candidate", "Span", "Timeline"]
+
+# Per side. This keeps the cost of a request independent of the size of the fleet.
+_MAX_ALTERNATIVES = 4
+
+
+@dataclass(slots=True)
+class Span:
+    name: str
+    start: float
+    end: float = math.inf
+
+
+class Candidate(NamedTuple):
+    instance: str
+    role: str
+    num_requests: int
+    hit_ratio: float
+    cost: float
+    chosen: bool
+
+
+@dataclass(slots=True)
+class Timeline:
+    """The stages of all attempts, and the candidates of the last one. It holds nothing of the prompt."""
+
+    spans: list[Span] = field(default_factory=list)
+    candidates: list[Candidate] = field(default_factory=list)
+
+    def begin(self, name: str, now: float) -> Span:
+        self.spans.append(span := Span(name, now))
+        return span
+
+    def note_choice(self, registry: Registry, demand: Demand, chosen: tuple[Record, Record]) -> None:
+        """Record the chosen pair, whose load already includes this request, some other instances, and the best cache hits."""
+        hits, self.candidates = demand.hit_ratios, []
+        ready = next(registry.find_ready(demand.model, demand.engine), ((), ()))
+        best = sorted(hits, key=hits.__getitem__)[-_MAX_ALTERNATIVES:]
+        warm = [each for each in map(registry.records.get, best) if each and each.is_ready and each.instance.role.prefills]
+        sides = [("prefill", chosen[0], warm, ready[0], demand.hit_weight), ("decode", chosen[1], [], ready[1], 0.0)]
+        if chosen[0] is chosen[1] and chosen[1].instance.standalone:
+            sides = [("decode", chosen[1], [], ready[1], demand.hit_weight)]
+        for role, winner, preferred, others, weight in sides:
+            for record in dict.fromkeys((winner, *preferred, *islice(others, _MAX_ALTERNATIVES))):
+                load, hit = record.load - chosen.count(record), hits.get(record.instance.name, 0.0)
+                cost = load - weight * hit * (hit >= MIN_HIT_RATIO)
+                self.candidates.append(Candidate(record.instance.label, role, load, hit, cost, record is winner))
+
+    def explain_choice(self) -> str:
+        """Return one sentence for each chosen instance."""
+        return " ".join(f"{each.instance} {self._explain(each)}." for each in self.candidates if each.chosen)
+
+    def _explain(self, winner: Candidate) -> str:
+        others = [each for each in self.candidates if each.role == winner.role and not each.chosen]
+        if not others:
+            return f"was the only {winner.role} candidate"
+        if cheaper := next((each for each in others if each.cost < winner.cost), None):
+            return f"was chosen because {cheaper.instance} was paused, had failed or could not serve this request"
+        warmest = max(others, key=lambda each: each.hit_ratio)
+        if winner.hit_ratio >= MIN_HIT_RATIO and winner.hit_ratio >= warmest.hit_ratio:
+            return f"had {winner.hit_ratio:.0%} of the prompt cached and {winner.num_requests} requests in flight"
+        if any(each.cost == winner.cost for each in others):
+            return f"tied for the lowest load ({winner.num_requests} in flight) and had waited longest"
+        busy = f", which outweighed a {warmest.hit_ratio:.0%} hit on {warmest.instance}" * (warmest.hit_ratio >= MIN_HIT_RATIO)
+        return f"had the lowest load ({winner.num_requests} in flight){busy}"
