@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
+from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.split_scheduler import SplitQuery
@@ -51,6 +52,7 @@ class Prompt:
         digest: Identifies its tokens and other inputs.
         tokens: The split point under split prefill, otherwise 0.
         has_all_tokens: Whether ``blocks`` is one list that starts at token 0, as unequal block sizes require.
+        num_tokens: Its length, for hand-off reports.
     """
 
     request: RequestId
@@ -60,6 +62,8 @@ class Prompt:
     tokens: int = 0
     adapter: Adapter | None = None
     has_all_tokens: bool = False
+    namespace: Namespace = NO_NAMESPACE
+    num_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

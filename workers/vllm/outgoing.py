@@ -49,6 +49,7 @@ class _Offer:
     tokens: int
     has_all_tokens: bool
     num_parts: int
+    prompt: Prompt
     written: bool = False
     pushes: dict[int, _Push] = field(default_factory=dict)
     over: set[int] = field(default_factory=set)
@@ -98,6 +99,10 @@ class Outgoing:
         offer = self._named.get(name)
         return offer.tokens if offer else 0
 
+    def get_prompt(self, request: RequestId) -> Prompt:
+        """Return the prompt that a request offers. Raises KeyError if it offers none."""
+        return self._offers[request].prompt
+
     def may_come(self, name: RequestId) -> bool:
         """Return whether the transfer has been neither offered nor ended."""
         return name not in self._named and name not in self._ended
@@ -122,7 +127,14 @@ class Outgoing:
             if self._ended.pop(prompt.name, False) or (before is not None and before.is_closed):
                 declined.append(prompt.request)
             offer = _Offer(
-                prompt.request, prompt.name, prompt.blocks, prompt.digest, prompt.tokens, prompt.has_all_tokens, self._parts
+                prompt.request,
+                prompt.name,
+                prompt.blocks,
+                prompt.digest,
+                prompt.tokens,
+                prompt.has_all_tokens,
+                self._parts,
+                prompt,
             )
             self._offers[prompt.request] = self._named[prompt.name] = offer
             self._step.append(offer)

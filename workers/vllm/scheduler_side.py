@@ -247,7 +247,8 @@ class SchedulerSide:
                 )
                 shared = prompt if req_id in self._cut else 0
                 digest, adapter = self._digest(request, prompt), get_adapter(request)
-                prompts.append(Prompt(req_id, name, blocks, digest, shared, adapter, self._groups.has_all_tokens))
+                has_all, namespace = self._groups.has_all_tokens, Namespace(request.cache_salt or "")
+                prompts.append(Prompt(req_id, name, blocks, digest, shared, adapter, has_all, namespace, prompt))
                 self._offered[req_id] = blocks
         for req_id, request in self._requests.items():
             if req_id in step.num_scheduled_tokens and self.store.lacks(req_id):

@@ -128,6 +128,17 @@ class ObjectTier:
                 self._cost.took(max(1, len(restored)), max(0.0, now - started - _LATENCY_SECONDS))
             return restored.stop
 
+    async def count_stored(self, keys: Sequence[BlockKey]) -> int:
+        """Estimate by binary search how many leading blocks the bucket has. A slow or failing bucket gives a lower bound."""
+        low, high, pool = 0, len(keys) // RUN_BLOCKS, self._current()
+        with contextlib.suppress(KvferryError, TimeoutError):
+            async with asyncio.timeout(_READ_SECONDS):
+                while pool is not None and low < high and self._bucket.works(Ask.HAS):
+                    middle = (low + high + 1) // 2
+                    exists = await self._bucket.has(name_of(pool.folder, keys[: middle * RUN_BLOCKS]))
+                    low, high = (middle, high) if exists else (low, middle - 1)
+        return low * RUN_BLOCKS
+
     async def run(self) -> None:
         """Upload cached blocks until cancelled."""
         while True:

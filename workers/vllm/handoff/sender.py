@@ -177,7 +177,8 @@ class Sender:
             owner = prefill_owner(RequestId(f"{request}#{part}") if num_readers > 1 else self._shards.names(request)[shard])
             self._owners.setdefault(request, []).append(owner)
             self._ring(written)
-        opening = PushOpen(push, owner, wanted.ticket, self._shards.blocks(blocks, shard))
+            prompt = self._outgoing.get_prompt(request)
+        opening = PushOpen(push, owner, wanted.ticket, self._shards.blocks(blocks, shard), prompt.namespace, prompt.num_tokens)
         try:
             report = await attachment.push(opening, seconds)
         except KvferryError:  # Report the error now and clean up in the background.
