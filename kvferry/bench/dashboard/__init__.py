@@ -1,0 +1,1 @@
+"""The cost of the dashboard on a large cluster."""
