@@ -1,0 +1,27 @@
+# The dashboard front end. Its bundle is committed, so only these targets need Node.
+UI := router/admin/ui
+UI_READY := $(UI)/node_modules/.package-lock.json
+
+PACKAGES.ui := $(if $(shell command -v npm),,nodejs npm)
+PACKAGES.lint-ui := $(PACKAGES.ui)
+PACKAGES.test-ui := $(PACKAGES.ui) chromium
+PACKAGES.test-vllm += chromium
+PACKAGES.system-packages += $(PACKAGES.test-ui)
+
+.PHONY: ui lint-ui test-ui clean-ui
+
+ui: $(UI_READY) ## format the dashboard source and rebuild its bundle
+	cd $(UI) && npm run --silent format && npm run --silent build
+
+lint-ui: $(UI_READY) ## check the dashboard's types and style, and that its bundle is up to date
+	cd $(UI) && npm run --silent lint
+
+test-ui: setup $(UI_READY) ## test the dashboard in Chromium against a real cluster
+	$(PYTEST) tests/ui $(ARGS)
+
+clean: clean-ui
+clean-ui:
+	rm -rf $(UI)/node_modules
+
+$(UI_READY): $(UI)/package.json $(UI)/package-lock.json | system-packages
+	cd $(UI) && npm ci

@@ -1,0 +1,27 @@
+import { createContext } from "preact";
+import { useContext } from "preact/hooks";
+import type { BlockCounts, Instance, Link } from "./schema";
+
+/** The data that the shell polls once for all views. */
+export const Overview = createContext({
+  isAdmin: false,
+  instances: [] as Instance[],
+  links: [] as Link[],
+  models: [] as string[],
+});
+export const useOverview = () => useContext(Overview);
+
+export const TIERS: Record<string, string> = {
+  engine: "Engine cache",
+  host: "Host memory",
+  disk: "Disk",
+  object: "Object store",
+};
+export const formatTier = (tier: string): string => TIERS[tier] ?? tier;
+export const getCounts = (instance: Instance, tier: string) => instance.tiers.find((each) => each.tier === tier)?.counts;
+export const countHeld = (counts: BlockCounts): number => counts.owned + counts.leased + counts.quarantined;
+export const countUsed = (counts: BlockCounts): number => counts.cached + countHeld(counts);
+
+/** Returns the tiers that at least one instance has, fastest first. */
+export const listTiers = (instances: Instance[]): string[] =>
+  Object.keys(TIERS).filter((tier) => instances.some((each) => getCounts(each, tier)));

@@ -1,0 +1,15 @@
+import type { FunctionComponent } from "preact";
+import type { ViewName } from "../lib/route";
+import { ActionsView } from "../views/ActionsView";
+import { ClusterView } from "../views/cluster/ClusterView";
+import { HoldsView } from "../views/HoldsView";
+import { PlacementView } from "../views/placement/PlacementView";
+import { RequestsView } from "../views/requests/RequestsView";
+
+export const VIEWS: { name: ViewName; title: string; Component: FunctionComponent }[] = [
+  { name: "placement", title: "Placement", Component: PlacementView },
+  { name: "cluster", title: "Cluster", Component: ClusterView },
+  { name: "requests", title: "Requests", Component: RequestsView },
+  { name: "holds", title: "Holds and tenants", Component: HoldsView },
+  { name: "actions", title: "Actions", Component: ActionsView },
+];

@@ -1,0 +1,36 @@
+import type { BlockCounts, PoolUsage } from "../api/schema";
+import { Badge, Name } from "../components/basics";
+import { type Column, Table } from "../components/Table";
+import { formatCount, MISSING } from "../lib/format";
+
+function createColumn(title: string, field: keyof BlockCounts): Column<PoolUsage> {
+  return {
+    title,
+    kind: "number",
+    render: ({ counts }) => (counts ? formatCount(counts[field]) : MISSING),
+    sortBy: ({ counts }) => counts?.[field] ?? 0,
+  };
+}
+
+const COLUMNS: Column<PoolUsage>[] = [
+  {
+    title: "Pool",
+    sortBy: (pool) => pool.node,
+    render: ({ node, error }) => (
+      <span title={error}>
+        <Name text={node} /> {error && <Badge tone="bad">unreachable</Badge>}
+      </span>
+    ),
+  },
+  createColumn("Blocks", "total"),
+  createColumn("Free", "free"),
+  createColumn("Of which cached", "cached"),
+  createColumn("Owned", "owned"),
+  createColumn("Leased", "leased"),
+  createColumn("Quarantined", "quarantined"),
+];
+
+/** Shows the same counts as `kvferry blocks`. */
+export function PoolTable({ pools }: { pools: PoolUsage[] }) {
+  return <Table columns={COLUMNS} rows={pools} getKey={(pool) => pool.node} pageSize={10} />;
+}

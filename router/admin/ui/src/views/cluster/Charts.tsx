@@ -1,0 +1,48 @@
+import { useQuery } from "../../api/queries";
+import type { TimeSample } from "../../api/schema";
+import { Chart, type ChartSpec } from "../../components/Chart";
+import { Segmented } from "../../components/controls";
+import { Loaded } from "../../components/status";
+import { formatCompact, formatDuration, formatPercent, formatRate } from "../../lib/format";
+import { parseOption, useParams } from "../../lib/route";
+
+const WINDOWS = { "300": "5 min", "900": "15 min", "3600": "1 h" };
+
+const plot = (label: string, field: keyof TimeSample) => ({ label, read: (sample: TimeSample) => sample[field] });
+
+const CHARTS: ChartSpec<TimeSample>[] = [
+  { title: "Cache hit ratio", series: [plot("of prompt tokens", "hitRatio")], format: formatPercent, max: 1 },
+  { title: "TTFT", series: [plot("p50", "ttftP50Seconds"), plot("p99", "ttftP99Seconds")], format: formatDuration },
+  { title: "TPOT", series: [plot("p50", "tpotP50Seconds"), plot("p99", "tpotP99Seconds")], format: formatDuration },
+  { title: "Requests/s", series: [plot("all", "requestsPerSecond"), plot("errors", "errorsPerSecond")], format: formatCompact },
+  {
+    title: "Tokens/s",
+    series: [plot("prompt", "promptTokensPerSecond"), plot("output", "outputTokensPerSecond")],
+    format: formatCompact,
+  },
+  { title: "KV transfer", series: [plot("prefill to decode", "transferBytesPerSecond")], format: formatRate, isBytes: true },
+];
+
+export function Charts() {
+  const seconds = parseOption(useParams().window, WINDOWS, "300");
+  const query = useQuery("GetTimeSeries", { windowSeconds: Number(seconds) }, { keepPrevious: true });
+  return (
+    <>
+      <div class="row">
+        <h2>Traffic through this router</h2>
+        <div class="tools">
+          <Segmented label="Time window" param="window" options={WINDOWS} value={seconds} />
+        </div>
+      </div>
+      <Loaded query={query}>
+        {({ samples }) => (
+          <div class="charts">
+            {CHARTS.map((spec) => (
+              <Chart key={spec.title} spec={spec} samples={samples} />
+            ))}
+          </div>
+        )}
+      </Loaded>
+    </>
+  );
+}

@@ -1,0 +1,85 @@
+import { useMemo, useRef } from "preact/hooks";
+import { useOverview } from "../../api/overview";
+import { useQuery } from "../../api/queries";
+import type { BlockMap, Instance, LocatePrefixResponse } from "../../api/schema";
+import { Empty, Legend, Panel } from "../../components/basics";
+import { Filter, Segmented } from "../../components/controls";
+import { Loaded } from "../../components/status";
+import { matchesFilter } from "../../lib/collections";
+import { linkWith, type Params, parseOption, useParams } from "../../lib/route";
+import type { Appearance } from "./BlockGrid";
+import { assignTenantColors, COLOR_MODES, type ColorMode, createPalette } from "./cells";
+import { InstanceCard } from "./InstanceCard";
+import { InstanceMap, MAX_ZOOMED_CELLS } from "./InstanceMap";
+
+const MAX_LARGE_CARDS = 9;
+
+function usePalette(mode: ColorMode, maps: BlockMap[] | undefined) {
+  const tenantColors = useRef(new Map<string, string>());
+  return useMemo(() => {
+    if (mode === "tenant" && maps) tenantColors.current = assignTenantColors(maps, tenantColors.current);
+    return createPalette(mode, tenantColors.current);
+  }, [mode, maps]);
+}
+
+function parseZoom(instance: Instance, params: Params) {
+  const tiers = instance.tiers.map(({ tier }) => tier);
+  const tier = [params.tier, "host"].find((each) => each && tiers.includes(each)) ?? tiers[0];
+  const range = /^(\d{1,9})-(\d{1,9})$/.exec(params.blocks ?? "");
+  return {
+    instance: instance.name,
+    tier,
+    maxCells: MAX_ZOOMED_CELLS,
+    ...(range && { start: Number(range[1]), end: Number(range[2]) + 1 }),
+  };
+}
+
+function Cards({ instances, ...rest }: Appearance & { instances: Instance[]; maps: BlockMap[]; isCompact: boolean }) {
+  if (instances.length === 0) return <Empty title="No instance matches the filter" />;
+  // In a large cluster, the instances that need attention must not be below the fold.
+  const holders = new Set(rest.located?.matches.flatMap((each) => (each.tiers.length > 0 ? each.instance : [])));
+  const rank = ({ name, state }: Instance) => 2 * Number(holders.has(name)) + Number(state !== "ready");
+  const ordered = rest.isCompact ? instances.toSorted((a, b) => rank(b) - rank(a)) : instances;
+  return (
+    <div class={rest.isCompact ? "cards compact" : "cards"}>
+      {ordered.map((each) => (
+        <InstanceCard key={each.name} instance={each} {...rest} />
+      ))}
+    </div>
+  );
+}
+
+export function MapPanel({ located }: { located?: LocatePrefixResponse }) {
+  const params = useParams();
+  const { instances } = useOverview();
+  const shown = instances.filter(({ name, role, model }) => matchesFilter(params.filter, name, role, model));
+  const isCompact = shown.length > MAX_LARGE_CARDS;
+  const focused = instances.find(({ name }) => name === params.instance);
+  const zoom = focused && parseZoom(focused, params);
+  const query = useQuery("GetBlockMap", zoom ?? { maxCells: isCompact ? 128 : 512 }, { keepPrevious: true });
+  const mode = parseOption(params.color, COLOR_MODES, "state");
+  const palette = usePalette(mode, query.data?.maps);
+
+  function renderMaps({ maps }: { maps: BlockMap[] }) {
+    const props = { maps, palette, located };
+    if (focused) return <InstanceMap instance={focused} tier={zoom?.tier} {...props} />;
+    if (params.instance) return <Empty title={`${params.instance} is not in the cluster`} />;
+    return <Cards instances={shown} isCompact={isCompact} {...props} />;
+  }
+
+  return (
+    <Panel
+      title="Block map"
+      note={params.instance && <a href={linkWith({ instance: "", tier: "", blocks: "" })}>← All instances</a>}
+      tools={
+        <>
+          {!params.instance && <Filter label="Filter instances" />}
+          <Segmented label="Color by" param="color" options={COLOR_MODES} value={mode} />
+        </>
+      }
+    >
+      <Legend entries={located ? [{ label: "selected prefix", color: "match" }, ...palette.legend] : palette.legend} />
+      <Loaded query={query}>{renderMaps}</Loaded>
+    </Panel>
+  );
+}

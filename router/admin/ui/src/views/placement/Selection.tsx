@@ -1,0 +1,107 @@
+import { ActionButton } from "../../actions/ActionButton";
+import { formatTier } from "../../api/overview";
+import type { Query } from "../../api/queries";
+import type { LocatePrefixResponse, PrefixMatch } from "../../api/schema";
+import { Empty, Fact, Meter, Name, Panel } from "../../components/basics";
+import { IconButton } from "../../components/controls";
+import { PrefixLink } from "../../components/links";
+import { Loaded } from "../../components/status";
+import { formatCount, pluralize } from "../../lib/format";
+import { linkTo, linkWith } from "../../lib/route";
+import { hasBlocks, type Search } from "./search";
+
+const countFound = (match: PrefixMatch): number => Math.max(match.numCachedBlocks, ...match.tiers.map((each) => each.numBlocks));
+
+function Replica({ match }: { match: PrefixMatch }) {
+  const total = Math.max(match.numBlocks, countFound(match));
+  return (
+    <li class="replica">
+      <strong>
+        <Name text={match.instance} />
+      </strong>
+      {match.tiers.map(({ tier, numBlocks }) => (
+        <a key={tier} href={linkWith({ instance: match.instance, tier, blocks: "" })}>
+          {formatTier(tier)} <Meter fraction={numBlocks / total} color="match" />
+          <span class="muted">
+            {formatCount(numBlocks)} of {pluralize(total, "block")}
+          </span>
+        </a>
+      ))}
+    </li>
+  );
+}
+
+function Found({ located: { key, matches } }: { located: LocatePrefixResponse }) {
+  const found = matches
+    .filter(({ tiers }) => tiers.length > 0)
+    .sort((a, b) => countFound(b) * b.blockTokens - countFound(a) * a.blockTokens);
+  const holders = found.filter((match) => match.key === key).map(({ instance }) => instance);
+  return (
+    <div class="stack padded">
+      <dl class="facts">
+        {key && (
+          <Fact label="Key">
+            <PrefixLink blockKey={key} />
+          </Fact>
+        )}
+        <Fact label="Longest match">
+          {pluralize(Math.max(...found.map((each) => countFound(each) * each.blockTokens)), "token")}
+        </Fact>
+        <Fact label="Instances">
+          {found.length} of {matches.length}
+        </Fact>
+      </dl>
+      {key && (
+        <div class="row">
+          {(["pin", "unpin", "migrate", "evict"] as const).map((kind) => (
+            <ActionButton key={kind} action={{ kind, key, holders }} />
+          ))}
+        </div>
+      )}
+      <ul class="stack">
+        {found.map((match) => (
+          <Replica key={match.instance} match={match} />
+        ))}
+      </ul>
+    </div>
+  );
+}
+
+function explainAbsence(search: Search, { matches }: LocatePrefixResponse): string {
+  if (search.key || search.requestId) return "Its blocks were evicted, or were never stored.";
+  if (matches.length > 0 && matches.every(({ numBlocks }) => numBlocks === 0))
+    return "The prompt is shorter than one block, and only full blocks are cached.";
+  return "A prompt must match from its first token, with the same model, tenant and cache salt.";
+}
+
+/** Lists where the selected prefix is cached, and offers the actions on it. */
+export function Selection({
+  search,
+  query,
+  onClose,
+}: {
+  search: Search;
+  query: Query<LocatePrefixResponse>;
+  onClose: () => void;
+}) {
+  const note = search.requestId ? (
+    <a href={linkTo("requests", { id: search.requestId })}>View request</a>
+  ) : (
+    search.chat && "as a chat message"
+  );
+  return (
+    <aside>
+      <Panel title="Selected prefix" note={note} tools={<IconButton icon="close" label="Clear selection" onClick={onClose} />}>
+        <Loaded query={query}>
+          {(located) =>
+            hasBlocks(located) ? (
+              <Found located={located} />
+            ) : (
+              <Empty title="Not cached on any instance">{explainAbsence(search, located)}</Empty>
+            )
+          }
+        </Loaded>
+      </Panel>
+    </aside>
+  );
+}

@@ -1,0 +1,158 @@
+import { useQuery } from "../../api/queries";
+import type { CacheLookup, LookupOutcome, RequestRecord, RoutingCandidate } from "../../api/schema";
+import { Badge, Fact, Name, Notice, Panel } from "../../components/basics";
+import { IconButton } from "../../components/controls";
+import { InstanceLink } from "../../components/links";
+import { Loaded, State } from "../../components/status";
+import { type Column, Table } from "../../components/Table";
+import { sum } from "../../lib/collections";
+import {
+  formatAge,
+  formatBytes,
+  formatCode,
+  formatCount,
+  formatDuration,
+  formatPercent,
+  formatSentence,
+  formatTenant,
+  MISSING,
+  pluralize,
+} from "../../lib/format";
+import { linkTo, setParams } from "../../lib/route";
+import { Waterfall } from "./Waterfall";
+
+// A finished request does not change, and each call queries every sidecar.
+const REFRESH_SECONDS = 30;
+
+const CANDIDATES: Column<RoutingCandidate>[] = [
+  {
+    title: "Candidate",
+    kind: "text",
+    render: ({ instance, chosen }) => (
+      <span class="chips">
+        <InstanceLink name={instance} />
+        {chosen && <Badge tone="good">chosen</Badge>}
+      </span>
+    ),
+  },
+  { title: "Role", render: ({ role }) => role },
+  { title: "In flight", kind: "number", render: ({ numRequests }) => formatCount(numRequests) },
+  { title: "Cached", kind: "number", render: ({ hitRatio }) => formatPercent(hitRatio) },
+  { title: "Cost", kind: "number", render: ({ cost }) => cost.toFixed(2) },
+];
+
+const isHit = (part: LookupOutcome): boolean => part.outcome === "found";
+
+function Lookup({ lookup: { instance, stage, parts, notCompared } }: { lookup: CacheLookup }) {
+  const count = (some: LookupOutcome[]) => sum(some, (part) => part.numBlocks);
+  return (
+    <li class="lookup">
+      <div class="row">
+        <InstanceLink name={instance} />
+        <span class="muted">{stage}</span>
+        <span class="tools">
+          {formatCount(count(parts.filter(isHit)))} of {pluralize(count(parts), "block")} hit
+        </span>
+      </div>
+      <span class="meter">
+        {parts.map((part) => (
+          <i
+            key={part.firstBlock}
+            style={{ flex: String(part.numBlocks), background: isHit(part) ? "var(--leased)" : "var(--owned)" }}
+          />
+        ))}
+      </span>
+      {parts.map((part) => (
+        <p key={part.firstBlock}>
+          <Badge tone={isHit(part) ? "good" : "warn"}>{formatCode(part.outcome)}</Badge> {pluralize(part.numBlocks, "block")}{" "}
+          <span class="muted">
+            {part.detail}
+            {part.secondsBefore !== undefined && ` (${formatAge(part.secondsBefore)} earlier)`}
+          </span>
+        </p>
+      ))}
+      {notCompared && <p class="muted">{formatSentence(notCompared)}</p>}
+    </li>
+  );
+}
+
+function Summary({ request }: { request: RequestRecord }) {
+  const { routing, ttftSeconds, numPromptTokens, numOutputTokens } = request;
+  const transferBytes = Number(request.transferBytes);
+  return (
+    <>
+      <dl class="facts">
+        <Fact label="Outcome">
+          <State state={request.outcome} />
+        </Fact>
+        <Fact label="Duration">{formatDuration(request.durationSeconds)}</Fact>
+        <Fact label="TTFT">{ttftSeconds === undefined ? MISSING : formatDuration(ttftSeconds)}</Fact>
+        <Fact label="Attempts">{request.numAttempts}</Fact>
+        <Fact label="Model">
+          <Name text={request.model || MISSING} />
+        </Fact>
+        <Fact label="Tenant">
+          <Name text={formatTenant(request.tenant)} />
+        </Fact>
+        <Fact label="Tokens in / out">
+          {numPromptTokens ? `${formatCount(numPromptTokens)} / ${formatCount(numOutputTokens)}` : MISSING}
+        </Fact>
+        <Fact label="KV transfer">
+          {[transferBytes && formatBytes(transferBytes), request.path].filter(Boolean).join(", ") || MISSING}
+        </Fact>
+      </dl>
+      <Waterfall request={request} />
+      {routing && (
+        <>
+          <div>
+            <h3>Why it was routed there</h3>
+            <p>{formatSentence(routing.reason)}</p>
+          </div>
+          <Table columns={CANDIDATES} rows={routing.candidates} getKey={({ role, instance }) => `${role} ${instance}`} />
+        </>
+      )}
+    </>
+  );
+}
+
+export function RequestDetail({ id }: { id: string }) {
+  const query = useQuery("ExplainRequest", { requestId: id }, { intervalSeconds: REFRESH_SECONDS });
+  return (
+    <aside class="broad">
+      <Panel
+        title="Request details"
+        tools={
+          <>
+            <a href={linkTo("placement", { request: id })}>Show on map</a>
+            <IconButton icon="close" label="Close details" onClick={() => setParams({ id: "" })} />
+          </>
+        }
+      >
+        <Loaded query={query}>
+          {({ request, lookups }) => (
+            <div class="stack padded">
+              <code>{id}</code>
+              {request ? (
+                <Summary request={request} />
+              ) : (
+                <Notice tone="info">
+                  This router has no timings for the request. It is still running, is too old, or went through another router.
+                </Notice>
+              )}
+              <h3>Cache lookups</h3>
+              {lookups.length === 0 ? (
+                <p class="muted">No sidecar has a lookup on record for this request.</p>
+              ) : (
+                <ul class="stack">
+                  {lookups.map((each) => (
+                    <Lookup key={`${each.instance} ${each.requestId} ${each.stage}`} lookup={each} />
+                  ))}
+                </ul>
+              )}
+            </div>
+          )}
+        </Loaded>
+      </Panel>
+    </aside>
+  );
+}

@@ -1,0 +1,111 @@
+import { useState } from "preact/hooks";
+import { usePagedQuery } from "../../api/queries";
+import type { RequestRecord } from "../../api/schema";
+import { Empty, Legend, Name, Panel } from "../../components/basics";
+import { ActiveFilter, Pager, Toggle } from "../../components/controls";
+import { Loaded, State } from "../../components/status";
+import { type Column, Table } from "../../components/Table";
+import { formatCount, formatDuration, formatPercent, formatTenant, formatTime, MISSING } from "../../lib/format";
+import { linkWith, navigate, useParams } from "../../lib/route";
+import { RequestDetail } from "./RequestDetail";
+import { STAGE_LEGEND, Timeline } from "./Waterfall";
+
+function formatRoute({ prefill, decode }: RequestRecord): string {
+  if (!decode) return MISSING;
+  return prefill ? `${prefill} → ${decode}` : `${decode} (local prefill)`;
+}
+
+function createColumns(requests: RequestRecord[]): Column<RequestRecord>[] {
+  const maxSeconds = Math.max(...requests.map((each) => each.durationSeconds));
+  return [
+    { title: "Time", render: ({ time }) => <code class="muted">{formatTime(time)}</code> },
+    {
+      title: "Request",
+      render: ({ id }) => (
+        <a href={linkWith({ id })}>
+          <code>
+            <Name text={id} />
+          </code>
+        </a>
+      ),
+    },
+    { title: "Outcome", render: ({ outcome }) => <State state={outcome} /> },
+    { title: "Tenant", isSecondary: true, render: ({ tenant }) => <Name text={formatTenant(tenant)} /> },
+    { title: "Route", isSecondary: true, render: (request) => <Name text={formatRoute(request)} /> },
+    {
+      title: "Prompt",
+      kind: "number",
+      isSecondary: true,
+      render: ({ numPromptTokens }) => (numPromptTokens ? formatCount(numPromptTokens) : MISSING),
+    },
+    {
+      title: "Cached",
+      kind: "number",
+      render: (each) =>
+        each.numCachedTokens === undefined ? MISSING : formatPercent(each.numCachedTokens / each.numPromptTokens),
+    },
+    {
+      title: "TTFT",
+      kind: "number",
+      isSecondary: true,
+      render: ({ ttftSeconds }) => (ttftSeconds === undefined ? MISSING : formatDuration(ttftSeconds)),
+    },
+    { title: "Duration", kind: "number", render: ({ durationSeconds }) => formatDuration(durationSeconds) },
+    { title: "Stages", kind: "wide", render: ({ stages }) => <Timeline stages={stages} seconds={maxSeconds} /> },
+  ];
+}
+
+function OpenById() {
+  const [id, setId] = useState("");
+  function open(event: Event) {
+    event.preventDefault();
+    navigate(linkWith({ id: id.trim() }));
+  }
+  return (
+    <form onSubmit={open}>
+      <input
+        type="search"
+        aria-label="Open a request ID"
+        placeholder="Open a request ID"
+        value={id}
+        onInput={(event) => setId(event.currentTarget.value)}
+      />
+    </form>
+  );
+}
+
+export function RequestsView() {
+  const { id, instance, failed } = useParams();
+  const query = usePagedQuery("ListRequests", { pageSize: 20, instance, failedOnly: Boolean(failed) });
+  const empty =
+    instance || failed ? (
+      <Empty title="No request matches the filters" />
+    ) : (
+      <Empty title="No requests yet">
+        Requests to this router's <code>/v1</code> API appear here when they finish.
+      </Empty>
+    );
+  return (
+    <div class="split">
+      <Panel
+        title="Recent requests"
+        note={<Legend entries={STAGE_LEGEND} />}
+        tools={
+          <>
+            <ActiveFilter param="instance" />
+            <Toggle label="Failed only" param="failed" />
+            <OpenById />
+          </>
+        }
+      >
+        <Loaded query={query}>
+          {({ requests }) => (
+            <Table columns={createColumns(requests)} rows={requests} getKey={(each) => each.id} selected={id} empty={empty} />
+          )}
+        </Loaded>
+        <Pager {...query.pager} />
+      </Panel>
+      {id && <RequestDetail id={id} />}
+    </div>
+  );
+}

@@ -1,0 +1,47 @@
+import type { RequestRecord, RequestStage } from "../../api/schema";
+import { formatDuration } from "../../lib/format";
+
+const COLORS: Record<string, string> = {
+  queue: "other",
+  lookup: "category-3",
+  prefill: "category-0",
+  transfer: "category-1",
+  decode: "category-2",
+};
+export const STAGE_LEGEND = Object.entries(COLORS).map(([label, color]) => ({ label, color }));
+
+const getSeconds = (stage: RequestStage): number => stage.endSeconds - stage.startSeconds;
+const getId = (stage: RequestStage): string => `${stage.name} ${stage.startSeconds}`;
+
+/** Draws stages on one track whose full width is `seconds`. */
+export function Timeline({ stages, seconds }: { stages: RequestStage[]; seconds: number }) {
+  const label = stages.map((stage) => `${stage.name} ${formatDuration(getSeconds(stage))}`).join(", ") || "No stages";
+  return (
+    <span class="timeline" role="img" aria-label={label} title={label}>
+      {stages.map((stage) => (
+        <i
+          key={getId(stage)}
+          data-stage={stage.name}
+          style={{
+            left: `${(100 * stage.startSeconds) / seconds}%`,
+            width: `${(100 * getSeconds(stage)) / seconds}%`,
+            background: `var(--${COLORS[stage.name] ?? "other"})`,
+          }}
+        />
+      ))}
+    </span>
+  );
+}
+
+export function Waterfall({ request }: { request: RequestRecord }) {
+  return (
+    <ul class="waterfall" aria-label="Stages">
+      {request.stages.map((stage) => (
+        <li key={getId(stage)}>
+          {stage.name} <Timeline stages={[stage]} seconds={request.durationSeconds} />
+          <span>{formatDuration(getSeconds(stage))}</span>
+        </li>
+      ))}
+    </ul>
+  );
+}
