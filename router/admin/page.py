@@ -10,17 +10,15 @@ from importlib import resources
 
 from aiohttp import web
 
-__all__ = ["PATHS", "create_routes"]
+__all__ = ["create_routes"]
 
+# These files hold no cluster data and need no key: the page must load before it can ask for one.
 _FILES = {
     "/admin": ("admin.html", "text/html"),
     "/admin/admin.css": ("admin.css", "text/css"),
     "/admin/admin.js": ("admin.js", "text/javascript"),
     "/admin/licenses.txt": ("licenses.txt", "text/plain"),
 }
-# These files hold no cluster data and need no key: the page must load before it can ask for one.
-PATHS = frozenset(_FILES)
-
 _POLICY = (
     "default-src 'none'",
     "script-src 'self'",
