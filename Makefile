@@ -42,7 +42,7 @@ USES_VLLM := $(filter vllm vLLM VLLM,$(ENGINE))
 # Debian packages by target. They are collected for all goals at once, so that a user without root gets a single command to run.
 PACKAGES := ca-certificates g++ libibverbs-dev libxxhash-dev python3 python3-dev python3-pyverbs python3-venv
 PACKAGES.test := iproute2 procps redis-server
-PACKAGES.test-slow := $(PACKAGES.test) chromium
+PACKAGES.test-slow := $(PACKAGES.test)
 PACKAGES.test-rdma := $(PACKAGES.test) perftest rdma-core
 PACKAGES.setup-vllm := libnuma1
 PACKAGES.test-vllm := $(PACKAGES.test) $(PACKAGES.setup-vllm)
@@ -126,7 +126,7 @@ lint: setup proto-check docs-check imports ## check style, types, import contrac
 imports: setup ## check the import contracts
 	rm -rf build/imports
 	mkdir -p build/imports
-	cp -rL kvferry build/imports/
+	tar --create --dereference --exclude=node_modules kvferry | tar --extract --directory=build/imports
 	touch build/imports/kvferry/proto/__init__.py
 	cd build/imports && '$(abspath $(BIN))/lint-imports' --no-logo --no-cache '$(CURDIR)/pyproject.toml'
 

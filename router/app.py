@@ -6,7 +6,6 @@ import asyncio
 import logging
 import socket
 from functools import partial
-from importlib import resources
 
 from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
@@ -17,7 +16,7 @@ from kvferry.errors import UnknownModelError
 from kvferry.kvstore.directory import Directory
 from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
-from kvferry.router.admin import views
+from kvferry.router.admin import page, views
 from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
@@ -37,17 +36,6 @@ _KEEPALIVE_SECONDS = 75
 _MAX_HEADER_BYTES = 64 << 10
 # Without --request-timeout, streams from a worker that is no longer announced get this long to finish.
 _UNLISTED_CHANNEL_SECONDS = 3600.0
-_PAGES = {
-    "/admin": ("admin.html", "text/html"),
-    "/admin/admin.css": ("admin.css", "text/css"),
-    "/admin/admin.js": ("admin.js", "text/javascript"),
-}
-_PAGE_HEADERS = {
-    "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:;"
-    " frame-ancestors 'none'",
-    "x-content-type-options": "nosniff",
-    "cache-control": "no-cache",
-}
 
 
 class Router:
@@ -77,7 +65,7 @@ class Router:
                 web.get("/metrics", self._get_metrics),
                 web.get("/admin/state.json", self._get_state),
                 create_http_route(self.admin),
-                *(web.get(path, partial(_get_page, *page)) for path, page in _PAGES.items()),
+                *page.create_routes(),
             ]
         )
         for resource in list(self.application.router.resources()):
@@ -152,11 +140,6 @@ class Router:
         statuses = await self._watch.answers()
         body = views.state(self.cluster.registry, statuses, len(self._admission.running), self.cluster.directory_error)
         return json_response(body, headers={"cache-control": "no-store"})
-
-
-async def _get_page(name: str, content_type: str, _: web.Request) -> web.Response:
-    content = resources.files("kvferry.router.admin").joinpath("static", name).read_bytes()
-    return web.Response(body=content, content_type=content_type, charset="utf-8", headers=_PAGE_HEADERS)
 
 
 async def _redirect_without_slash(request: web.Request) -> web.Response:

@@ -17,7 +17,7 @@ from urllib.parse import unquote, urlsplit
 from markdown_it import MarkdownIt
 
 _HEADINGS = {f"h{level}" for level in range(1, 7)}
-_BUILD_DIRECTORIES = {"build", "dist"}
+_BUILD_DIRECTORIES = {"build", "dist", "node_modules"}
 
 
 class Page(HTMLParser):

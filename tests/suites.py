@@ -11,7 +11,6 @@ SLOW_PATHS = (
     "tests/conformance/test_redis_in_trouble.py",
     "tests/conformance/test_redis_repaired.py",
     "tests/e2e/chaos/",
-    "tests/e2e/test_admin_page.py",
     "tests/e2e/test_deaths.py",
     "tests/e2e/test_disconnects.py",
     "tests/e2e/test_second_turns.py",

@@ -236,7 +236,7 @@ async def test_the_page_is_whole_and_safe(nodes: list[FakeNode]) -> None:
             assert response.status_code == 200
             assert response.headers["content-type"].startswith(kind)
             assert "default-src 'none'" in response.headers["content-security-policy"]
-            assert "innerHTML" not in response.text
+            assert "require-trusted-types-for" in response.headers["content-security-policy"]
             assert "https://" not in response.text
 
 
