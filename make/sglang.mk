@@ -1,0 +1,32 @@
+# The version in tests/sglang/requirements.txt.
+SGLANG := 1.0.1
+SGLANG_VENV := .venv-sglang-$(SGLANG)
+SGLANG_RUN := KVFERRY_SGLANG_PYTHON='$(abspath $(SGLANG_VENV))/bin/python' tests/sglang/run
+
+# Mooncake links against libcurl and libnuma. HiCache compiles an extension that includes OpenSSL's headers.
+PACKAGES.setup-sglang := curl iproute2 libnuma1 libssl-dev
+PACKAGES.test-sglang := $(PACKAGES.setup-sglang)
+PACKAGES.bench-sglang := $(PACKAGES.setup-sglang)
+PACKAGES.system-packages += $(PACKAGES.setup-sglang)
+
+.PHONY: setup-sglang test-sglang bench-sglang
+
+setup-sglang: setup $(SGLANG_VENV)/.linked ## install SGLang for the CPU into its own environment
+
+test-sglang: setup-sglang ## run the tests against real SGLang, in a private network namespace
+	$(SGLANG_RUN) $(PYTEST) tests/sglang $(ARGS)
+
+$(SGLANG_VENV)/.ready: tests/sglang/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
+	@echo 'Creating $(SGLANG_VENV) (a few minutes, 1.8 GB)'
+	$(BIN)/python -m venv --clear $(SGLANG_VENV)
+	@site=$(call site-packages,$(SGLANG_VENV)); \
+	cp -al "$(call site-packages,$(VENV))"/*torch* "$$site" 2>/dev/null || rm -rf "$${site:?}"/*torch*
+	$(call install-torch,$(SGLANG_VENV),torch==2.13.0)
+	$(call pip-install,$(SGLANG_VENV)) --no-deps --requirement $<
+	@touch $@
+
+# SGLang finds the plugin through the entry point in the copied metadata.
+$(SGLANG_VENV)/.linked: $(SGLANG_VENV)/.ready $(READY)
+	@site=$(call site-packages,$(SGLANG_VENV)); rm -rf "$${site:?}"/kvferry-*.dist-info; \
+	cp -r "$(call site-packages,$(VENV))"/kvferry-*.dist-info "$$site"; echo '$(CURDIR)' >"$$site/kvferry.pth"
+	@touch $@

@@ -1,0 +1,38 @@
+"""An SGLang plugin that replaces the CUDA calls which SGLang makes even with ``--device cpu``."""
+
+import multiprocessing
+import os
+
+
+def apply():
+    patch_hicache()
+    patch_mooncake()
+    if os.environ.get("OMP_NUM_THREADS") == "1":  # Forking is safe then, and saves importing SGLang in each process.
+        multiprocessing.set_start_method("fork", force=True)
+        multiprocessing.set_start_method = lambda *_, **__: None
+
+
+def patch_mooncake():
+    from sglang.srt.disaggregation.mooncake.conn import MooncakeKVSender
+
+    MooncakeKVSender.supports_host_tensor_indices = False  # Such indices are in pinned memory.
+
+
+def patch_hicache():
+    """Support a small, unpinned host pool for MHA in the layout page_first_direct: [page, layer, token, head, dim]."""
+    from sglang.srt.mem_cache.pool_host import base, mha
+
+    def back_up(src_ptrs, dst_ptrs, src_indices, dst_indices, page_size):
+        pages, device_layers = dst_indices[::page_size] // page_size, iter(src_ptrs)
+        for host in dst_ptrs:
+            for host_layer in host.unbind(1):
+                host_layer[pages] = next(device_layers)[src_indices].unflatten(0, (-1, page_size))
+
+    def load(src_ptrs, dst_ptrs, src_indices, dst_indices, layer_id, page_size):
+        pages = src_indices[::page_size] // page_size
+        for index, host in enumerate(src_ptrs):
+            dst_ptrs[index][dst_indices] = host[pages, layer_id].flatten(0, 1)
+
+    mha.transfer_kv_all_layer_direct_lf_pf, mha.transfer_kv_per_layer_direct_pf_lf = back_up, load
+    base.HostKVCache.pin_memory = property(fget=lambda _: False, fset=lambda *_: None)
+    base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0

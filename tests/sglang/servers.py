@@ -1,0 +1,129 @@
+"""Starts SGLang servers, sidecars and routers. Starting does not block, so start all that a test needs before waiting."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+from itertools import count
+from pathlib import Path
+
+import httpx
+
+PYTHON = os.environ.get("KVFERRY_SGLANG_PYTHON", "")
+PAGE_SIZE = 16
+CPU_ENVIRONMENT = {
+    "PYTHONPATH": f"{Path(__file__).parent / 'cpu'}:{Path(__file__).parents[2]}",
+    "PATH": f"{Path(PYTHON).parent}:{os.environ['PATH']}",  # HiCache compiles an extension with ninja.
+    "TORCH_EXTENSIONS_DIR": str(Path(PYTHON).parent.parent / "extensions"),
+    "SGLANG_USE_CPU_ENGINE": "1",
+    "SGLANG_HOST_IP": "127.0.0.1",
+    "MC_TCP_BIND_ADDRESS": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+}
+CPU_ARGUMENTS = ("--device=cpu", "--attention-backend=torch_native", "--disable-overlap-schedule", "--sleep-on-idle")
+
+http = httpx.Client(timeout=180, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
+ports = count(20000)  # The network namespace is private, and these are below the ephemeral range.
+
+
+def wait_until(condition, what, seconds=120):
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(0.1)
+    return result
+
+
+class Server:
+    """A process group with an HTTP port. It can be killed and started again."""
+
+    def __init__(self, log, command, port, environment, ready_path):
+        self.log, self.url = log, f"http://127.0.0.1:{port}"
+        self._command, self._environment, self._ready_path = list(map(str, command)), environment, ready_path
+        self.start()
+
+    def start(self):
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                self._command, env=os.environ | self._environment, stdout=log, stderr=log, process_group=0
+            )
+        return self
+
+    def wait(self):
+        wait_until(self._is_ready, f"the server is ready (see {self.log})", 600)
+        return self
+
+    def signal(self, number):
+        if self.process.returncode is None:
+            os.killpg(self.process.pid, number)
+
+    def kill(self):
+        self.signal(signal.SIGKILL)
+        self.process.wait()
+
+    def get(self, path):
+        return http.get(self.url + path)
+
+    def post(self, path, **body):
+        return http.post(self.url + path, json=body)
+
+    def generate(self, tokens, num_tokens=8, **fields):
+        """Return the response of a greedy ``/generate``."""
+        sampling = {"temperature": 0, "max_new_tokens": num_tokens, "ignore_eos": True}
+        return self.post("/generate", input_ids=tokens, sampling_params=sampling, **fields)
+
+    def sum_metric(self, prefix):
+        return sum(float(line.split()[-1]) for line in self.get("/metrics").text.splitlines() if line.startswith(prefix))
+
+    def _is_ready(self):
+        # WNOWAIT keeps the process ID reserved, so that kill() can still address the group.
+        assert not os.waitid(os.P_PID, self.process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT), self.log.read_text()[-5000:]
+        with contextlib.suppress(httpx.TransportError):
+            return self.get(self._ready_path).status_code == 200
+
+
+class Servers(contextlib.ExitStack):
+    """Kills the servers that it started on exit. Their logs and sockets are in ``directory``."""
+
+    def __init__(self, directory, model):
+        super().__init__()
+        self.directory, self.model = directory, model
+
+    def start(self, name, command, port, environment=None, ready_path="/health"):
+        server = Server(self.directory / f"{name}.log", command, port, environment or {}, ready_path)
+        self.callback(server.kill)
+        return server
+
+    def start_sglang(self, name, *arguments, tp_size=1, port=None, **environment):
+        """Start SGLang. ``arguments`` override the defaults."""
+        port, cores = port or next(ports), sorted(os.sched_getaffinity(0))
+        command = [
+            *(PYTHON, "-m", "sglang.launch_server", f"--model-path={self.model}", "--served-model-name=tiny", "--dtype=float32"),
+            *("--host=127.0.0.1", f"--port={port}", f"--nccl-port={next(ports)}", f"--tp-size={tp_size}", *CPU_ARGUMENTS),
+            *("--max-total-tokens=4096", "--max-running-requests=8", f"--page-size={PAGE_SIZE}", *arguments),
+        ]
+        if tp_size > 1:
+            environment["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(str(cores[rank % len(cores)]) for rank in range(tp_size))
+        return self.start(name, command, port, CPU_ENVIRONMENT | environment)
+
+    def start_sidecar(self, name, *arguments):
+        """Start a sidecar. The result has its ``socket_dir``."""
+        port, socket_dir = next(ports), self.directory / name
+        command = [sys.executable, "-m", "kvferry.cli", "daemon", f"--node={name}", f"--socket-dir={socket_dir}"]
+        sidecar = self.start(
+            f"{name}-sidecar", [*command, f"--metrics-listen=127.0.0.1:{port}", *arguments], port, ready_path="/metrics"
+        )
+        sidecar.socket_dir = socket_dir
+        return sidecar
+
+    def start_router(self, name, *arguments):
+        """Start kvferry's router. The result has the address of its ``directory``."""
+        port, directory = next(ports), f"127.0.0.1:{next(ports)}"
+        command = [sys.executable, "-m", "kvferry.cli", "router", f"--port={port}", f"--directory-listen={directory}"]
+        router = self.start(name, [*command, *arguments], port, ready_path="/ready")
+        router.directory = directory
+        return router
