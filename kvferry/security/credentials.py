@@ -86,7 +86,7 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     """Return OpenSSL's reason, such as "certificate has expired", without its codes and source location."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
-    return re.sub(r"^\w+ alert ", "", (error.reason or "invalid data").lower().replace("_", " "))
+    return re.sub(r"^\w+ alert ", "", (error.reason or "malformed file").lower().replace("_", " "))
 
 
 def _load(directory: Path, role: PeerRole | None) -> Bundle:

@@ -112,8 +112,8 @@ class Call:
 
     @property
     def peer(self) -> str:
-        """The caller's address, for logs."""
-        return str(self._context.peer())
+        """The caller's address, preceded by its name under mTLS, for logs."""
+        return f"{self.caller}@{self._context.peer()}" if self.caller else str(self._context.peer())
 
     @property
     def route(self) -> str:

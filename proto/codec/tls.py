@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partialmethod
+from functools import lru_cache, partialmethod
 from typing import Any, Self
 
 import grpc
@@ -51,12 +51,15 @@ class Guard:
         if not self._is_secure:
             return ""
         properties = context.auth_context()
-        common_names, dns_names = (
-            [value.decode(errors="replace") for value in properties.get(key, ())] for key in ("x509_common_name", "peer_dns")
-        )
-        caller = Principal.from_names(common_names, dns_names)
-        caller.require(get_caller_roles(path, from_localhost=context.peer().startswith(_LOCALHOST)), path.rpartition("/")[2])
-        return caller.name
+        common_names, dns_names = tuple(properties.get("x509_common_name", ())), tuple(properties.get("peer_dns", ()))
+        return _authorize(path, common_names, dns_names, context.peer().startswith(_LOCALHOST))
+
+
+@lru_cache(maxsize=1024)
+def _authorize(path: str, common_names: tuple[bytes, ...], dns_names: tuple[bytes, ...], from_localhost: bool) -> str:
+    caller = Principal.from_names(*([name.decode(errors="replace") for name in names] for names in (common_names, dns_names)))
+    caller.require(get_caller_roles(path, from_localhost=from_localhost), path.rpartition("/")[2])
+    return caller.name
 
 
 def _configure_server(bundle: Bundle) -> grpc.ServerCertificateConfiguration:

@@ -1,8 +1,10 @@
 """Authentication of TCP and shared-memory data connections."""
 
+import asyncio
 import contextlib
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from kvferry import security
 from kvferry.errors import PeerUnavailableError, PermissionDeniedError
 from kvferry.keys import Fingerprint
+from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.security import Credentials, PeerRole
 from kvferry.transfer import connect
 from kvferry.transfer.authentication import authenticate_client, authenticate_server
@@ -39,6 +42,19 @@ def greet(writer, expected):
 def test_sidecar_is_welcomed(target, path):
     with Writer(target, path) as writer:
         assert greet(writer, target.address).identity.address == target.address
+
+
+async def test_shared_port_routes_a_secured_connection_to_its_pool(target):
+    nodes = [
+        SimpleNamespace(address=address("primary"), generation_or_none=None),
+        SimpleNamespace(address=target.address, generation_or_none=target),
+    ]
+    with contextlib.closing(DataPort("127.0.0.1:0", "")) as port:
+        accepting = asyncio.create_task(port.run(lambda: nodes))
+        with Writer(SimpleNamespace(endpoint=replace(target.endpoint, tcp=port.listen)), Path.TCP) as writer:
+            assert isinstance(await asyncio.to_thread(greet, writer, target.address), Welcome)
+        accepting.cancel()
+        await asyncio.wait([accepting])
 
 
 def test_stock_tls_socket_can_authenticate(target, pki):
