@@ -1,0 +1,51 @@
+"""The worker RPC ``kvferry_fetch_weights``, which loads weights that a trainer has published with the Python client."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from kvferry.errors import ConfigError, PeerUnavailableError
+from kvferry.workers.client import Client
+
+__all__ = ["install_weight_fetcher"]
+
+
+def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int) -> None:
+    """Add the RPC to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""
+    clients: list[Client] = []  # stays attached between updates, because mapping the pool is slow
+
+    def fetch_weights(handle: str, timeout: float | str = 600.0) -> str:
+        """Load the published checkpoint tensors, adopt their version, and return a handle that prefers this sidecar."""
+        if socket_dir is None:
+            raise ConfigError("kvferry_fetch_weights needs a sidecar", hint="Set socket_dir.")
+        if not clients:
+            clients.append(Client(address=socket_dir, local_rank=local_rank))
+        with ExitStack() as stack:
+            try:
+                weights = stack.enter_context(clients[0].open_weights(handle, timeout=float(timeout)))
+            except Exception:
+                _count_failed_ranks(has_failed=True)
+                raise
+            if num_failed := _count_failed_ranks(has_failed=False):
+                raise PeerUnavailableError(f"{num_failed} other ranks could not fetch the weights {weights.version}")
+            # vLLM's loaders may modify or keep a tensor, and the sidecar serves the same memory to peers.
+            worker.reload_weights(weights_iterator=((name, torch.as_tensor(each).clone()) for name, each in weights.items()))
+            worker.kvferry_set_weight_version(weights.version)
+            return weights.handle
+
+    worker.kvferry_fetch_weights = fetch_weights
+
+
+def _count_failed_ranks(*, has_failed: bool) -> int:
+    """Agree with the engine's other ranks, so that all of them load the weights or none does."""
+    from vllm.distributed import get_pp_group, get_tp_group
+
+    count = torch.tensor(int(has_failed), device="cpu")
+    for group in get_tp_group(), get_pp_group():
+        if group.world_size > 1:
+            torch.distributed.all_reduce(count, group=group.cpu_group)
+    return int(count)
