@@ -434,6 +434,7 @@ class Pull:
     ticket: Ticket | None = None
     weight_version: str = ""
     abort: bool = False
+    note: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

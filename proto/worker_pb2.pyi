@@ -51,6 +51,7 @@ class PullRequest(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     WEIGHT_VERSION_FIELD_NUMBER: _builtins.int
     ABORT_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that both sides gave the hand-off."""
     local_rank: _builtins.int
@@ -63,6 +64,8 @@ class PullRequest(_message.Message):
     weight_version: _builtins.str
     abort: _builtins.bool
     """End the hand-off instead."""
+    note: _builtins.bytes
+    """Opaque data for a sender that waits for its receivers. If num_blocks is 0, the call only delivers this."""
     @_builtins.property
     def ticket(self) -> _types_pb2.Ticket:
         """Without a ticket, the call only waits until the segment has been computed."""
@@ -78,10 +81,11 @@ class PullRequest(_message.Message):
         ticket: _types_pb2.Ticket | None = ...,
         weight_version: _builtins.str = ...,
         abort: _builtins.bool = ...,
+        note: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "end_block", b"end_block", "first_block", b"first_block", "local_rank", b"local_rank", "name", b"name", "num_blocks", b"num_blocks", "ticket", b"ticket", "weight_version", b"weight_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "end_block", b"end_block", "first_block", b"first_block", "local_rank", b"local_rank", "name", b"name", "note", b"note", "num_blocks", b"num_blocks", "ticket", b"ticket", "weight_version", b"weight_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -69,6 +69,7 @@ def _write_pull(value: Pull) -> worker_pb2.PullRequest:
         ticket=write_ticket(value.ticket) if value.ticket else None,
         weight_version=value.weight_version,
         abort=value.abort,
+        note=value.note,
     )
 
 
@@ -82,6 +83,7 @@ def _read_pull(message: worker_pb2.PullRequest) -> Pull:
         ticket=read_ticket(message.ticket) if message.HasField("ticket") else None,
         weight_version=message.weight_version,
         abort=message.abort,
+        note=message.note,
     )
 
 

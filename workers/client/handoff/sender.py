@@ -175,37 +175,66 @@ class Offers:
     def __init__(self) -> None:
         self._open: dict[RequestId, tuple[Offer, Staging]] = {}
         self._ended: dict[RequestId, None] = {}  # recent names, oldest first
+        self._notes: dict[RequestId, bytes] = {}  # of hand-offs that are requested but not yet offered
         self._waiters: WeakValueDictionary[RequestId, asyncio.Event] = WeakValueDictionary()
 
-    async def run(self, offer: Offer, staging: Staging) -> list[HandoffReport]:
+    async def run(self, offer: Offer, staging: Staging, *, reusable: bool) -> list[HandoffReport]:
         name = offer.name
         if name in self._open:
             raise InvalidRequestError(f"a hand-off named {name} is in flight", field="name")
         if name in self._ended:
             raise _make_ended_error(name)
         self._open[name] = offer, staging
+        self._notes.pop(name, None)
         self._wake(name)
         try:
             return await offer.run()
         finally:
             del self._open[name]
-            self._end(name)
+            if offer.error or not reusable:
+                self._end(name)
+
+    async def expect(self, name: RequestId) -> bytes:
+        """Return the note of the first receiver that requests ``name``."""
+        while name not in self._notes:
+            if name in self._ended:
+                raise _make_ended_error(name)
+            await self._await_change(name)
+        return self._notes.pop(name)
+
+    def cancel(self, name: RequestId, side: str) -> None:
+        if name in self._open:
+            self._open[name][0].fail(PeerUnavailableError(f"the {side} of {name} aborted or failed", where=_WHERE))
+        self._end(name)
 
     async def serve(self, request: Pull, call: rpc.Call) -> Pulled:
         name = request.name
         if request.abort:
-            if name in self._open:
-                self._open[name][0].fail(PeerUnavailableError(f"the receiver of {name} aborted or failed", where=_WHERE))
-            self._end(name)
+            self.cancel(name, "receiver")
+        elif name not in self._open and name not in self._ended:
+            self._notes.setdefault(name, request.note)
+            if len(self._notes) > _MAX_ENDED:
+                del self._notes[next(iter(self._notes))]
+            self._wake(name)
+        if request.abort or not request.num_blocks:
             return Pulled()
-        if name not in self._open and name not in self._ended:
-            await self._waiters.setdefault(name, asyncio.Event()).wait()
+        while name not in self._open and name not in self._ended:
+            await self._await_change(name)
         if name not in self._open:
             raise _make_ended_error(name)
         offer, staging = self._open[name]
         return await offer.serve(staging, request, call.remaining_seconds() or 0.0)
 
+    async def _await_change(self, name: RequestId) -> None:
+        """Wait for the other side. Giving up ends the hand-off, so that the other side does not wait in turn."""
+        try:
+            await self._waiters.setdefault(name, asyncio.Event()).wait()
+        except asyncio.CancelledError:
+            self.cancel(name, "peer")
+            raise
+
     def _end(self, name: RequestId) -> None:
+        self._notes.pop(name, None)
         self._ended[name] = None
         if len(self._ended) > _MAX_ENDED:
             del self._ended[next(iter(self._ended))]
