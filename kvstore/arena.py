@@ -7,7 +7,6 @@ process closes it.
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import mmap
 import os
@@ -31,6 +30,7 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
+from kvferry.memfd import create_memfd, seal_size
 
 __all__ = ["Arena", "ArenaKind", "AttachedMemory", "attach_arena", "create_arena", "send_arena"]
 
@@ -43,7 +43,6 @@ _MAGIC = b"kvfm"
 _VERSION = 2
 _DESCRIPTORS = 3
 
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 _SHM = Path("/dev/shm")  # noqa: S108 - only unnamed files are created there
 _MADV_POPULATE_WRITE = 23  # From linux/mman.h (Linux 5.14). Python's mmap module lacks the constant.
 _TOUCH_BYTES = 64 << 20
@@ -129,7 +128,7 @@ def create_arena(pool_bytes: int, arena_dir: Path | None) -> Arena:
     size = _round_up(pool_bytes, mmap.PAGESIZE)
     _require_memory(size)
     try:
-        fd = os.memfd_create("kvferry-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = create_memfd("kvferry-arena")
     except OSError as error:
         if error.errno not in (errno.ENOSYS, errno.EPERM):
             raise _out_of_memory(size, str(error)) from error
@@ -216,7 +215,7 @@ def _try_huge(pool_bytes: int) -> Arena | None:
         log.info("free huge pages cover only %d of the arena's %d bytes; using normal pages", pages.free * pages.page_bytes, size)
         return None
     try:
-        fd = os.memfd_create("kvferry-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING | os.MFD_HUGETLB)
+        fd = create_memfd("kvferry-arena", huge_pages=True)
         return _reserve(fd, size, ArenaKind.HUGE_MEMFD)
     except (OSError, MemoryUnavailableError) as error:
         log.info("cannot allocate huge pages for the arena (%s); using normal pages", error)
@@ -275,7 +274,7 @@ def _reserve(fd: int, size: int, kind: ArenaKind) -> Arena:
             arena.touch()  # Must come first: posix_fallocate uses small pages if huge pages require madvise.
         os.posix_fallocate(fd, 0, size)
         if kind is not ArenaKind.FILE:
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SEALS)
+            seal_size(fd)
     except OSError as error:
         arena.close()
         raise _out_of_memory(size, error.strerror or str(error)) from error

@@ -6,7 +6,6 @@ calls, so that truncation causes a short read instead of SIGBUS.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
 import threading
@@ -17,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.errors import InternalError, ProtocolError
+from kvferry.memfd import is_shrink_sealed
 from kvferry.node import RailUse
 from kvferry.transfer import native
 from kvferry.transfer.native.verbs import register_iova
@@ -184,6 +184,6 @@ def _convert_region(info: RegionInfo, fd: int, pid: int) -> Memory:
 
 def _is_shrink_sealed(fd: int) -> bool:
     try:
-        return bool(fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK)
+        return is_shrink_sealed(fd)
     except OSError:  # The file does not support seals.
         return False

@@ -6,7 +6,6 @@ the native core guarantees ordering. The consumer sleeps in short intervals, so 
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 import select
@@ -14,6 +13,8 @@ import struct
 import threading
 import time
 import weakref
+
+from kvferry.memfd import create_memfd, is_shrink_sealed, seal_size
 
 __all__ = ["DEFAULT_CAPACITY", "Doorbell", "create_doorbell"]
 
@@ -26,7 +27,6 @@ _HEADER_BYTES = 4096
 _PREAMBLE = struct.Struct("<QII")  # magic, version, capacity
 _HEAD, _TAIL, _SLEEPING = 64, 128, 192  # Byte offsets in the header.
 _RECORD = struct.Struct("<QIIIIII")
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
 _MAX_SLEEP_SECONDS = 0.1
 # As in the core, the consumer polls for a while after each announcement, which spares the producer a wake-up.
 _LINGER_SECONDS = 2e-3
@@ -43,12 +43,12 @@ def create_doorbell(capacity: int = DEFAULT_CAPACITY) -> tuple[int, int]:
     """
     if not _is_valid_capacity(capacity):
         raise ValueError("doorbell capacity must be a power of two up to 2^24")
-    ring_fd = os.memfd_create("kvferry-doorbell", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    ring_fd = create_memfd("kvferry-doorbell")
     try:
         os.ftruncate(ring_fd, _segment_bytes(capacity))
         os.posix_fallocate(ring_fd, 0, _segment_bytes(capacity))
         os.pwrite(ring_fd, _PREAMBLE.pack(_MAGIC, _VERSION, capacity), 0)
-        fcntl.fcntl(ring_fd, fcntl.F_ADD_SEALS, _SEALS)
+        seal_size(ring_fd)
         return ring_fd, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
     except OSError:
         os.close(ring_fd)
@@ -64,9 +64,9 @@ class Doorbell:
 
     def __init__(self, ring_fd: int, event_fd: int) -> None:
         try:
-            sealed = fcntl.fcntl(ring_fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK
+            sealed = is_shrink_sealed(ring_fd)
         except OSError:
-            sealed = 0
+            sealed = False
         if not sealed:
             raise ValueError("the doorbell descriptor must be a sealed memfd")
         start = os.pread(ring_fd, _PREAMBLE.size, 0)

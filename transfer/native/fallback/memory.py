@@ -12,6 +12,7 @@ from typing import Protocol
 
 import numpy as np
 
+from kvferry.memfd import is_shrink_sealed
 from kvferry.transfer.native.fallback.copying import Bytes, Words, copy_rows
 
 __all__ = ["PeerMemory", "Region", "Source", "SourceLostError", "open_sources", "region_views"]
@@ -102,7 +103,7 @@ class _Mapped:
         length = os.fstat(fd).st_size
         if length < size:
             raise ValueError(f"the peer's file is smaller than its region ({length} < {size} bytes)")
-        if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:  # Truncation would cause SIGBUS.
+        if not is_shrink_sealed(fd):  # Truncation would cause SIGBUS.
             raise ValueError("a mapped peer region must be a memfd sealed against shrinking")
         # Map the whole file, because a huge-page mapping cannot be unmapped at an arbitrary length.
         self._mapping = mmap.mmap(fd, length, flags=mmap.MAP_SHARED, prot=mmap.PROT_READ) if length else None

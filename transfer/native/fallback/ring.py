@@ -17,6 +17,7 @@ import select
 import struct
 from pathlib import Path
 
+from kvferry.memfd import create_memfd, is_shrink_sealed, seal_size
 from kvferry.transfer.native.fallback.frames import (
     COMMAND_BYTES,
     EXTENT_BYTES,
@@ -66,13 +67,13 @@ def create_ring(sq_bytes: int = 1 << 20, cq_entries: int = 4096) -> tuple[int, i
         raise ValueError("sq_bytes or cq_entries is out of range, or sq_bytes is not a multiple of 64")
     opened: list[int] = []
     try:
-        ring = os.memfd_create("kvferry-ring", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        ring = create_memfd("kvferry-ring")
         opened.append(ring)
         size = _segment_bytes(sq_bytes, cq_entries)
         os.ftruncate(ring, size)
         os.posix_fallocate(ring, 0, size)
         os.pwrite(ring, _PREAMBLE.pack(_MAGIC, _VERSION, sq_bytes, cq_entries), 0)
-        fcntl.fcntl(ring, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+        seal_size(ring)
         opened += (os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK) for _ in range(2))
     except OSError:
         for fd in opened:
@@ -86,9 +87,9 @@ class Ring:
 
     def __init__(self, fd: int) -> None:
         try:
-            sealed = fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK
+            sealed = is_shrink_sealed(fd)
         except OSError:
-            sealed = 0
+            sealed = False
         if not sealed:
             raise ValueError("the ring descriptor must be a sealed memfd")
         start = os.pread(fd, _PREAMBLE.size, 0)  # Read once, because the peer can modify the header.

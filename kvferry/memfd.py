@@ -1,0 +1,38 @@
+"""Anonymous shared-memory files and their seals.
+
+Python builds that target an old glibc, such as conda-forge's, lack ``os.memfd_create`` and the related constants on any host.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+
+__all__ = ["create_memfd", "is_shrink_sealed", "seal_size"]
+
+# From linux/memfd.h and linux/fcntl.h.
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING, _MFD_HUGETLB = 1, 2, 4
+_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
+_F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
+
+
+def create_memfd(name: str, *, huge_pages: bool = False) -> int:
+    """Return the descriptor of an empty file that can be sealed. Raises OSError."""
+    flags = _MFD_CLOEXEC | _MFD_ALLOW_SEALING | (_MFD_HUGETLB if huge_pages else 0)
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, flags)
+    fd: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), flags)
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return fd
+
+
+def seal_size(fd: int) -> None:
+    """Fix a memfd's size permanently."""
+    fcntl.fcntl(fd, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
+
+
+def is_shrink_sealed(fd: int) -> bool:
+    """Return whether a file cannot be truncated. Raises OSError if it does not support seals."""
+    return bool(fcntl.fcntl(fd, _F_GET_SEALS) & _F_SEAL_SHRINK)

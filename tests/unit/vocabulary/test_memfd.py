@@ -1,0 +1,30 @@
+"""Shared memory on Python builds that lack the memfd API."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from kvferry.memfd import create_memfd, is_shrink_sealed, seal_size
+
+
+def test_memfd_works_without_the_standard_function(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with os.fdopen(create_memfd("test"), "wb") as file:
+        file.truncate(4096)
+        assert not os.get_inheritable(file.fileno())
+        assert not is_shrink_sealed(file.fileno())
+        seal_size(file.fileno())
+        assert is_shrink_sealed(file.fileno())
+        for size in (0, 8192):
+            with pytest.raises(PermissionError):
+                file.truncate(size)
+    with pytest.raises(OSError, match="Invalid argument"):
+        create_memfd("x" * 300)
+
+
+def test_no_other_module_uses_the_optional_names():
+    root, pattern = Path(__file__).parents[3], re.compile(r"os\.(memfd_create|MFD_|pidfd_open)|fcntl\.F_\w*SEAL")
+    sources = (path for name in ("kvferry", "kvstore", "router", "transfer", "workers") for path in (root / name).rglob("*.py"))
+    assert [path.name for path in sources if pattern.search(path.read_text())] == ["memfd.py"]
