@@ -37,6 +37,7 @@ from kvferry.kvstore.arena import Arena, attach_arena
 from kvferry.kvstore.socket_paths import explain_denied, resolve_socket_dir
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer.native import Doorbell
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId
 
@@ -69,6 +70,8 @@ class Attachment:
     doorbell: Doorbell
     channel: grpc.aio.Channel
     _pushes: Iterator[int] = field(default_factory=lambda: count(1))
+    framed: FramedChannel | None = None
+    """If set, :meth:`ask` uses it instead of ``channel``."""
 
     @property
     def daemon(self) -> str:
@@ -93,6 +96,8 @@ class Attachment:
         """Make a short call to the daemon. A timeout ends the session, because the daemon's state is then unknown."""
         seconds = seconds or _CALL_SECONDS
         try:
+            if self.framed is not None:
+                return await self.framed.call(method, request, seconds, self.daemon)
             return await rpc.call(self.channel, method, request, seconds, self.daemon)
         except DeadlineExceededError as error:
             await self.channel.close()

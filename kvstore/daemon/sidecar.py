@@ -41,6 +41,7 @@ from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.proto.codec.framed import serve_framed
 from kvferry.types import Eviction, Incarnation
 
 __all__ = ["Sidecar"]
@@ -205,6 +206,8 @@ class Sidecar:
         if _holds_weights(name):
             handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
         self._handlers[name] = {method.method: handler for method, handler in handlers}
+        if name.startswith(PoolPurpose.STORE.value):
+            await self._servers.enter_async_context(serve_framed(pool.sockets.path, attachment))
         drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]  # For the engine container's preStop hook.
         server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")

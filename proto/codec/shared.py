@@ -95,7 +95,7 @@ def inverse(table: dict[K, V], value: V, what: str) -> K:
 
 
 def read_blocks(ids: Iterable[int]) -> tuple[BlockId, ...]:
-    return tuple(BlockId(block) for block in ids)
+    return tuple(map(BlockId, ids))
 
 
 def read_name(text: str) -> str:
@@ -107,8 +107,8 @@ def read_name(text: str) -> str:
 
 def read_keys(keys: Iterable[bytes]) -> tuple[BlockKey, ...]:
     """Decode block keys and validate their length, before they can enter a pool or the directory."""
-    found = tuple(BlockKey(key) for key in keys)
-    if any(len(key) != KEY_BYTES for key in found):
+    found = tuple(map(BlockKey, keys))
+    if set(map(len, found)) - {KEY_BYTES}:
         raise ValueError(f"a block key must have {KEY_BYTES} bytes")
     return found
 

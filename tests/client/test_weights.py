@@ -6,6 +6,7 @@ import torch
 
 import kvferry
 from kvferry import errors
+from kvferry.control import ReadBlocks
 from kvferry.kvstore.daemon.rpc.yielding import with_low_priority
 from kvferry.proto.codec import api
 from kvferry.workers.client import manifest
@@ -117,11 +118,9 @@ def test_stream_spans_scattered_blocks():
 
 
 async def test_reads_yield_to_kv_transfers_without_starving():
-    busy = [False, True, True]
+    async def read(request, _):
+        return request.background
 
-    async def read(*_):
-        return len(busy)
-
-    for is_busy in busy.pop, lambda: True:
+    for is_busy, is_throttled in ([False, False, True, True].pop, False), (lambda: True, True):
         ((_, handler),) = with_low_priority([(api.READ_BLOCKS, read)], is_busy)
-        assert await handler(None, None) == 0
+        assert await handler(ReadBlocks(None, (), background=True), None) is is_throttled

@@ -22,12 +22,13 @@ def instances(servers):
     for name in "ab":
         sidecar = servers.start_sidecar(name, f"--directory={directory}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
         backend = {"backend_name": "kvferry", "module_path": "kvferry.workers.sglang.hicache", "class_name": "KvferryStorage"}
+        backend |= {"interface_v1": 1, "socket_dir": str(sidecar.socket_dir)}
         server = servers.start_sglang(
             name,
             *("--enable-hierarchical-cache", "--hicache-ratio=2", "--hicache-io-backend=direct"),
             *("--hicache-mem-layout=page_first_direct", "--hicache-storage-prefetch-policy=wait_complete"),
             "--hicache-storage-backend=dynamic",
-            f"--hicache-storage-backend-extra-config={json.dumps(backend | {'interface_v1': 1, 'socket_dir': str(sidecar.socket_dir)})}",
+            f"--hicache-storage-backend-extra-config={json.dumps(backend)}",
         )
         server.sidecar = sidecar
         started.append(server)

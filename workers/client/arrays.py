@@ -21,6 +21,7 @@ __all__ = [
     "as_integers",
     "copy_bytes",
     "copy_rows",
+    "count_threads",
     "from_bytes",
     "is_array",
     "record_events",
@@ -82,8 +83,8 @@ def wait_for(events: Iterable[Event]) -> None:
 
 def copy_bytes(dst: Bytes, src: Bytes) -> None:
     """Copy between flat arrays of one length."""
-    offsets = np.arange(0, len(src), 1 << 20)
-    native.copy(dst, src, offsets, offsets, np.diff(offsets, append=len(src)), _count_threads(len(src)))
+    start = np.zeros(1, np.uint64)
+    native.copy(dst, src, start, start, np.array([len(src)], np.uint64))
 
 
 def copy_rows(dst: Array, dst_rows: Indices, src: Array, src_rows: Indices) -> None:
@@ -111,15 +112,15 @@ def _copy_host_rows(dst: npt.NDArray[Any], dst_rows: Indices, src: npt.NDArray[A
             dst[dst_row] = src[src_row]
         return
     dst_offsets, src_offsets = _list_offsets(dst, dst_rows, axes), _list_offsets(src, src_rows, axes)
-    lengths = np.full(len(src_offsets), run)
-    native.copy(_view_span(dst), _view_span(src), dst_offsets, src_offsets, lengths, _count_threads(run * len(lengths)))
+    lengths = np.full(len(src_offsets), run, np.uint64)
+    native.copy(_view_span(dst), _view_span(src), dst_offsets, src_offsets, lengths, count_threads(run * len(lengths)))
 
 
-def _list_offsets(array: npt.NDArray[Any], rows: Indices, axes: list[int]) -> Indices:
+def _list_offsets(array: npt.NDArray[Any], rows: Indices, axes: list[int]) -> npt.NDArray[np.uint64]:
     offsets = rows * array.strides[0]
     for axis in axes:
         offsets = np.add.outer(offsets, np.arange(array.shape[axis]) * array.strides[axis])
-    return offsets.ravel()
+    return offsets.ravel().view(np.uint64)
 
 
 def _view_span(array: npt.NDArray[Any]) -> Bytes:
@@ -130,5 +131,5 @@ def _view_span(array: npt.NDArray[Any]) -> Bytes:
     return as_strided(array[(slice(1),) * array.ndim].view(np.uint8), (nbytes,), (1,))
 
 
-def _count_threads(nbytes: int) -> int:
+def count_threads(nbytes: int) -> int:
     return max(1, min(nbytes // _BYTES_PER_THREAD, _MAX_THREADS, len(os.sched_getaffinity(0))))

@@ -11,11 +11,12 @@ from pathlib import Path
 import numpy as np
 
 from kvferry.control import OpenedPool, OpenPool, PoolPurpose
-from kvferry.errors import ContextLengthError, FingerprintMismatchError, LayoutMismatchError, Stage, Where
+from kvferry.errors import ContextLengthError, FingerprintMismatchError, LayoutMismatchError, PeerUnavailableError, Stage, Where
 from kvferry.keys import BlockKey, Namespace, fingerprint_differences
 from kvferry.layout import CROSS_LAYER, FieldDifference, Layout, render_differences
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
+from kvferry.proto.codec.framed import FramedChannel
 from kvferry.types import BlockId, Role
 from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.arrays import Array, from_bytes
@@ -46,13 +47,27 @@ class StoreSession(PoolSession):
         self._spec = spec
         self._namespace = namespace
         self._replaces = replaces
+        self._framed: FramedChannel | None = None
 
     async def open_pool(self, socket_dir: Path) -> Path:
         request = OpenPool(PoolPurpose.STORE, self.context.local_rank, self._spec.tp_rank)
         pool = await request_pool(socket_dir, api.OPEN_POOL, request)
         if not self._replaces:
             _require_same_format(self.worker, pool)
+        self._disconnect()
+        self._framed = await FramedChannel.connect(socket_dir / pool.name)
         return socket_dir / pool.name
+
+    async def on_attached(self, attachment: Attachment) -> None:
+        await super().on_attached(replace(attachment, framed=self._framed))
+
+    async def on_lost(self, error: PeerUnavailableError) -> None:
+        self._disconnect()
+        await super().on_lost(error)
+
+    async def close(self) -> None:
+        await super().close()
+        self._disconnect()
 
     async def put(self, keys: tuple[BlockKey, ...], tensors: KVTensors, blocks: Indices) -> int:
         """Store all blocks or none, and return their number."""
@@ -98,6 +113,10 @@ class StoreSession(PoolSession):
                 if time.monotonic() - started > _MAX_UNCONFIRMED_SECONDS:
                     await hold.release()
         return len(slots)
+
+    def _disconnect(self) -> None:
+        if self._framed is not None:
+            self._framed.transport.abort()
 
     def _allocate(self, num_blocks: int) -> Array:
         spec, layout = self._spec, self._spec.layout

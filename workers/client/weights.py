@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 
@@ -26,7 +28,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, Role
 from kvferry.workers.attachment import Attachment, request_pool
-from kvferry.workers.client.arrays import Array, copy_bytes, from_bytes, record_events, wait_for
+from kvferry.workers.client.arrays import Array, copy_bytes, count_threads, from_bytes, record_events, wait_for
 from kvferry.workers.client.jobs import run_blocking, run_windowed, settle
 from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
 from kvferry.workers.client.session import Context, Hold, PoolSession
@@ -34,6 +36,8 @@ from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Bytes
 
 __all__ = ["Weights", "WeightsSession"]
+
+K = TypeVar("K")
 
 # Peers compare both in the handshake. The blocks are opaque, so any shape of the right size would do.
 _LAYOUT = Layout(layers=1, tensors=1, heads=1, head_dim=BLOCK_BYTES // 4, dtype=DType.FLOAT32, block_tokens=1, order=CROSS_LAYER)
@@ -55,6 +59,9 @@ class _Stream:
             size = len(piece)
             copy_bytes(*((piece, data[:size]) if to_stream else (data[:size], piece)))
             offset, data = offset + size, data[size:]
+
+    def write(self, offset: int, tensor: Array) -> None:
+        self.copy(offset, _to_bytes(tensor), to_stream=True)
 
     def read(self, offset: int, nbytes: int) -> Bytes:
         """Return a view of a range, or a copy if it is not contiguous in the arena."""
@@ -98,19 +105,20 @@ class Weights(Mapping[str, Array]):
 
     def _copy_to(self, state_dict: Mapping[str, Array], events: Sequence[Event]) -> None:
         require_same_tensors(self._entries, state_dict)
-        wait_for(events)
-        for name, tensor in state_dict.items():
-            entry = self._entries[name]
-            if tensor.flags.c_contiguous if isinstance(tensor, np.ndarray) else tensor.is_cpu and tensor.is_contiguous():
-                self._get_stream().copy(entry.offset, _to_bytes(tensor), to_stream=False)
-            elif isinstance(tensor, np.ndarray):
-                tensor[...] = self._read(entry, as_torch=False)
-            else:
-                import torch
+        _for_each_tensor(self._copy_tensor, state_dict, events)
 
-                with torch.inference_mode():
-                    tensor.copy_(self._read(entry, as_torch=True))
-        wait_for(record_events(state_dict.values()))
+    def _copy_tensor(self, name: str, tensor: Array) -> None:
+        entry = self._entries[name]
+        if tensor.flags.c_contiguous if isinstance(tensor, np.ndarray) else tensor.is_cpu and tensor.is_contiguous():
+            self._get_stream().copy(entry.offset, _to_bytes(tensor), to_stream=False)
+        elif isinstance(tensor, np.ndarray):
+            tensor[...] = self._read(entry, as_torch=False)
+        else:
+            import torch
+
+            with torch.inference_mode():
+                tensor.copy_(self._read(entry, as_torch=True))
+            wait_for(record_events([tensor]))
 
     def _get_stream(self) -> _Stream:
         if self._stream is None:
@@ -151,7 +159,7 @@ class WeightsSession(PoolSession):
                 holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
                 reserved = [await hold.reserve() for hold in holds]
                 stream = _Stream(attachment.arena.array, [block for each in reserved for block in each.blocks])
-                await run_blocking(partial(_write, stream, contents, events))
+                await run_blocking(partial(_for_each_tensor, stream.write, contents, events))
                 for hold, blocks in zip(holds, reserved, strict=True):
                     await hold.seal(blocks, release=False)
                 self._published.close()
@@ -204,10 +212,11 @@ class WeightsSession(PoolSession):
         return attachment
 
 
-def _write(stream: _Stream, contents: Mapping[int, Array], events: Sequence[Event]) -> None:
+def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array], events: Sequence[Event]) -> None:
+    """Wait for ``events``, then copy the tensors on several threads."""
     wait_for(events)
-    for offset, tensor in contents.items():
-        stream.copy(offset, _to_bytes(tensor), to_stream=True)
+    with ThreadPoolExecutor(count_threads(sum(tensor.nbytes for tensor in tensors.values()))) as threads:
+        list(threads.map(copy, tensors, tensors.values()))
 
 
 def _to_bytes(tensor: Array) -> Bytes:

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from kvferry.errors import ConfigError, PeerUnavailableError
+from kvferry.errors import KvferryError
 from kvferry.workers.client import Client
 
 __all__ = ["install_weight_fetcher"]
@@ -18,24 +18,27 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
     """Add the RPC to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""
     clients: list[Client] = []  # stays attached between updates, because mapping the pool is slow
 
-    def fetch_weights(handle: str, timeout: float | str = 600.0) -> str:
-        """Load the published checkpoint tensors, adopt their version, and return a handle that prefers this sidecar."""
+    def fetch_weights(handle: str, timeout: float | str = 600.0) -> dict[str, str]:
+        """Load the published checkpoint tensors and adopt their version. Return a ``handle`` for peers, or an ``error``.
+
+        A failed fetch does not raise, because vLLM would then leave the other ranks' responses in their queues.
+        """
         if socket_dir is None:
-            raise ConfigError("kvferry_fetch_weights needs a sidecar", hint="Set socket_dir.")
+            return {"error": "kvferry_fetch_weights needs a sidecar. Set socket_dir."}
         if not clients:
             clients.append(Client(address=socket_dir, local_rank=local_rank))
         with ExitStack() as stack:
             try:
                 weights = stack.enter_context(clients[0].open_weights(handle, timeout=float(timeout)))
-            except Exception:
+            except (KvferryError, ValueError) as error:
                 _count_failed_ranks(has_failed=True)
-                raise
+                return {"error": str(error)}
             if num_failed := _count_failed_ranks(has_failed=False):
-                raise PeerUnavailableError(f"{num_failed} other ranks could not fetch the weights {weights.version}")
+                return {"error": f"{num_failed} other ranks could not fetch the weights {weights.version}"}
             # vLLM's loaders may modify or keep a tensor, and the sidecar serves the same memory to peers.
             worker.reload_weights(weights_iterator=((name, torch.as_tensor(each).clone()) for name, each in weights.items()))
             worker.kvferry_set_weight_version(weights.version)
-            return weights.handle
+            return {"handle": weights.handle}
 
     worker.kvferry_fetch_weights = fetch_weights
 

@@ -5,6 +5,7 @@ Unlike Acquire and Seal, they do not feed the cost model. A copy would look like
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,14 +33,15 @@ class ClientService:
     def handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
         return [(api.LEASE, self.lease), (api.RESERVE, self.reserve), (api.COMMIT, self.commit)]
 
-    async def lease(self, request: Lease, call: rpc.Call) -> tuple[BlockId, ...]:
+    async def lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
         node = self._node
         node.require_allocator(engine=False)
         wanted = Acquire(request.owner, request.keys, len(request.keys), request.namespace)
         if request.source:
-            await self._pull(request, min(call.remaining_seconds() or _MAX_PULL_SECONDS, _MAX_PULL_SECONDS))
+            await self._pull(request, _MAX_PULL_SECONDS)
         held = await self._restorer.acquire(wanted, hits_only=True)
-        node.lookups.answered(request.owner, request.namespace, request.keys)
+        # The statistics are recorded after the response, while the client copies.
+        asyncio.get_running_loop().call_soon(node.lookups.answered, request.owner, request.namespace, request.keys)
         return held.blocks
 
     async def reserve(self, request: Acquire, _: rpc.Call) -> Acquired:

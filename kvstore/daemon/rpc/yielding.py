@@ -1,15 +1,18 @@
 """Makes weight transfers yield to the KV transfers of the same sidecar.
 
 Traffic classes order the frames of one link. Each pool has its own links, so priority between pools is enforced at admission.
+The background class keeps one small frame in flight, so a source uses it only while it also moves KV.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from kvferry.control import ReadBlocks
 from kvferry.proto.codec import api, rpc
 
 __all__ = ["with_low_priority"]
@@ -29,6 +32,8 @@ def with_low_priority(handlers: _Handlers, is_busy: Callable[[], bool]) -> _Hand
             if not is_busy():
                 break
             await asyncio.sleep(_POLL_SECONDS)
+        if isinstance(request, ReadBlocks):
+            request = replace(request, background=is_busy())
         return await handler(request, call)
 
     return [

@@ -15,6 +15,7 @@ from typing import Protocol
 from kvferry.control import Acquire, Acquired
 from kvferry.errors import CancelledByCallerError, Stage, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.chains import stored_prefix
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.types import OwnerId, request_of
 
@@ -56,14 +57,17 @@ class Restorer:
         """
         store, owner = self._node.generation.store, request.owner
 
+        def count_hits() -> int:
+            return len(store.ask(lambda pool, _: stored_prefix(pool.stored(), request.keys)))
+
         def take() -> Acquired:
-            num_blocks = (*store.find(request.keys), None).index(None) if hits_only else request.blocks
+            num_blocks = count_hits() if hits_only else request.blocks
             if hits_only and not num_blocks:
                 return Acquired((), 0)
             return store.acquire(owner, request.keys, num_blocks, request.namespace)
 
         can_restore = self._sources and owner not in self._leases and len(self._leases) < _MAX_AT_ONCE
-        if not can_restore or None not in store.find(request.keys):
+        if not can_restore or count_hits() == len(request.keys):
             return take()
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
         try:
