@@ -31,9 +31,10 @@ __all__ = [
 S = TypeVar("S")
 
 MAX_CELLS = 8192
-"""Also the number of slots that a map examines, so that its cost does not depend on the size of the tier."""
+"""Also the most slots that a map examines, so that its cost does not depend on the size of the tier."""
 
 DEFAULT_CELLS = 256
+_SAMPLES_PER_CELL = 8
 _UNKNOWN = 255
 
 
@@ -48,7 +49,7 @@ class CellState(IntEnum):
     QUARANTINED = 5
 
 
-_HELD_STATES = {state: CellState[state.name] for state in BlockState if state is not BlockState.FREE}
+_HELD_STATES: dict[BlockState, int] = {state: CellState[state.name] for state in BlockState if state is not BlockState.FREE}
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,16 +84,15 @@ def describe_records(records: Sequence[Record | None], tenants: Mapping[int, Nam
     )
 
 
-def build_map(
-    tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], Columns], wanted: MapBlocks, max_samples: int = MAX_CELLS
-) -> TierMap:
+def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], Columns], wanted: MapBlocks) -> TierMap:
     """Map the wanted range of ``slots``, which is clipped to their number."""
     end = min(wanted.end or len(slots), len(slots))
     start = min(wanted.start, end)
     if start == end:
         return TierMap(tier, len(slots), start, end, 1)
-    per_cell = math.ceil((end - start) / min(wanted.max_cells or DEFAULT_CELLS, max_samples))
-    stride = math.ceil((end - start) / max_samples)  # At most per_cell.
+    max_cells = min(wanted.max_cells or DEFAULT_CELLS, MAX_CELLS)
+    per_cell = math.ceil((end - start) / max_cells)
+    stride = math.ceil((end - start) / min(_SAMPLES_PER_CELL * max_cells, MAX_CELLS))  # At most per_cell.
     start_of_last = start + (end - start - 1) // per_cell * per_cell
     positions = np.arange(start, end, stride)
     sample = slots[start:end:stride]
@@ -140,7 +140,8 @@ def _find_dominant_tenants(
     tenant_of = {each: get_tenant(each) for each in set(namespaces) if each is not None}
     names = sorted(set(tenant_of.values()))[:_UNKNOWN]
     index_of = {name: index for index, name in enumerate(names)}
-    codes = {None: _UNKNOWN, **{each: index_of.get(tenant, _UNKNOWN) for each, tenant in tenant_of.items()}}
+    codes: dict[Namespace | None, int] = {each: index_of.get(tenant, _UNKNOWN) for each, tenant in tenant_of.items()}
+    codes[None] = _UNKNOWN
     indices = np.frombuffer(bytes(map(codes.__getitem__, namespaces)), np.uint8)
     is_known, width = is_used & (indices != _UNKNOWN), len(names) + 1
     votes = np.bincount((cells * width + indices)[is_known], minlength=(cells[-1] + 1) * width).reshape(-1, width)

@@ -618,7 +618,7 @@ Global___GetBlockMapResponse: _TypeAlias = GetBlockMapResponse  # noqa: Y015
 @_typing.final
 class BlockMap(_message.Message):
     """Cell i covers `blocks_per_cell` slots from start + i * blocks_per_cell. Each bytes field has one byte per cell.
-    A range of more than 8,192 slots is sampled.
+    Large ranges are sampled: up to 8 slots per cell, and 8,192 in all.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -92,8 +92,7 @@ class EngineCache:
                 [now - each[1] if each else 0.0 for each in contents],
             )
 
-        # This runs on the router for every instance, so it samples fewer slots than a sidecar does.
-        return build_map("engine", range(counts.total), describe, wanted, max_samples=max(wanted.max_cells, 1024))
+        return build_map("engine", range(counts.total), describe, wanted)
 
 
 def _shorten(engine_hash: int | bytes) -> int:

@@ -6,6 +6,7 @@ import importlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvferry.bench.dashboard.config import BenchDashboardConfig
 from kvferry.bench.directory.config import BenchDirectoryConfig
 from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.eviction.config import BenchEvictionConfig
@@ -47,6 +48,9 @@ _BENCHES = {
     ),
     "weights": _Benchmark(
         "Weight distribution, compared with a gloo broadcast.", BenchWeightsConfig, ("--layers 64 --path shm",)
+    ),
+    "dashboard": _Benchmark(
+        "First paint, update size and router CPU of the dashboard.", BenchDashboardConfig, ("--nodes 8 --blocks 100k",)
     ),
     "directory": _Benchmark("Lookup latency and memory of the placement directory.", BenchDirectoryConfig, ("--against redis",)),
     "disk": _Benchmark("Disk tier throughput, compared with raw I/O.", BenchDiskConfig, ("--disk-dir /var/tmp",)),

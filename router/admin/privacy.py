@@ -30,7 +30,8 @@ def needs_admin(method: str, request: object) -> bool:
 def conceal(message: Any) -> None:
     """Replace tenant names by their metric labels, and remove keys and callers, at any depth of a response."""
     if isinstance(message, pb.Operation):  # Its errors may quote the query.
-        for each in (message, *message.results):
+        parts: list[pb.Operation | pb.InstanceResult] = [message, *message.results]
+        for each in parts:
             each.error = each.error and "Only admins can see the cause."
     for field, value in message.ListFields():
         if field.message_type is not None:

@@ -13,7 +13,7 @@ import pytest
 from kvferry.cli import blocks
 from kvferry.config import Common, DaemonConfig, PathPolicy
 from kvferry.control import Drain, Empty, FindBlocks
-from kvferry.errors import InvalidRequestError, PeerUnavailableError, StaleGrantError
+from kvferry.errors import NotFoundError, PeerUnavailableError, StaleGrantError
 from kvferry.keys import block_keys
 from kvferry.kvstore.daemon import sidecar as sidecar_module
 from kvferry.kvstore.daemon.main import serve
@@ -247,17 +247,17 @@ async def test_blocks_command_accepts_sidecar_names_and_vllm_response_ids(tmp_pa
             return json.loads(capsys.readouterr().out)
 
         assert [each["node"] for each in await run()] == ["p", "p.rank1", "p.store0", "p.store1"]
-        assert [each["total"] for each in await run("list")] == [0, 0, 1, 1]
+        assert [each["total"] for each in await run("list")] == [1]
         assert [each["node"] for each in await run("list", name="p.store1")] == ["p.store1"]
         for given, name in [*recorded.items(), ("cmpl-c5-0-ffffffff", recorded["cmpl-c5"])]:
             explained = await run("explain", given)
-            assert [each["request"] for each in explained] == [name, name]
-            assert "reference engine" in explained[0]["not_compared"]
+            assert [each["request"] for each in explained] == [name]
+            assert explained[0]["not_compared"] is None, "another rank is not another model"
         for partial in ("cmpl-c", "cmpl", "5"):
-            with pytest.raises(InvalidRequestError, match="no node has a record"):
+            with pytest.raises(NotFoundError, match="no node has a record"):
                 await run("explain", partial)
         for action in ("pin", "unpin", "evict"):
-            assert [each["blocks"] for each in await run(action, keys[-1].hex())] == [0, 0, 0, 3]
+            assert [each["blocks"] for each in await run(action, keys[-1].hex(), name="p.store1")] == [3]
 
 
 async def test_bad_handshakes_do_not_block_the_shared_data_port(tmp_path):

@@ -36,7 +36,7 @@ from kvferry.types import Pin, RequestId, Role, decode_owner, prefill_owner
 __all__ = ["SimulatedCluster", "simulated_cluster"]
 
 _LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.BFLOAT16, block_tokens=16, blocks=1)
-_WORKER = WorkerInfo(Role.STORE, "simulated", "simulated", "", 1 << 20, _LAYOUT, Fingerprint("simulated", "1", "bfloat16"))
+_WORKER = WorkerInfo(Role.STORE, "simulated", "simulated", "", 4096, _LAYOUT, Fingerprint("simulated", "1", "bfloat16"))
 _TENANTS = tuple(map(Namespace, ("", "agents", "batch", "chat", "code", "search")))
 _SHARED_BLOCKS, _MAX_OWN_BLOCKS = 32, 256
 _NUM_HOLDS, _NUM_HANDOFFS = 8, 100

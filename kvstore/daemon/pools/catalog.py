@@ -1,14 +1,16 @@
 """Lists and resolves a pool's cached prefixes without taking the store's lock.
 
-It reads live metadata in short slices and yields to the event loop between them, so hand-offs never wait for a listing. Blocks
-that are stored or evicted meanwhile may or may not appear.
+It copies the keys, then reads live metadata in short slices and yields to the event loop between them, so hand-offs continue.
+Blocks that are stored or evicted meanwhile may or may not appear.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from itertools import compress, repeat
+from operator import ne
 from typing import TypeVar
 
 from kvferry.control import ListPrompts
@@ -51,8 +53,8 @@ class Catalog:
         if full := prompts.parse_key(digits):
             found = {full: entry} if (entry := self.get(full)) else {}
         else:
-            async for entries in self._scan():
-                found |= {key: each for each in entries if each and (key := each.key) and key.hex().startswith(digits)}
+            async for keys in _slice([*self._memory, *self._disk.keys()]):
+                found |= {key: entry for key in keys if key.hex().startswith(digits) and (entry := self.get(key))}
         chain, stop = self._walk(prompts.named(found, digits), {})
         return tuple(reversed(chain)) if stop is None else ()
 
@@ -78,17 +80,20 @@ class Catalog:
 
     async def _find_ends(self, wanted: ListPrompts) -> dict[BlockKey, Entry]:
         """Return the last block of each prefix that passes the filters, except for the key filter."""
-        in_memory, on_disk, pinned = self._pool.num_children, self._disk.num_children, self._pool.pinned
-        ends: dict[BlockKey, Entry] = {}
-        async for entries in self._scan():
-            # Nearly every block has exactly one child, so this test is kept cheap.
-            for key in [
-                key
-                for each in entries
-                if each and (key := each.key) and (in_memory.get(key, 0) | on_disk.get(key, 0) != 1 or key in pinned)
-            ]:
-                if (wanted.shared or not self._count_children(key)) and (end := self.get(key)) and _passes(end, wanted):
+        pool, disk, ends = self._pool, self._disk, dict[BlockKey, Entry]()
+
+        def consider(keys: Iterable[BlockKey]) -> None:
+            for key in keys:
+                num_children = self._count_children(key)
+                is_end = not num_children or (wanted.shared and (num_children > 1 or key in pool.pinned))
+                if is_end and (end := self.get(key)) and _passes(end, wanted):
                     ends[key] = end
+
+        consider(list(pool.pinned))
+        # Copying the keys is atomic, and avoids touching every block. Nearly all of them have exactly one child.
+        for keys, children in ((list(self._memory), pool.num_children), (disk.keys(), disk.num_children)):
+            async for batch in _slice(keys):
+                consider(compress(batch, map(ne, map(children.get, batch), repeat(1))))
         return ends
 
     def _count_children(self, key: BlockKey) -> int:
@@ -112,12 +117,6 @@ class Catalog:
         while key is not None and key not in known and key not in chain and (entry := self.get(key)):
             chain[key], key = None, entry.parent
         return chain, key
-
-    async def _scan(self) -> AsyncIterator[Sequence[Entry | None]]:
-        tiers: tuple[Sequence[Entry | None], ...] = (self._pool.slots, self._disk.slots)
-        for slots in tiers:
-            async for entries in _slice(slots):
-                yield entries
 
 
 def _passes(end: Entry, wanted: ListPrompts) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from kvferry.control import FindBlocks, PromptKeys
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError
@@ -89,7 +89,7 @@ async def _refine(
     return refined(lookup.parts, worker.layout.block_tokens, seen), ""
 
 
-def _count_hits(lookups: Sequence[Lookup]) -> int:
+def _count_hits(lookups: Iterable[Lookup]) -> int:
     return sum(part.blocks for each in lookups for part in each.parts if part.missed is None)
 
 

@@ -32,7 +32,7 @@ _CALL_SECONDS = 5.0
 _MAX_POOLS = 1 << 16
 # Results for a few pools are always fresh. Beyond that they are cached, so that polling costs the same in any cluster.
 _NUM_UNCACHED_POOLS = 8
-_REFRESH_SECONDS_PER_POOL = 0.1
+_REFRESH_SECONDS_PER_POOL = 0.125
 _ROLE_ORDER = (Role.PREFILL, Role.BOTH, Role.DECODE, Role.STORE, None)
 _STORE_ROUTE = re.compile(r"#store\d+$")
 
@@ -142,9 +142,10 @@ class Fleet:
 
     async def fetch_pool(self, node: str, control: str) -> Pool:
         try:
-            return Pool(node, control, await self.call(Pool(node, control), api.GET_STATUS, Empty()))
+            status = await self.call(Pool(node, control), api.GET_STATUS, Empty())
         except KvferryError as error:
             return Pool(node, control, error=error)
+        return Pool(node, control, status)
 
 
 def list_pools(members: Iterable[Member]) -> list[tuple[Member, Pool]]:

@@ -59,14 +59,14 @@ def parse_digits(key: str) -> str:
 
 
 async def locate_prefix(fleet: Fleet, request: pb.LocatePrefixRequest) -> pb.LocatePrefixResponse:
-    found, failures = await find_prefix(fleet, request.prefix, request.instance)
+    found, failures = await find_prefix(fleet, request.prefix, request.instance, fresh=False)
     matches = [_describe(each) for each in found]
     best = max(matches, key=lambda each: each.num_cached_blocks * max(each.block_tokens, 1), default=pb.PrefixMatch())
     return pb.LocatePrefixResponse(matches=matches, key=best.key, failures=failures)
 
 
-async def find_prefix(fleet: Fleet, query: pb.PrefixQuery, selector: str) -> tuple[list[Match], _Failures]:
-    """Search the selected instances.
+async def find_prefix(fleet: Fleet, query: pb.PrefixQuery, selector: str, *, fresh: bool = True) -> tuple[list[Match], _Failures]:
+    """Search the selected instances. Unless ``fresh``, their statuses may come from the cache.
 
     Raises:
         InvalidRequestError: The query is malformed, or needs a model.
@@ -75,7 +75,7 @@ async def find_prefix(fleet: Fleet, query: pb.PrefixQuery, selector: str) -> tup
     if sum(map(bool, (query.text, query.token_ids, query.key, query.request_id.strip()))) != 1:
         raise InvalidRequestError("prefix: set exactly one of text, token_ids, key and request_id", field="prefix")
     wanted = LocateBlocks(key=query.key and parse_digits(query.key), request=query.request_id.strip())
-    members = await fleet.select(selector, fresh=True)
+    members = await fleet.select(selector, fresh=fresh)
     return await (_find_by_name(fleet, members, wanted) if wanted.key or wanted.request else _find_tokens(fleet, members, query))
 
 

@@ -1,0 +1,95 @@
+"""Block maps, lock-free listings and key links, each against a plain model."""
+
+import asyncio
+from collections import Counter
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvferry.control import ListPrompts
+from kvferry.keys import Fingerprint, block_keys
+from kvferry.kvstore import key_links, prompts
+from kvferry.kvstore.block_map import Columns, build_map
+from kvferry.kvstore.daemon.pools import catalog
+from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.journal import Stored
+from kvferry.kvstore.pool import BlockPool
+from kvferry.stored import MapBlocks
+
+
+def store(pool, tokens, now=0.0):
+    keys = block_keys("", Fingerprint("m", "r", "float32"), 1, tokens)
+    pool.seal("r", pool.acquire("r", keys, len(keys), None, now).blocks, keys)
+    pool.release("r")
+    return keys
+
+
+@settings(max_examples=50)
+@given(st.lists(st.tuples(st.integers(0, 5), st.sampled_from("ab"), st.sampled_from((0, 1, 7))), min_size=1, max_size=32))
+def test_cells_summarize_their_slots(slots):
+    def describe(sample):
+        states, tenants, values = zip(*sample, strict=True)
+        return Columns(states, tenants, values, values)
+
+    found, scale = build_map("host", slots, describe, MapBlocks(max_cells=4)), {0: 0, 1: 8, 7: 24}
+    cells = [slots[at : at + found.blocks_per_cell] for at in range(0, len(slots), found.blocks_per_cell)]
+    for cell, fill, state, tenant, age, heat in zip(
+        cells, found.fill, found.state, found.tenant_index, found.age, found.heat, strict=True
+    ):
+        used = [slot for slot in cell if slot[0]]
+        values, votes = [scale[slot[2]] for slot in used] or [255], Counter(slot[1] for slot in used)
+        assert (fill, state, age, heat) == (-(-255 * len(used) // len(cell)), max(cell)[0], min(values), max(values))
+        assert votes[found.tenants[tenant]] == max(votes.values()) if used else tenant == 255
+
+
+@given(st.integers(0, 10**7), st.integers(0, 10**4), st.integers(0, 10**7), st.integers(0, 10**4))
+def test_sampling_is_bounded_and_reaches_every_cell(size, start, end, max_cells):
+    def describe(sample):
+        assert len(sample) <= 8193
+        return Columns([1] * len(sample), [None] * len(sample))
+
+    found = build_map("disk", range(size), describe, MapBlocks("", start, end, max_cells))
+    assert found.fill == b"\xff" * len(range(found.start, found.end, found.blocks_per_cell))
+    assert len(found.state) == len(found.tenant_index) == len(found.age) == len(found.fill) <= (max_cells or 256)
+
+
+@settings(max_examples=50)
+@given(st.lists(st.lists(st.integers(0, 2), min_size=1, max_size=6), max_size=12), st.sampled_from(["", "a", "3"]))
+def test_catalog_lists_what_a_full_walk_finds(sequences, digits):
+    pool, disk = BlockPool(10), DiskIndex(20)
+    for now, tokens in enumerate(sequences):
+        keys = store(pool, tokens, now)
+        for key, parent in zip(keys, (None, *keys), strict=False):
+            if now % 3 and key not in disk:
+                disk.place(Stored(key, parent), 0)
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        listed = runner.run(catalog.Catalog(pool, disk).list_prompts(ListPrompts(digits, 0), 99))
+    assert listed == prompts.list_prompts({**disk.records(), **pool.stored()}, digits, 100, 99)
+
+
+async def test_pool_may_change_during_a_listing(monkeypatch):
+    monkeypatch.setattr(catalog, "_SLICE", 4)
+    pool = BlockPool(300)
+    for first in range(100):
+        store(pool, [first, 0, 0])
+    listing = asyncio.create_task(catalog.Catalog(pool, None).list_prompts(ListPrompts("", 0), 0))
+    num_turns = 0
+    while not listing.done():
+        num_turns += 1
+        store(pool, [1000 + num_turns // 8, 0, 0])
+        await asyncio.sleep(0)
+    assert num_turns > 75
+    assert {each.blocks for each in listing.result().prompts} >= {3}
+
+
+def test_links_of_evicted_blocks_are_dropped(monkeypatch):
+    monkeypatch.setattr(key_links, "_MIN_LINKS", 8)
+    group, ranks, keys = key_links.RankGroup(), [key_links.KeyLinks() for _ in range(3)], [n.to_bytes(16) for n in range(300)]
+    for rank, links in enumerate(ranks):
+        links.join(group, rank, 3)
+    ranks[0].is_stored = keys[0].__eq__
+    for request in range(100):
+        for rank in (2, 0, 1):
+            ranks[rank].record(str(request), [keys[100 * rank + request]])
+    assert ranks[0].find_rank_keys(keys[0]) == (keys[100], keys[200])
+    assert sum(bool(ranks[0].find_rank_keys(key)) for key in keys) <= 9
