@@ -1,0 +1,1 @@
+"""kvferry's backends for SGLang: ``pd`` for prefill/decode hand-offs, which ``plugin`` registers, and ``hicache`` for storage."""

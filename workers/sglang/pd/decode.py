@@ -1,0 +1,129 @@
+"""The decode side: finds a request's prefill ranks, and receives its pages and first token."""
+
+from __future__ import annotations
+
+import io
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+from sglang.srt.disaggregation.base.conn import BaseKVReceiver, KVPoll
+from sglang.srt.runtime_context import get_serving
+
+from kvferry.errors import InvalidRequestError, KvferryError
+from kvferry.types import Role
+from kvferry.workers.client import IncomingHandoff
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.sglang.pd import bootstrap
+from kvferry.workers.sglang.pd.bootstrap import PrefillInfo
+from kvferry.workers.sglang.pd.protocol import Note, Routes, unpack_metadata
+from kvferry.workers.sglang.pd.rank import PADDING_PAGE, Manager, Transfer
+
+__all__ = ["DecodeManager", "Receiver"]
+
+_MAX_PREFILL_INSTANCES = 4096
+_MAX_RECOMPUTES = 16
+
+
+class DecodeManager(Manager):
+    """Caches the ranks of each prefill instance by bootstrap address, until a hand-off from it fails."""
+
+    role = Role.DECODE
+
+    def try_ensure_parallel_info(self, bootstrap_addr: str) -> bool:
+        """Return whether the instance is in ``prefill_info_table``, and otherwise look it up in the background."""
+        table, args = self.prefill_info_table, self.kv_args
+        if self.has_parallel_info(bootstrap_addr):
+            if len(table) >= _MAX_PREFILL_INSTANCES:
+                del table[next(iter(table))]
+            table[bootstrap_addr] = self._lookups.pop(bootstrap_addr).result()
+        elif bootstrap_addr not in table and bootstrap_addr not in self._lookups:
+            settings = {
+                "page_size": args.page_size,
+                "kv_cache_dtype": args.kv_cache_dtype_str,
+                "aux_item_lens": args.aux_item_lens,
+            }
+            self._lookups[bootstrap_addr] = self.executor.submit(bootstrap.fetch_prefill_info, bootstrap_addr, settings)
+        return bootstrap_addr in table
+
+    def has_parallel_info(self, bootstrap_addr: str) -> bool:
+        return bootstrap_addr in self._lookups and self._lookups[bootstrap_addr].done()
+
+    def submit_prefill_recompute(self, receiver: Receiver, payload: dict[str, Any]) -> None:
+        """Have the prefill instance compute a request again that ``/pause_generation`` retracted."""
+        if self.spec.tp_rank == 0 and isinstance(receiver, Receiver) and receiver.conclude_state is None:
+            address, key = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}", get_serving().api_key
+            receiver.calls.append(
+                self._recomputes.submit(bootstrap.call, "POST", address, "/generate", payload, self.timeout, key)
+            )
+
+    def _ensure_prefill_recompute_executor(self) -> ThreadPoolExecutor:
+        """Return the threads on which SGLang looks up DP ranks."""
+        return self.executor
+
+    def _start(self) -> None:
+        self.prefill_info_table: dict[str, PrefillInfo] = {}
+        self._lookups: dict[str, Future[PrefillInfo]] = {}
+        self._recomputes = ThreadPoolExecutor(_MAX_RECOMPUTES, "kvferry-recompute")
+
+
+class Receiver(Transfer, BaseKVReceiver):
+    """Receives one request. ``calls`` are further calls to the prefill side, without which the pages will not arrive."""
+
+    require_staging = abort_notified = False  # These refer to SGLang's own staging buffer and abort protocol.
+
+    def __init__(self, mgr: DecodeManager, bootstrap_addr: str, bootstrap_room: int) -> None:
+        super().__init__(bootstrap_room)
+        self.kv_mgr = mgr
+        self.bootstrap_addr = bootstrap_addr
+        self.info = PrefillInfo()
+        self.calls: list[Future[Any]] = []
+        self._ranks: list[str] = []
+        self._incoming: IncomingHandoff | None = None
+        self._aux_index = 0
+
+    def init(self, prefill_dp_rank: int) -> None:
+        self.info = self.kv_mgr.prefill_info_table.get(self.bootstrap_addr, self.info)
+        if 0 <= prefill_dp_rank < self.info.dp_size:
+            self._ranks = list(self.info.addresses[prefill_dp_rank])
+        # poll() reports the error, so that the table keeps it for the other requests that waited for the same lookup.
+        if not self._ranks:
+            self.calls.append(Future())
+            self.calls[-1].set_exception(self.info.error or InvalidRequestError(f"there is no prefill DP rank {prefill_dp_rank}"))
+
+    def send_metadata(self, kv_indices: Indices, aux_index: int, *_: object, decode_prefix_len: int | None = None) -> None:
+        if self.conclude_state is not None:
+            return
+        manager, spec, self._aux_index = self.kv_mgr, self.kv_mgr.spec, aux_index
+        routes = Routes(spec.heads, len(self._ranks), spec.tp_size)
+        note = Note(len(self._ranks), spec.tp_size, int(decode_prefix_len or 0)).encode()
+        sources = [self._ranks[rank] for rank in routes.list_sources(spec.tp_rank)]
+        try:
+            pages = kv_indices if len(kv_indices) else PADDING_PAGE
+            self._job = self._incoming = manager.watch(
+                manager.cache.receive(self._name, pages, sources, note=note, timeout=manager.timeout)
+            )
+            if bystanders := [self._ranks[rank] for rank in routes.list_bystanders(spec.tp_rank)]:
+                self.calls.append(manager.cache.notify(self._name, bystanders, note).future)
+        except KvferryError as error:
+            self._fail(str(error))
+
+    def _advance(self) -> int:
+        if self._incoming is None or not self._incoming.done():
+            for call in filter(Future.done, self.calls):
+                call.result()
+            return int(KVPoll.WaitingForInput if self._ranks else KVPoll.Bootstrapping)
+        self._incoming.result()
+        rows = self.kv_mgr.view_aux(self._aux_index)
+        aux = io.BytesIO(unpack_metadata(self._incoming.metadata, self.kv_mgr.identity.weight_version, sum(map(len, rows))))
+        for row in rows:
+            aux.readinto(row)
+        return int(KVPoll.Success)
+
+    def _release_peers(self) -> None:
+        # An abort also invalidates the addresses, because a router aborts a request that hangs on outdated ones.
+        if self.kv_mgr.prefill_info_table.get(self.bootstrap_addr) is self.info:
+            del self.kv_mgr.prefill_info_table[self.bootstrap_addr]
+        if self._incoming is None:
+            with suppress(InvalidRequestError):  # One prefill rank's failure ends the request on all of them.
+                self.kv_mgr.cache.decline(self._name, self._ranks[:1])

@@ -1,0 +1,85 @@
+"""What SGLang's prefill and decode ranks exchange besides KV, and which ranks do so. Pure."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, fields
+
+from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError
+
+__all__ = ["Note", "Routes", "pack_metadata", "unpack_metadata"]
+
+
+@dataclass(frozen=True, slots=True)
+class Note:
+    """The decode side's request.
+
+    Attributes:
+        prefill_tp_size: The size that the decode side assumes. It is outdated if the prefill instance has restarted.
+        prefix_tokens: Length of the prefix that the decode side has cached.
+    """
+
+    prefill_tp_size: int
+    decode_tp_size: int
+    prefix_tokens: int
+
+    def encode(self) -> bytes:
+        return json.dumps(asdict(self)).encode()
+
+    @staticmethod
+    def decode(raw: bytes, tp_size: int, page_size: int) -> Note:
+        """Parse a note and compare it with the prefill side's settings. Raises ProtocolError or LayoutMismatchError."""
+        try:
+            values = json.loads(raw)
+            note = Note(*(values[field.name] for field in fields(Note)))
+        except (ValueError, KeyError, TypeError):
+            raise ProtocolError("the receiver is not a compatible SGLang decode instance") from None
+        if note.prefill_tp_size != tp_size:
+            raise LayoutMismatchError(
+                f"the decode instance expected {note.prefill_tp_size} prefill ranks, but there are {tp_size}"
+            )
+        are_integers = isinstance(note.decode_tp_size, int) and isinstance(note.prefix_tokens, int)
+        if not are_integers or note.decode_tp_size < 1 or note.prefix_tokens < 0 or note.prefix_tokens % page_size:
+            raise ProtocolError("the decode instance sent an invalid rank count or prefix length")
+        return note
+
+
+@dataclass(frozen=True, slots=True)
+class Routes:
+    """Maps decode ranks to prefill ranks. With more ranks than KV heads, as with MLA, consecutive ranks hold the same head."""
+
+    num_heads: int
+    prefill_tp_size: int
+    decode_tp_size: int
+
+    def list_sources(self, decode_rank: int) -> list[int]:
+        """Return the prefill ranks that together hold each head of ``decode_rank`` once."""
+        first = decode_rank * self.num_heads // self.decode_tp_size
+        heads = range(first, first + max(1, self.num_heads // self.decode_tp_size))
+        replica = decode_rank % max(1, self.prefill_tp_size // self.num_heads)
+        return sorted({head * self.prefill_tp_size // self.num_heads + replica for head in heads})
+
+    def count_receivers(self, prefill_rank: int) -> int:
+        return sum(prefill_rank in self.list_sources(rank) for rank in range(self.decode_tp_size))
+
+    def list_bystanders(self, decode_rank: int) -> list[int]:
+        """Return the prefill ranks that send nothing, and which ``decode_rank`` must therefore notify."""
+        return [rank for rank in range(decode_rank, self.prefill_tp_size, self.decode_tp_size) if not self.count_receivers(rank)]
+
+
+def pack_metadata(weight_version: str | None, aux: bytes) -> bytes:
+    return json.dumps(weight_version).encode() + b"\n" + aux
+
+
+def unpack_metadata(raw: bytes, weight_version: str | None, num_aux_bytes: int) -> bytes:
+    """Return the rows of the metadata buffers. Raises FingerprintMismatchError unless both sides have the same known weights."""
+    theirs, _, aux = raw.partition(b"\n")
+    if len(aux) != num_aux_bytes:
+        raise ProtocolError(f"the prefill instance sent {len(aux)} bytes of metadata instead of {num_aux_bytes}")
+    if weight_version is None or theirs != json.dumps(weight_version).encode():
+        raise FingerprintMismatchError(
+            "the weights of the instances differ or are unidentified",
+            why=f"weight_version: prefill has {theirs.decode(errors='replace')}, decode has {json.dumps(weight_version)}",
+            hint="Pass the same new weight_version with each weight update, and --weight-version without safetensors files.",
+        )
+    return aux

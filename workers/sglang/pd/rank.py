@@ -1,0 +1,171 @@
+"""What prefill and decode ranks share: the attachment to the sidecar, and the end of a transfer."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any, ClassVar, NoReturn, TypeVar
+
+from sglang.srt.disaggregation.base.conn import BaseKVManager, KVPoll
+from sglang.srt.disaggregation.common.conn import KVTransferError
+from sglang.srt.disaggregation.utils import ABORT_REASON_REQUEST
+from sglang.srt.environ import envs
+from sglang.srt.runtime_context import get_parallel, get_serving
+
+from kvferry.config import DEFAULT_SOCKET_DIR
+from kvferry.errors import KvferryError
+from kvferry.types import Role
+from kvferry.workers.client import Client, Engine, KVSpec
+from kvferry.workers.client.jobs import Job
+from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.pd.pools import view_layers
+
+__all__ = ["PADDING_PAGE", "Manager", "Transfer"]
+
+log = logging.getLogger(__name__)
+
+J = TypeVar("J", bound=Job[Any])
+
+PADDING_PAGE = (0,)
+"""Carries the first token if the decode side has cached the whole prompt. SGLang never allocates this page."""
+
+_ATTACH_SECONDS = 120.0
+# The longest that a new request goes unnoticed while the scheduler has nothing to do but wait for hand-offs.
+_IDLE_SECONDS = 0.002
+_MAX_HTTP_CALLS = 16
+
+
+class Manager(BaseKVManager):
+    """One rank's registered KV cache. ``queue`` is SGLang's prefill bootstrap queue or decode preallocation queue."""
+
+    role: ClassVar[Role]
+
+    def __init__(self, queue: Any, args: Any, *_: object) -> None:
+        parallel, scheduler, layers = get_parallel(), queue.scheduler, view_layers(queue, args)
+        self.kv_args = args
+        self.identity = get_identity()
+        self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
+        self.executor = ThreadPoolExecutor(_MAX_HTTP_CALLS, "kvferry-http")
+        self.spec = KVSpec(
+            self.identity.fingerprint,
+            layers=len(layers),
+            heads=1 if queue.is_mla_backend else scheduler.model_config.get_total_num_kv_heads(),
+            head_dim=layers[0][0].shape[-1],
+            dtype=layers[0][0].dtype,
+            block_tokens=args.page_size,
+            latent=queue.is_mla_backend,
+            tp_rank=parallel.attn_tp_rank,
+            tp_size=parallel.attn_tp_size,
+        )
+        engine = Engine(
+            "sglang",
+            self.role,
+            get_serving().served_model_name,
+            str(self.identity.model_dir),
+            scheduler.model_config.context_len,
+            lambda: sum(map(len, scheduler.request_lists().values())),
+        )
+        socket_dir = os.environ.get("KVFERRY_SOCKET_DIR") or DEFAULT_SOCKET_DIR
+        staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES") or "1GiB"
+        log.info("attaching to the kvferry sidecar at %s", socket_dir)
+        client = Client(self.spec, socket_dir, local_rank=_get_local_rank())
+        self.cache = client.register(layers, staging_bytes=staging_bytes, engine=engine, timeout=_ATTACH_SECONDS)
+        self._pending: set[Job[Any]] = set()
+        self._progressed = threading.Event()
+        self._on_idle, scheduler.on_idle = scheduler.on_idle, self._wait_while_idle
+        self._start()
+
+    def register_to_bootstrap(self) -> None:
+        """Do nothing, because only prefill ranks register."""
+
+    def view_aux(self, index: int) -> list[memoryview]:
+        """Return a request's row in each of SGLang's metadata buffers, which hold the first token and its logprobs."""
+        rows = zip(self.kv_args.aux_data_ptrs, self.kv_args.aux_item_lens, strict=True)
+        return [memoryview((ctypes.c_ubyte * size).from_address(start + index * size)).cast("B") for start, size in rows if size]
+
+    def watch(self, job: J) -> J:
+        """Let an idle scheduler sleep until ``job`` is done."""
+
+        def wake(_: object) -> None:
+            self._pending.discard(job)
+            self._progressed.set()
+
+        self._pending.add(job)
+        job.future.add_done_callback(wake)
+        return job
+
+    def _start(self) -> None:
+        raise NotImplementedError
+
+    def _wait_while_idle(self) -> None:
+        """SGLang busy-polls pending transfers, which would take a core and the GIL from the threads that move them."""
+        self._on_idle()
+        if self._pending:
+            self._progressed.wait(_IDLE_SECONDS)
+        self._progressed.clear()
+
+
+class Transfer:
+    """One rank's side of a request's hand-off. Scheduler thread only.
+
+    Peers write only to staging slots, so the request's pages are free to reuse once the local job is done. Every way of failing
+    waits for that, which takes at most one device copy.
+    """
+
+    def __init__(self, bootstrap_room: int) -> None:
+        self.bootstrap_room = bootstrap_room
+        self.conclude_state: int | None = None
+        self._name = str(bootstrap_room)
+        self._job: Job[Any] | None = None
+        self._failure: str | None = None
+
+    def poll(self) -> int:
+        if self.conclude_state is None:
+            try:
+                state = self._advance()
+            except KvferryError as error:
+                self._fail(str(error))
+            else:
+                self.conclude_state = state if state == KVPoll.Success else None
+                return state
+        return self.conclude_state or int(KVPoll.Failed)
+
+    def abort(self) -> None:
+        self._fail(ABORT_REASON_REQUEST)
+
+    def clear(self) -> None:
+        if self.conclude_state is None:
+            self._fail(None)
+
+    def failed_by_requested_abort(self) -> bool:
+        return bool(self._failure == ABORT_REASON_REQUEST)
+
+    def failure_exception(self) -> NoReturn:
+        self._fail(None)
+        raise KVTransferError(self.bootstrap_room, self._failure or "another rank failed", self._failure is None)
+
+    def _fail(self, reason: str | None) -> None:
+        if self.conclude_state != KVPoll.Failed:
+            self.conclude_state, self._failure = KVPoll.Failed, reason
+            if self._job is not None:
+                self._job.abort()
+                wait([self._job.future])
+            self._release_peers()
+
+    def _advance(self) -> int:
+        """Return the current ``KVPoll`` state, or raise the KvferryError that ended the hand-off."""
+        raise NotImplementedError
+
+    def _release_peers(self) -> None:
+        raise NotImplementedError
+
+
+def _get_local_rank() -> int:
+    """Return this scheduler's index among those of its server on this host."""
+    parallel = get_parallel()
+    ranks_per_host = max(1, parallel.tp_size // parallel.nnodes)
+    replica = (parallel.dp_rank or 0) if parallel.attn_dp_size == 1 else 0  # DP attention divides the TP ranks instead.
+    return int(replica * ranks_per_host + parallel.tp_rank % ranks_per_host)
