@@ -12,9 +12,9 @@ from kvferry.layout import FieldDifference, Layout, differences, render_differen
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.types import Role
 
-__all__ = ["ANY_MODEL", "REFERENCE", "VLLM", "Instance", "KvFormat", "Pair"]
+__all__ = ["ANY_MODEL", "REFERENCE", "SGLANG", "VLLM", "Instance", "KvFormat", "Pair"]
 
-REFERENCE, VLLM = "reference", "vllm"
+REFERENCE, SGLANG, VLLM = "reference", "sglang", "vllm"
 
 ANY_MODEL = ""
 """The model name of an instance whose models are unknown. Such an instance is a candidate for every request."""
@@ -53,7 +53,7 @@ class Instance:
     Attributes:
         name: Unique and safe to log: ``node@incarnation``, or a redacted URL.
         models: Names of the models and adapters that it serves.
-        standalone: It can serve a request without a hand-off, and is health-checked on its own instead of in pairs.
+        standalone: It has its own API server, and is health-checked on its own instead of in pairs.
         max_tokens: Capacity of its KV pool.
         node: Its daemon's announcement, if it was discovered through the directory.
     """

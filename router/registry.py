@@ -15,7 +15,7 @@ from itertools import product
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
-from kvferry.router.instances import REFERENCE, Instance, Pair
+from kvferry.router.instances import REFERENCE, SGLANG, Instance, Pair
 from kvferry.router.records import Incompatible, PairState, PairStatus, Record, RecordIndex
 from kvferry.router.scheduling.probes import take_probes
 from kvferry.types import NodeId, Role
@@ -252,7 +252,10 @@ class Registry:
 
     def is_ready(self) -> bool:
         """Return whether start-up is over and some request can be served."""
-        return self._has_started and any(side == _DECODE for *_, side in self._ready.groups)
+        return self._has_started and any(
+            side == _DECODE and (engine != SGLANG or any(self.find_ready(model, engine)))  # SGLang always needs a pair.
+            for engine, model, side in self._ready.groups
+        )
 
     def is_directory_only(self) -> bool:
         """Return whether only KV stores are registered, whose engines are behind another router."""

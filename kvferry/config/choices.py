@@ -125,4 +125,5 @@ class Engine(Enum):
 
     TORCH = "torch"
     VLLM = "vllm"
+    SGLANG = "sglang"
     REFERENCE = TORCH

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry import values
-from kvferry.config.choices import Placement, SharePrompts
+from kvferry.config.choices import Engine, Placement, SharePrompts
 from kvferry.config.common import (
     NO_TIMEOUT_SECONDS,
     cluster_option,
@@ -76,17 +76,24 @@ class RouterConfig(MtlsOptions):
     placement: Placement = placement_option()
     prefill: tuple[str, ...] = routing_option(
         (),
-        "URLs of running vLLM prefill instances. Requires --decode.",
+        "URLs of running prefill instances. Requires --decode.",
         values.list_of(values.parse_url),
         variable="PREFILL_URLS",
         metavar="URL",
     )
     decode: tuple[str, ...] = routing_option(
         (),
-        "URLs of running vLLM decode instances. Requires --prefill.",
+        "URLs of running decode instances. Requires --prefill.",
         values.list_of(values.parse_url),
         variable="DECODE_URLS",
         metavar="URL",
+    )
+    engine: Engine = routing_option(
+        Engine.VLLM,
+        "Engine of the --prefill and --decode instances. Sidecars announce the engine of theirs.",
+        partial(values.parse_enum, members=(Engine.VLLM, Engine.SGLANG)),
+        variable="ROUTER_ENGINE",
+        metavar="{vllm,sglang}",
     )
     share_prompts: SharePrompts = routing_option(
         SharePrompts.NEVER,
@@ -96,7 +103,7 @@ class RouterConfig(MtlsOptions):
     )
     stall_timeout: float = routing_option(
         20.0,
-        "Eject a vLLM instance that has requests but makes no progress for this long. Must exceed its longest engine step. "
+        "Eject an instance that has requests but makes no progress for this long. Must exceed its longest engine step. "
         "0 or none disables ejection.",
         lambda text: parse_timeout(text) or NO_TIMEOUT_SECONDS,
         metavar="DURATION",

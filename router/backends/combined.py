@@ -16,65 +16,85 @@ from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Endpoint, Exchange
+from kvferry.router.backends.proxy import bodies
+from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.client import open_session
 from kvferry.router.backends.reference import endpoints as reference_endpoints
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.tokenizer import Tokenizers
-from kvferry.router.backends.vllm import bodies
+from kvferry.router.backends.sglang import endpoints as sglang_endpoints
+from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.vllm import endpoints as vllm_endpoints
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.cluster import Cluster
 from kvferry.router.engine_cache import EngineCache
-from kvferry.router.instances import VLLM, Instance, Pair
+from kvferry.router.instances import REFERENCE, SGLANG, VLLM, Instance, Pair
 
 __all__ = ["CombinedBackend"]
 
 
 class CombinedBackend:
-    """Sends a request to the reference workers if they serve its model and route, and otherwise to vLLM."""
+    """Sends a request to the reference workers if they serve its model and route, and otherwise to vLLM or SGLang."""
 
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
         tokenizers = self._tokenizers = Tokenizers()
         self.reference = ReferenceBackend(cluster, config.placement, tokenizers)
         self.vllm = VllmBackend(cluster, config, open_session())
-        shared = {each.path: each for each in reference_endpoints.create(self.reference, tokenizers)}
-        self.endpoints = [
-            replace(each, handle=partial(self._handle, shared.get(each.path), each)) for each in vllm_endpoints.create(self.vllm)
-        ]
+        self.sglang = SglangBackend(cluster, config, open_session())
+        self._registry = cluster.registry
+        self._proxies: dict[str, ProxyBackend[Any]] = {VLLM: self.vllm, SGLANG: self.sglang}
+        routes: dict[str, dict[str, Endpoint]] = {}
+        for engine, endpoints in (
+            (VLLM, vllm_endpoints.create(self.vllm)),
+            (SGLANG, sglang_endpoints.create(self.sglang)),
+            (REFERENCE, reference_endpoints.create(self.reference, tokenizers)),
+        ):
+            for each in endpoints:
+                routes.setdefault(each.path, {})[engine] = each
+        self.endpoints = [replace(next(iter(each.values())), handle=partial(self._handle, each)) for each in routes.values()]
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
-        return self.reference.discover(nodes) + self.vllm.discover(nodes)
+        return self.reference.discover(nodes) + self.vllm.discover(nodes) + self.sglang.discover(nodes)
 
     async def probe(self, pair: Pair) -> HandoffReport | None:
-        return await (self.vllm if pair.decode.kv_format.engine == VLLM else self.reference).probe(pair)
+        return await self._proxies.get(pair.decode.kv_format.engine, self.reference).probe(pair)
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
-        status, own = await self.reference.list_models(headers)
-        if not self.vllm.monitors:
-            return status, own
-        if not own["data"]:
-            return await self.vllm.list_models(headers)
-        with contextlib.suppress(NoWorkersError):
-            others = (await self.vllm.list_models(headers))[1].get("data", ())
-            own["data"] += [card for card in others if not self._is_reference(card["id"])]
+        (status, own), proxies = await self.reference.list_models(headers), self._list_active()
+        if len(proxies) == 1 and not own["data"]:
+            return await proxies[0].list_models(headers)
+        for proxy in proxies:
+            with contextlib.suppress(NoWorkersError):
+                cards = (await proxy.list_models(headers))[1].get("data", ())
+                own["data"] += [card for card in cards if self._find_proxy(card["id"]) is proxy]
         return status, own
 
     def resolve_model(self, name: str) -> str:
-        return (self.reference if not self.vllm.monitors or self._is_reference(name) else self.vllm).resolve_model(name)
+        return (self._find_proxy(name) or self.reference).resolve_model(name)
 
     async def tokenize(self, body: dict[str, Any]) -> Sequence[int]:
         """Return the token IDs for the body of a /tokenize request. Raises KvferryError."""
-        if not self.vllm.monitors or self._is_reference(body["model"]):
-            return (await reference_endpoints.tokenize(self.reference, self._tokenizers, to_json(body)))[1]
-        return await self.vllm.tokenize(body)
+        if proxy := self._find_proxy(body["model"]):
+            return await proxy.tokenize(body)
+        return (await reference_endpoints.tokenize(self.reference, self._tokenizers, to_json(body)))[1]
 
     def list_engine_caches(self) -> dict[str, EngineCache]:
         """Return the caches of the engines that allocate their own blocks, by instance label."""
-        listed = self.vllm.cluster.registry.records
-        return {each.instance.label: each.cache for name, each in self.vllm.monitors.items() if name in listed}
+        monitors = (each for proxy in self._proxies.values() for each in proxy.monitors.values())
+        return {each.instance.label: each.cache for each in monitors if each.client.name in self._registry.records}
 
     async def close(self) -> None:
-        await self.vllm.close()
+        for proxy in self._proxies.values():
+            await proxy.close()
+
+    def _list_active(self) -> list[ProxyBackend[Any]]:
+        return [proxy for proxy in self._proxies.values() if proxy.monitors]
+
+    def _find_proxy(self, model: str) -> ProxyBackend[Any] | None:
+        """Return the backend for a model, or None if that is the reference backend."""
+        if not (proxies := self._list_active()) or self._is_reference(model):
+            return None
+        return next((each for each in proxies if self._registry.serves(each.resolve_model(model), each.engine)), proxies[0])
 
     def _is_reference(self, model: str) -> bool:
         try:
@@ -82,12 +102,16 @@ class CombinedBackend:
         except KvferryError:
             return False
 
-    async def _handle(self, reference: Endpoint | None, vllm: Endpoint, exchange: Exchange, raw: bytes) -> None:
-        has_workers = bool(self.reference.list_workers())
-        if reference and (not self.vllm.monitors or (has_workers and self._is_reference(str(bodies.read(raw).get("model"))))):
-            await reference.handle(exchange, raw)
-        elif has_workers and not self.vllm.monitors:
-            message = f"the reference engine does not implement {vllm.path}"
-            exchange.respond(plain_error_response(404, message, "not_found"), "refused")
+    async def _handle(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:
+        """Pass a request to one of the engines that implement its route. The body is parsed only if there is a choice."""
+        active = [proxy.engine for proxy in self._list_active()] + [REFERENCE] * bool(self.reference.list_workers())
+        engines = [engine for engine in active if engine in endpoints]
+        fallback = endpoints.get(REFERENCE) or next(iter(endpoints.values()))
+        if len(engines) > 1:
+            proxy = self._find_proxy(str(bodies.read(raw).get("model") or ""))
+            await endpoints.get(proxy.engine if proxy else REFERENCE, fallback).handle(exchange, raw)
+        elif engines or not active:
+            await (endpoints[engines[0]] if engines else fallback).handle(exchange, raw)
         else:
-            await vllm.handle(exchange, raw)
+            message = f"the {active[0]} engine does not implement {fallback.path}"
+            exchange.respond(plain_error_response(404, message, "not_found"), "refused")

@@ -55,7 +55,7 @@ class ProxyBackend(ABC, Generic[M]):
         self._key = EngineKey(config.engine_api_key_file)
         self._next_refresh = {True: -math.inf, False: -math.inf}  # By whether the requested model is known.
         self._refresh: asyncio.Future[None] | None = None
-        for url in (*config.decode, *config.prefill):
+        for url in (*config.decode, *config.prefill) if config.engine.value == self.engine else ():
             role = Role.PREFILL if url not in config.decode else Role.BOTH if url in config.prefill else Role.DECODE
             self._static[self._ensure_monitor(url, role).client.name] = role
 

@@ -18,7 +18,7 @@ __all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session"]
 _CONNECT_SECONDS = 3.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
 _KEEPALIVE_SECONDS = 2.0
-_MAX_QUOTED_BYTES = 300
+_MAX_QUOTED_BYTES = 1000
 _MAX_UNSTREAMED_BYTES = 1 << 20  # aiohttp warns about larger bodies passed as bytes.
 _ENGINE_DEAD = "EngineCore encountered an issue"  # The message of vLLM's EngineDeadError.
 _PER_HOP_HEADERS = {
@@ -61,13 +61,13 @@ class Client:
 
     @contextlib.asynccontextmanager
     async def open(
-        self, path: str, headers: Mapping[str, str], body: bytes | None = None
+        self, path: str, headers: Mapping[str, str], body: bytes | None = None, *, allowed: tuple[int, ...] = (501,)
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send a GET, or a POST if there is a body. Leaving the context early aborts the request in the engine.
 
         Raises:
             EngineCrashedError: The response says that the engine died.
-            PeerUnavailableError: The connection failed, or the status is another 5xx except 501 (unsupported request).
+            PeerUnavailableError: The connection failed, or the status is another 5xx that is not ``allowed``.
         """
         data = io.BytesIO(body) if body is not None and len(body) > _MAX_UNSTREAMED_BYTES else body
         method = "GET" if body is None else "POST"
@@ -75,7 +75,7 @@ class Client:
             async with self._session.request(
                 method, self._url + path, data=data, headers=headers, allow_redirects=False
             ) as response:
-                if response.status < 500 or response.status == 501:
+                if response.status < 500 or response.status in allowed:
                     yield response
                     return
                 text = (await response.read())[:_MAX_QUOTED_BYTES].decode(errors="replace")
