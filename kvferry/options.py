@@ -57,6 +57,7 @@ PROCESS_VARIABLES = {
     "KVFERRY_ALLOW_UNTESTED_ENGINE": "If true, a connector warns about an untested engine version instead of refusing it.",
     "KVFERRY_NATIVE": "Use the native core if it was built (on or auto, the default), or force the pure-Python fallback (off).",
     "KVFERRY_REQUIRE_CORE": "If true, fail instead of falling back to Python when the native core cannot be built or loaded.",
+    "KVFERRY_STAGING_BYTES": "Host memory through which each SGLang rank sends or receives KV. The default is 1GiB.",
 }
 """Variables that have no flag, with their descriptions. They are read at import time and passed on to child processes."""
 

@@ -1,7 +1,10 @@
 """Tests against real SGLang on the CPU. ``make test-sglang`` runs them."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from tests.sglang.checks import PAGE_BYTES, PROMPTS, read_tokens
 from tests.sglang.servers import PYTHON, Servers
 from tests.tiny_models import tiny_llama
 
@@ -23,3 +26,20 @@ def model(tmp_path_factory):
 def servers(tmp_path_factory, model):
     with Servers(tmp_path_factory.mktemp("run"), model) as running:
         yield running
+
+
+@pytest.fixture(scope="session")
+def fleet(tmp_path_factory, model):
+    """A router over a discovered pair, and a single server's tokens for PROMPTS. Tests leave it healthy.
+
+    Chunks and staging pools are small, so that long prompts move in several parts.
+    """
+    with Servers(tmp_path_factory.mktemp("fleet"), model) as servers:
+        router, single = servers.start_router("router"), servers.start_sglang("single")
+        options = {"router": router, "KVFERRY_STAGING_BYTES": str(32 * PAGE_BYTES)}
+        prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", **options)
+        decode = servers.start_instance("decode", "decode", **options)
+        expected = read_tokens(single.wait().generate(PROMPTS))
+        yield SimpleNamespace(
+            prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), single=single, expected=expected
+        )

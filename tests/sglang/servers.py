@@ -110,6 +110,22 @@ class Servers(contextlib.ExitStack):
             environment["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(str(cores[rank % len(cores)]) for rank in range(tp_size))
         return self.start(name, command, port, CPU_ENVIRONMENT | environment)
 
+    def start_instance(self, name, mode, *arguments, backend="kvferry", router=None, **options):
+        """Start a prefill or decode instance. With kvferry it has a ``sidecar``, which announces it to ``router``."""
+        port, bootstrap_port, sidecar = next(ports), next(ports), None
+        if backend == "kvferry":
+            announced = [f"--directory={router.directory}", f"--engine-url={port}"] if router else []
+            sidecar = self.start_sidecar(name, "--pool-bytes=1MiB", "--grow-pool", "--verify=full", *announced)
+            options["KVFERRY_SOCKET_DIR"] = str(sidecar.socket_dir)
+        flags = {"mode": mode, "transfer-backend": backend, "bootstrap-port": bootstrap_port}
+        if mode == "decode":
+            flags["decode-retraction-backup"] = "cpu_tensor"  # The default needs CUDA.
+        server = self.start_sglang(
+            name, *(f"--disaggregation-{flag}={value}" for flag, value in flags.items()), *arguments, port=port, **options
+        )
+        server.sidecar, server.bootstrap_port = sidecar, bootstrap_port
+        return server
+
     def start_sidecar(self, name, *arguments):
         """Start a sidecar. The result has its ``socket_dir``."""
         port, socket_dir = next(ports), self.directory / name

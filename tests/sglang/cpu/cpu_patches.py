@@ -2,14 +2,24 @@
 
 import multiprocessing
 import os
+from pathlib import Path
 
 
 def apply():
+    skip_unused_models()
     patch_hicache()
     patch_mooncake()
     if os.environ.get("OMP_NUM_THREADS") == "1":  # Forking is safe then, and saves importing SGLang in each process.
         multiprocessing.set_start_method("fork", force=True)
         multiprocessing.set_start_method = lambda *_, **__: None
+
+
+def skip_unused_models():
+    """Importing all of SGLang's models takes a quarter of its start-up time."""
+    import sglang
+
+    models = {path.stem for path in Path(sglang.__file__).parent.glob("srt/models/*.py")}
+    os.environ.setdefault("SGLANG_DISABLED_MODEL_ARCHS", ",".join(models - {"llama", "qwen3", "deepseek_v2"}))
 
 
 def patch_mooncake():

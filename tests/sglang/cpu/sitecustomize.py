@@ -9,6 +9,12 @@ import math
 GPU_MODULES = ("triton.", "sgl_kernel.", "torchvision.", "sglang.srt.multimodal.exact_gpu_image_preprocess.")
 
 
+class Constant(int):
+    """A ``triton.language.constexpr``."""
+
+    value = property(int)
+
+
 class Placeholder(type):
     """Any object of a GPU library. SGLang may subclass it or annotate with it, but running it is an error."""
 
@@ -28,7 +34,7 @@ class Placeholder(type):
                 is_applied = arguments and callable(arguments[0])
                 return create_placeholder(arguments[0].__name__) if is_applied else cls
             case ["triton", *_, "constexpr" | "constexpr_function"]:
-                return arguments[0]
+                return Constant(arguments[0]) if isinstance(arguments[0], int) else arguments[0]
             case ["triton", "cdiv"]:
                 return (arguments[0] + arguments[1] - 1) // arguments[1]
             case ["triton", "next_power_of_2"]:

@@ -1,0 +1,69 @@
+"""The prompts of the hand-off tests, and assertions about instances."""
+
+import math
+import random
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+
+from tests.sglang.servers import PAGE_SIZE, wait_until
+
+PAGE_BYTES = 3 * 2 * PAGE_SIZE * 2 * 16 * 4  # Of tiny_llama: layers, K and V, tokens, heads, head_dim, float32.
+
+_rng = random.Random(0)
+PROMPTS = [_rng.choices(range(256), k=length) for length in (900, 1, 15, 16, 17, 128, 129, *_rng.sample(range(2, 400), 41))]
+PROMPTS += [PROMPTS[0][:320], PROMPTS[0][:333]]  # The prefill instance sends a cached prefix ahead of the rest.
+
+rooms = count(1)
+
+
+def read_tokens(response):
+    assert response.status_code == 200, response.text
+    body = response.json()
+    return [each["output_ids"] for each in body] if isinstance(body, list) else body["output_ids"]
+
+
+def generate_all(server, prompts):
+    with ThreadPoolExecutor(8) as pool:
+        return list(map(read_tokens, pool.map(server.generate, prompts)))
+
+
+def count_pages(prompts):
+    return sum(math.ceil(len(prompt) / PAGE_SIZE) for prompt in prompts)
+
+
+def count_sent_bytes(prefill):
+    return prefill.sidecar.sum_metric("kvferry_sidecar_transfer_bytes_total")
+
+
+def open_room(prefill):
+    return {"bootstrap_host": "127.0.0.1", "bootstrap_port": prefill.bootstrap_port, "bootstrap_room": next(rooms)}
+
+
+class Pair:
+    """Drives two instances without a router, so that no retry can hide a failure."""
+
+    def __init__(self, prefill, decode):
+        self.prefill, self.decode = prefill, decode
+
+    def generate(self, *arguments, **fields):
+        fields |= open_room(self.prefill)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(self.prefill.generate, *arguments, **fields)
+            return self.decode.generate(*arguments, **fields)
+
+
+def assert_idle(*instances):
+    """Wait until no engine has a request or a used page, and no sidecar has a grant or a held block."""
+
+    def count_held(instance):
+        loads = instance.get("/v1/loads").json()["loads"]
+        queued = [value for load in loads for name, value in load["disaggregation"].items() if name.endswith("queue_reqs")]
+        used = [load[name] for load in loads for name in ("num_used_tokens", "num_running_reqs", "num_waiting_reqs")]
+        blocks = [
+            line for line in instance.sidecar.get("/metrics").text.splitlines() if line.startswith("kvferry_sidecar_pool_blocks{")
+        ]
+        held = [float(line.split()[-1]) for line in blocks if '"free"' not in line]
+        assert min(len(queued), len(held)) > 0
+        return sum(queued + used + held)
+
+    wait_until(lambda: not any(map(count_held, instances)), "all blocks are returned", 60)

@@ -1,0 +1,94 @@
+"""Aborts and deaths in the middle of a transfer."""
+
+import contextlib
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import httpx
+import pytest
+
+from tests.sglang.checks import (
+    PAGE_BYTES,
+    PROMPTS,
+    assert_idle,
+    count_pages,
+    count_sent_bytes,
+    generate_all,
+    open_room,
+    rooms,
+)
+from tests.sglang.servers import wait_until
+
+
+@contextlib.contextmanager
+def mid_transfer(fleet, *starts):
+    """Call each of ``starts`` with a long uncached prompt, and yield their futures once a part of its KV has arrived."""
+    sent, salt = count_sent_bytes(fleet.prefill), str(next(rooms))
+    fleet.prefill.post("/slow_down", forward_sleep_time=1.5).raise_for_status()
+    with ThreadPoolExecutor() as pool:
+        try:
+            futures = [pool.submit(start, PROMPTS[0], cache_salt=salt) for start in starts]
+            assert wait_until(lambda: count_sent_bytes(fleet.prefill) - sent, "KV moves") < count_pages(PROMPTS[:1]) * PAGE_BYTES
+            yield futures
+        finally:
+            with contextlib.suppress(httpx.TransportError):
+                fleet.prefill.post("/slow_down", forward_sleep_time=None)
+
+
+def assert_recovered(fleet):
+    wait_until(lambda: fleet.router.generate(PROMPTS[1]).status_code == 200, "the pair serves again")
+    assert generate_all(fleet.router, PROMPTS[:4]) == fleet.expected[:4]
+    assert_idle(fleet.prefill, fleet.decode)
+
+
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+def test_abort_on_one_side_ends_the_request_on_the_other(fleet, side):
+    room, other = open_room(fleet.prefill), fleet.decode if side == "prefill" else fleet.prefill
+    starts = [partial(each.generate, **room) for each in (getattr(fleet, side), other)]
+    with mid_transfer(fleet, *starts) as (_, response):
+        getattr(fleet, side).post("/abort_request", abort_all=True).raise_for_status()
+    assert response.result().status_code == 500
+    assert "KVTransferError" in response.result().text
+    assert_recovered(fleet)
+
+
+def test_client_disconnect_aborts_a_request_that_waits_for_kv(fleet):
+    with socket.create_connection(("127.0.0.1", httpx.URL(fleet.router.url).port)) as client:
+
+        def send(tokens, **fields):
+            body = json.dumps({"input_ids": tokens, "stream": True, **fields})
+            client.sendall(f"POST /generate HTTP/1.1\r\nhost: test\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
+
+        with mid_transfer(fleet, send):
+            fleet.prefill.post("/pause_generation", mode="in_place").raise_for_status()
+    try:
+        assert_idle(fleet.decode)
+    finally:
+        fleet.prefill.post("/continue_generation")
+    assert_recovered(fleet)
+
+
+@pytest.mark.parametrize("process", ["sidecar", "engine"])
+@pytest.mark.parametrize("side", ["prefill", "decode"])
+def test_death_gives_a_clean_error_and_returns_all_blocks(fleet, side, process):
+    instance, survivor = (fleet.prefill, fleet.decode)[:: 1 if side == "prefill" else -1]
+    victim, version = instance.sidecar if process == "sidecar" else instance, instance.get("/model_info").json()["weight_version"]
+    with mid_transfer(fleet, fleet.router.generate) as [future]:
+        victim.kill()
+    try:
+        assert future.result().status_code in (502, 503)
+        assert future.result().json()["error"]["message"]
+        assert_idle(survivor)
+    finally:
+        victim.start().wait()
+        instance.post("/update_weight_version", new_version=version)
+    assert_recovered(fleet)
+
+
+def test_unreachable_bootstrap_server_is_named(fleet):
+    response = fleet.decode.generate(PROMPTS[2], **open_room(fleet.decode))  # A decode instance does not listen on its port.
+    assert response.status_code == 500
+    assert "GET /route failed" in response.text
+    assert_idle(fleet.decode)

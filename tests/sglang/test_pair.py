@@ -1,0 +1,108 @@
+"""A kvferry pair behind our router and behind sglang-router."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.sglang.checks import PAGE_BYTES, PROMPTS, Pair, assert_idle, count_pages, count_sent_bytes, generate_all, read_tokens
+from tests.sglang.servers import CPU_ENVIRONMENT, PYTHON, ports, wait_until
+
+CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "What is a KV cache?"}], "max_tokens": 12, "temperature": 0}
+
+
+def test_fifty_concurrent_prompts_equal_a_single_server(fleet):
+    sent, retries = count_sent_bytes(fleet.prefill), fleet.router.sum_metric("kvferry_request_retries_total")
+    assert generate_all(fleet.router, PROMPTS) == fleet.expected
+    assert len(set(map(tuple, fleet.expected))) == 50
+    assert_idle(fleet.prefill, fleet.decode)
+    assert count_sent_bytes(fleet.prefill) - sent == count_pages(PROMPTS) * PAGE_BYTES
+    assert fleet.router.sum_metric("kvferry_request_retries_total") == retries
+
+
+def test_more_prompts_than_either_cache_holds_do_not_deadlock(fleet):
+    assert read_tokens(fleet.router.generate([PROMPTS[0]] * 6)) == [fleet.expected[0]] * 6
+
+
+def test_chat_streams_and_anthropic_messages_equal_a_single_server(fleet):
+    expected = fleet.single.post("/v1/chat/completions", **CHAT).json()["choices"][0]["message"]["content"]
+    lines = fleet.router.post("/v1/chat/completions", **CHAT, stream=True).text.splitlines()
+    events = [json.loads(line[6:]) for line in lines if line.startswith("data: {")]
+    assert "".join(event["choices"][0]["delta"].get("content") or "" for event in events) == expected
+    assert (events[-1]["kvferry"]["prefill"], events[-1]["kvferry"]["decode"]) == ("prefill", "decode")
+    assert fleet.router.post("/v1/messages", **CHAT).json()["content"][0]["text"] == expected
+    assert fleet.router.post("/tokenize", model="tiny", prompt="abc").json()["count"] == 3
+
+
+def test_response_reports_the_handoff(fleet):
+    def get_reported_bytes():  # A report that is late on a busy machine is omitted.
+        return fleet.router.post("/v1/completions", model="tiny", prompt=PROMPTS[6]).json()["kvferry"]["kv_bytes"]
+
+    assert wait_until(get_reported_bytes, "a response has a report") == 9 * PAGE_BYTES
+
+
+def test_prompt_and_output_logprobs_equal_a_single_server(fleet):
+    ours, theirs = (
+        each.generate(PROMPTS[4], return_logprob=True, logprob_start_len=0).json() for each in (fleet.router, fleet.single)
+    )
+    for name in ("input_token_logprobs", "output_token_logprobs"):
+        assert [each[0] for each in ours["meta_info"][name]] == pytest.approx(
+            [each[0] for each in theirs["meta_info"][name]], abs=1e-3
+        )
+
+
+def test_tenants_do_not_share_cached_prefixes(fleet):
+    responses = [fleet.router.generate(PROMPTS[6], kv_namespace=name).json() for name in ("red", "blue", "red")]
+    assert [each["meta_info"]["cached_tokens"] for each in responses] == [0, 0, 128]
+
+
+def test_invalid_requests_get_the_error_of_sglang(fleet):
+    too_long, parallel = fleet.router.generate([1] * 2000), fleet.router.post("/v1/chat/completions", **CHAT, n=2)
+    assert too_long.status_code == parallel.status_code == 400
+    assert "context length" in too_long.text
+    assert_idle(fleet.prefill, fleet.decode)
+
+
+def test_handoffs_need_equal_identified_weights(fleet, model):
+    pair = Pair(fleet.prefill, fleet.decode)
+    try:
+        fleet.prefill.post("/update_weights_from_disk", model_path=str(model)).raise_for_status()
+        assert "weight_version: prefill has null" in pair.generate(PROMPTS[4]).text
+        fleet.prefill.post("/update_weight_version", new_version="step-1").raise_for_status()
+        refused = pair.generate(PROMPTS[4])
+        assert refused.status_code == 500
+        assert "step-1" in refused.text
+        wait_until(lambda: fleet.router.get("/ready").status_code == 503, "the router separates the versions")
+    finally:
+        for instance in (fleet.prefill, fleet.decode):
+            instance.post("/update_weight_version", new_version="step-1").raise_for_status()
+    assert read_tokens(fleet.router.wait().generate(PROMPTS[4])) == fleet.expected[4]
+
+
+def test_request_that_a_pause_retracts_is_prefilled_again(fleet):
+    expected, sent = read_tokens(fleet.single.generate(PROMPTS[4], 40)), count_sent_bytes(fleet.prefill)
+    fleet.decode.post("/slow_down", forward_sleep_time=0.5)
+    with ThreadPoolExecutor(1) as pool:
+        response = pool.submit(Pair(fleet.prefill, fleet.decode).generate, PROMPTS[4], 40)
+        try:
+            wait_until(lambda: fleet.decode.get("/v1/loads").json()["loads"][0]["num_running_reqs"], "decoding starts")
+            fleet.decode.post("/pause_generation", mode="retract").raise_for_status()
+        finally:
+            fleet.decode.post("/slow_down", forward_sleep_time=None)
+            fleet.decode.post("/continue_generation")
+    assert read_tokens(response.result()) == expected
+    assert count_sent_bytes(fleet.prefill) - sent >= 4 * PAGE_BYTES
+
+
+def test_sglang_router_drives_the_pair(fleet, servers):
+    port, sent = next(ports), count_sent_bytes(fleet.prefill)
+    command = [
+        *(PYTHON, "-m", "sglang_router.launch_router", "--pd-disaggregation", "--host=127.0.0.1", f"--port={port}"),
+        *("--prefill", fleet.prefill.url, fleet.prefill.bootstrap_port, "--decode", fleet.decode.url),
+        *("--prometheus-host=127.0.0.1", f"--prometheus-port={next(ports)}", "--worker-startup-check-interval=1"),
+    ]
+    router = servers.start("sglang-router", command, port, CPU_ENVIRONMENT, "/readiness").wait()
+    assert generate_all(router, PROMPTS[:8]) == fleet.expected[:8]
+    router.kill()
+    assert_idle(fleet.prefill, fleet.decode)
+    assert count_sent_bytes(fleet.prefill) - sent == count_pages(PROMPTS[:8]) * PAGE_BYTES
