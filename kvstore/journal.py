@@ -74,7 +74,7 @@ class Journal:
         missing = self._position - position
         if not 0 <= missing <= len(self._events):
             return None
-        latest = islice(self._events, len(self._events) - missing, None)
+        latest = reversed([*islice(reversed(self._events), missing)])  # Reading from the left would walk the whole buffer.
         return Changes(self._position, tuple(map(_make_event, latest)))
 
     @property

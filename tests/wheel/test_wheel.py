@@ -113,3 +113,10 @@ def test_installed_commands_serve_a_disaggregated_request(installed):
         for process in processes:
             process.kill()
             process.wait()
+
+
+def test_put_get_example_runs_from_the_wheel(installed):
+    example = (ROOT / "examples/put_get.py").read_text()
+    assert len(example.splitlines()) <= 12
+    assert example in (ROOT / "docs/client.md").read_text()
+    assert subprocess.check_output(["python", "-c", example], text=True, **installed) == "64 tokens were cached\n"

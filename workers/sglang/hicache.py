@@ -7,6 +7,7 @@ page format, and the weight version. Any failure is a cache miss.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NoReturn
@@ -51,7 +52,7 @@ class KvferryStorage(HiCacheStorage):
         settings, parallel = self._config.extra_config, get_parallel()
         self._client = Client(
             self._build_spec(),
-            settings.get("socket_dir", DEFAULT_SOCKET_DIR),
+            settings.get("socket_dir") or os.environ.get("KVFERRY_SOCKET_DIR") or DEFAULT_SOCKET_DIR,
             namespace=str(settings.get("namespace", "")),
             local_rank=((parallel.dp_rank or 0) * parallel.pp_size + parallel.pp_rank) * parallel.tp_size + parallel.tp_rank,
             replace=True,

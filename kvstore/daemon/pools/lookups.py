@@ -63,9 +63,11 @@ class Lookups:
         request = request_of(owner)
         if self._store is None or not keys or is_probe(request):
             return
-        self._apply_journal(self._store)
+        is_stored = self._store.ask(lambda pool, _: [*map(pool.stored().__contains__, keys)])
+        if not all(is_stored):
+            self._apply_journal(self._store)
         now = self._clock.now()
-        parts = self.misses.explain(keys, self._store.ask(lambda pool, _: [key in pool.stored() for key in keys]), now)
+        parts = self.misses.explain(keys, is_stored, now)
         stage = Stage.DECODE if owner == decode_owner(request) else Stage.PREFILL
         self._recent.append((now, Lookup(request, stage, namespace, 0.0, parts)))
         self._keep_chain(request, b"".join(keys))

@@ -1,0 +1,31 @@
+import json
+import subprocess
+import sys
+
+import pytest
+
+from kvferry.bench.store.contenders import Kvferry
+from kvferry.cli import main
+
+pytestmark = pytest.mark.slow
+
+SMALL = ["bench", "store", "--sizes=4KiB", "--total=1MiB", "--rounds=1", "--json"]
+
+
+def test_store_benchmark_reports_each_store(capsys):
+    assert main([*SMALL, "--against=redis"]) == 0
+    rows = json.loads(capsys.readouterr().out)
+    assert [(row["op"], *row["gbps"]) for row in rows] == [("put", "kvferry", "redis"), ("get", "kvferry", "redis")]
+
+
+def test_store_benchmark_detects_lost_blocks(monkeypatch, capsys):
+    monkeypatch.setattr(Kvferry, "put", lambda *_: None)
+    assert main(SMALL) == 1
+    assert "kvferry returned other data" in capsys.readouterr().err
+
+
+def test_weights_benchmark_reports_each_method():
+    output = subprocess.check_output(
+        [sys.executable, "-m", "kvferry.cli", "bench", "weights", "--layers=1", "--rounds=1", "--json"]
+    )
+    assert set(json.loads(output)["gbps"]) == {"gloo", "publish_weights", "fetch_weights", "open_weights"}

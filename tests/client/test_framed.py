@@ -1,0 +1,38 @@
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from kvferry import errors
+from kvferry.control import Lease
+from kvferry.proto.codec import api
+from kvferry.proto.codec.framed import FramedChannel, serve_framed
+
+
+async def lease(request, _):
+    if request.owner == "stalls":
+        await asyncio.Event().wait()
+    if request.owner == "fails":
+        raise errors.OutOfBlocksError("the pool is full", hint="Retry.")
+    return (len(request.keys),)
+
+
+async def test_calls_are_independent_and_end_with_the_connection(tmp_path):
+    def call(owner, keys=(), timeout=60):
+        return channel.call(api.LEASE, Lease(owner, keys), timeout, "pool")
+
+    async with serve_framed(tmp_path, [(api.LEASE, lease)]):
+        channel = await FramedChannel.connect(tmp_path)
+        with closing(channel.transport):
+            stalled = asyncio.create_task(call("stalls"))
+            assert await asyncio.gather(call("large", (bytes(16),) * 100_000), call("small")) == [(100_000,), (0,)]
+            with pytest.raises(errors.OutOfBlocksError, match=r"full\. Retry"):
+                await call("fails")
+            with pytest.raises(errors.ProtocolError, match="16 bytes"):
+                await call("invalid", (b"short",))
+            with pytest.raises(errors.DeadlineExceededError):
+                await call("stalls", timeout=0.01)
+            for ended in call("oversized", (bytes(5 << 20),)), stalled, call("late"):
+                with pytest.raises(errors.PeerUnavailableError):
+                    await ended
+    assert not [*tmp_path.iterdir()]
