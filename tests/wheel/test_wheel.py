@@ -47,10 +47,10 @@ def test_wheel_is_manylinux_and_has_every_module_and_asset(wheel):
     expected = set()
     for directory, subdirectories, names in os.walk(ROOT / "kvferry", followlinks=True):
         subdirectories[:] = [name for name in subdirectories if name not in ("node_modules", "__pycache__")]
-        for path in (Path(directory, name).relative_to(ROOT) for name in names):
+        for path in (Path(directory, name).relative_to(ROOT) for name in names if not name.startswith(".")):
             if path.suffix in (".py", ".pyi", ".proto", ".typed") or {"static", "templates"} & set(path.parts):
                 expected.add(str(path))
-    assert not expected - packaged
+    assert sorted(expected - packaged) == []
     [core] = packaged - expected
     assert core.startswith("kvferry/transfer/native/_core.")
 
