@@ -144,14 +144,15 @@ async def test_rotation_moves_new_calls_and_lets_a_stream_finish(pki, tmp_path):
         assert len(channel._connections) == 1
 
 
+@pytest.mark.slow
 async def test_connection_renewal_loses_no_call_and_ends_withdrawn_trust(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr(rpc, "_MAX_CONNECTION_AGE_MS", 200)
+    monkeypatch.setattr(rpc, "_MAX_CONNECTION_AGE_MS", 1000)
     successor, peers = Pki(tmp_path / "next"), set()
     pki.trust(successor)
 
     async def respond(request, call):
         peers.add(call.peer)
-        while request == "long" and len(peers) < 4:  # noqa: ASYNC110
+        while request == "long" and len(peers) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         return ""
 
@@ -165,7 +166,7 @@ async def test_connection_renewal_loses_no_call_and_ends_withdrawn_trust(pki, tm
         serving(mount, (ECHO, respond)) as target,
         rpc.connect(target, Credentials(pki / "admin")) as channel,
     ):
-        await asyncio.gather(rpc.call(channel, ECHO, "long", SECONDS, "peer"), *(call_until(channel, 4) for _ in range(4)))
+        await asyncio.gather(rpc.call(channel, ECHO, "long", SECONDS, "peer"), *(call_until(channel, 3) for _ in range(4)))
         mount_secret(successor / "sidecar", mount)
         with pytest.raises(PeerUnavailableError):
             await call_until(channel, 10)

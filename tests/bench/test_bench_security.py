@@ -1,0 +1,23 @@
+import json
+
+import pytest
+
+from kvferry import cli
+from kvferry.bench.security.cluster import Timing
+from kvferry.bench.security.command import summarize
+
+
+def test_cost_is_the_median_difference_within_pairs():
+    steady, stalled = (Timing(0.004, 0.008), Timing(0.005, 0.010)), (Timing(1.005, 1.0), Timing(0.005, 0.010))
+    rounds = [[steady, steady], [stalled]]
+    first, second, throughput = summarize(rounds, rounds, 8_000_000)
+    assert (first.cost, second.cost, throughput.cost) == pytest.approx((1, 2, 20))
+    assert first.costs_by_round == pytest.approx([1, -1000])
+    assert (throughput.plaintext, throughput.secured) == pytest.approx((1, 0.8))
+
+
+@pytest.mark.slow
+def test_command_hands_off_over_secured_shared_memory(capsys):
+    assert cli.main(["bench", "security", "--path=shm", "--tokens=32", "--requests=1", "--rounds=1", "--json"]) == 0
+    first, second, _ = json.loads(capsys.readouterr().out)["rows"]
+    assert 0 < first["secured"] < second["secured"]
