@@ -16,6 +16,11 @@ setup-sglang: setup $(SGLANG_VENV)/.linked ## install SGLang for the CPU into it
 test-sglang: setup-sglang ## run the tests against real SGLang, in a private network namespace
 	$(SGLANG_RUN) $(PYTEST) tests/sglang $(ARGS)
 
+# The namespace has no network, so the default model is downloaded first.
+bench-sglang: setup-sglang ## run `kvferry bench sglang` on the CPU, in a private network namespace
+	$(if $(findstring --model,$(ARGS)),,$(BIN)/python -c 'from kvferry import config; from kvferry.workers import models; models.resolve_model(config.UpConfig().model)')
+	$(SGLANG_RUN) $(BIN)/python -m tests.sglang bench sglang $(ARGS)
+
 $(SGLANG_VENV)/.ready: tests/sglang/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
 	@echo 'Creating $(SGLANG_VENV) (a few minutes, 1.8 GB)'
 	$(BIN)/python -m venv --clear $(SGLANG_VENV)

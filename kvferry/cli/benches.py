@@ -14,6 +14,7 @@ from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
 from kvferry.bench.security.config import BenchSecurityConfig
+from kvferry.bench.sglang.config import BenchSglangConfig
 from kvferry.bench.store.config import BenchStoreConfig
 from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.vllm.config import BenchVllmConfig
@@ -64,6 +65,9 @@ _BENCHES = {
         "Prefix hit ratio, CPU time and scaling of the router.", BenchRouterConfig, ("--vllm-router vllm-router",)
     ),
     "security": _Benchmark("Cost of mTLS, HTTPS and API keys in TTFT and throughput.", BenchSecurityConfig, ("--path shm",)),
+    "sglang": _Benchmark(
+        "Serving latency of SGLang with kvferry and with Mooncake.", BenchSglangConfig, ("--input-tokens 2048",)
+    ),
     "vllm": _Benchmark(
         "Serving latency of vLLM with different KV connectors.",
         BenchVllmConfig,

@@ -62,6 +62,8 @@ class _Completion:
 
 def run(config: DemoConfig) -> int:
     """Run the demo. Return 0 if both requests were disaggregated and gave the tokens of a single engine."""
+    if config.engine is Engine.SGLANG:
+        raise ConfigError("the demo does not support SGLang", hint="Run `kvferry up --engine sglang`.")
     console = Console(stderr=config.json)
     vllm = VllmDemo() if config.engine is Engine.VLLM else None
     baseline = "a single vLLM" if vllm else "transformers"

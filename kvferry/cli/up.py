@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,23 +15,31 @@ from kvferry.config import Engine, UpCommandConfig, UpConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec, free_port, processes
 from kvferry.launch.runner import RunningCluster, with_cluster
+from kvferry.launch.sglang_cluster import build_sglang_processes
 from kvferry.launch.vllm_cluster import vllm_processes
 
 __all__ = ["run"]
+
+_BUILDERS: dict[Engine, Callable[[UpConfig, Path, Path, int], list[ProcessSpec]]] = {
+    Engine.REFERENCE: processes,
+    Engine.VLLM: vllm_processes,
+    Engine.SGLANG: build_sglang_processes,
+}
 
 
 def run(config: UpCommandConfig) -> int:
     """Serve until SIGINT, SIGTERM or SIGHUP. Raises a UserError if the cluster cannot run as configured."""
     console = Console()
-    is_vllm = config.engine is Engine.VLLM
-    if config.store_bytes and not is_vllm:
-        raise ConfigError("--store-bytes requires --engine vllm", hint="The reference engine caches prefixes in --pool-bytes.")
+    if config.store_bytes and config.engine is Engine.REFERENCE:
+        raise ConfigError(
+            "--store-bytes requires --engine vllm or sglang", hint="The reference engine caches prefixes in --pool-bytes."
+        )
 
     key, address = config.admin_key or secrets.token_urlsafe(24), _reserve(config.admin_listen)
     details: dict[str, str] = {}
 
     def build_specs(cluster: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
-        router, *others = (vllm_processes if is_vllm else processes)(cluster, run_dir, model_dir, port)
+        router, *others = _BUILDERS[config.engine](cluster, run_dir, model_dir, port)
         details.update(_list_engine_urls(others), logs=str(run_dir / "logs"))
         environment = (*router.environment, ("KVFERRY_ADMIN_KEY", key))  # ps would show a flag.
         return [replace(router, arguments=(*router.arguments, f"--admin-listen={address}"), environment=environment), *others]

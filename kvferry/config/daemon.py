@@ -62,7 +62,7 @@ class DaemonConfig(MtlsOptions):
     )
     role: Role | None = cluster_option(
         None,
-        "Role under which a vLLM is announced to routers. By default, that of its kv_role. A vLLM is announced only if this "
+        "Role under which vLLM or SGLang is announced to routers. By default, the engine's own. It is announced only if this "
         "option or --engine-url is set.",
         partial(values.parse_enum, members=(Role.PREFILL, Role.DECODE, Role.BOTH)),
         variable="ENGINE_ROLE",
@@ -70,12 +70,12 @@ class DaemonConfig(MtlsOptions):
     )
     engine_url: str = cluster_option(
         "",
-        "URL at which routers reach the vLLM, or its port on the daemon's advertised host. With --role, the default is 8000.",
+        "URL at which routers reach the engine, or its port on the daemon's advertised host. With --role, the default is 8000.",
         _parse_engine_url,
     )
     store_bytes: int = memory_option(
         0,
-        "Size of the KV store (shared prefix cache) for each rank of a vLLM. 0 disables it. The disk and object tiers and quotas "
+        "Size of the KV store (shared prefix cache) for each engine rank. 0 disables it. The disk and object tiers and quotas "
         "then apply to each rank's store.",
         parse_size,
     )

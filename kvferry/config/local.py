@@ -91,16 +91,19 @@ class _EngineClusterConfig(UpConfig):
 
     engine: Engine = cluster_option(
         Engine.REFERENCE,
-        "Inference engine. reference (or torch): the built-in PyTorch engine. vllm: vLLM, installed in the same environment.",
+        "Inference engine. reference (or torch): the built-in PyTorch engine. vllm or sglang (not for demo): that "
+        "engine, installed in the same environment.",
         _parse_engine,
-        metavar="{reference,vllm}",
+        metavar="{reference,vllm,sglang}",
         default_text="reference",
     )
 
     def warnings(self) -> Iterator[str]:
         yield from UpConfig.warnings(self)  # super() without arguments fails in a dataclass with slots.
-        if self.engine is Engine.VLLM:
-            yield from self._ignored("with --engine vllm", "prefill_block_tokens", "decode_block_tokens", "chunk_tokens")
+        if self.engine is not Engine.REFERENCE:
+            yield from self._ignored(
+                f"with --engine {self.engine.value}", "prefill_block_tokens", "decode_block_tokens", "chunk_tokens"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -109,7 +112,7 @@ class UpCommandConfig(_EngineClusterConfig):
 
     store_bytes: int = memory_option(
         0,
-        "Size of the KV store (shared prefix cache) for each prefill rank. 0 disables it. Requires --engine vllm. "
+        "Size of the KV store (shared prefix cache) for each prefill rank. 0 disables it. Requires vLLM or SGLang. "
         "Sliding-window models do not use the store.",
         parse_size,
     )
@@ -118,21 +121,25 @@ class UpCommandConfig(_EngineClusterConfig):
     )
     admin_listen: str = cluster_option("127.0.0.1:0", "Address of the gRPC admin API. Port 0 selects a free port.", parse_target)
     prefill_tp_size: int = model_option(
-        1, "Tensor-parallel size of each prefill instance. Requires --engine vllm.", positive=True, metavar="N"
+        1, "Tensor-parallel size of each prefill instance. Requires vLLM or SGLang.", positive=True, metavar="N"
     )
     decode_tp_size: int = model_option(
-        1, "Tensor-parallel size of each decode instance. Requires --engine vllm.", positive=True, metavar="N"
+        1, "Tensor-parallel size of each decode instance. Requires vLLM or SGLang.", positive=True, metavar="N"
     )
     vllm_args: str = model_option(
         "",
         "Extra arguments for every vllm serve, quoted as for a shell: --vllm-args='--enforce-eager --max-num-seqs 8'.",
         lambda text: shlex.join(shlex.split(text)),
     )
+    sglang_args: str = model_option("", "As --vllm-args, for every SGLang server.", lambda text: shlex.join(shlex.split(text)))
 
     def warnings(self) -> Iterator[str]:
         yield from _EngineClusterConfig.warnings(self)
-        if self.engine is not Engine.VLLM:
-            yield from self._ignored("without --engine vllm", "prefill_tp_size", "decode_tp_size", "vllm_args")
+        if self.engine is Engine.REFERENCE:
+            yield from self._ignored("without --engine vllm or sglang", "prefill_tp_size", "decode_tp_size")
+        for engine in (Engine.VLLM, Engine.SGLANG):
+            if self.engine is not engine:
+                yield from self._ignored(f"without --engine {engine.value}", f"{engine.value}_args")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

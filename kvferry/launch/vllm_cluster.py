@@ -5,19 +5,19 @@ from __future__ import annotations
 import json
 import os
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from kvferry.config import RouterConfig, UpCommandConfig, UpConfig
+from kvferry.config import DaemonConfig, RouterConfig, UpCommandConfig, UpConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ROUTER_STOP_SECONDS, ProcessSpec, configure_daemon, directory_of, free_port
 from kvferry.options import to_arguments
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 
-__all__ = ["HOST", "Stores", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
+__all__ = ["HOST", "Stores", "configure_sidecars", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
 
 HOST = "127.0.0.1"
 
@@ -43,15 +43,32 @@ def vllm_processes(
     require_vllm("--engine vllm")
     options = config if isinstance(config, UpCommandConfig) else UpCommandConfig()
     store_bytes = stores.nbytes if stores else options.store_bytes
+    sizes = {Role.PREFILL: options.prefill_tp_size, Role.DECODE: options.decode_tp_size}
+    specs = [router_over(config, port, (), (), directory_of(run_dir))]
+    for role, engine_port, sidecar in configure_sidecars(config, run_dir, store_bytes, "vllm"):
+        node = sidecar.node
+        connector = _connector(socket_dir=str(sidecar.socket_dir))
+        server = vllm_server(config, f"{node}-vllm", model_dir, engine_port, connector)
+        parallel = [f"--tensor-parallel-size={sizes[role]}"] if sizes[role] > 1 else []
+        # The dashboard maps vLLM's cache from its events. They contain token IDs, so they stay off the network.
+        events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"ipc://{run_dir}/{node}.events"}
+        publishing = [f"--kv-events-config={json.dumps(events)}"] if config is options else []
+        specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(sidecar))))
+        specs.append(replace(server, arguments=(*server.arguments, *parallel, *publishing, *shlex.split(options.vllm_args))))
+    return specs
+
+
+def configure_sidecars(
+    config: UpConfig, run_dir: Path, store_bytes: int, engine: str
+) -> Iterator[tuple[Role, int, DaemonConfig]]:
+    """Yield each instance's role, engine port and sidecar. Raises ConfigError if a store option is set without a store."""
     store_options = {"--disk-dir": config.disk_dir, "--object-url": config.object_url, "--quota": config.quota}
     if not store_bytes and any(store_options.values()):
         raise ConfigError(
-            f"--engine vllm cannot use {', '.join(flag for flag, value in store_options.items() if value)}",
+            f"--engine {engine} cannot use {', '.join(flag for flag, value in store_options.items() if value)}",
             why="these options configure the KV store, which is disabled",
             hint="Enable it with `kvferry up --store-bytes SIZE`.",
         )
-    sizes = {Role.PREFILL: options.prefill_tp_size, Role.DECODE: options.decode_tp_size}
-    specs = [router_over(config, port, (), (), directory_of(run_dir))]
     for role, count in _num_instances(config):
         for number in range(count):
             node, engine_port = f"{role.value}-{number}", free_port(HOST, 0)
@@ -61,15 +78,7 @@ def vllm_processes(
                 sidecar = replace(sidecar, store_bytes=store_bytes, disk_dir=disk_dir)
             else:
                 sidecar = replace(sidecar, quota=())
-            connector = _connector(socket_dir=str(sidecar.socket_dir))
-            server = vllm_server(config, f"{node}-vllm", model_dir, engine_port, connector)
-            parallel = [f"--tensor-parallel-size={sizes[role]}"] if sizes[role] > 1 else []
-            # The dashboard maps vLLM's cache from its events. They contain token IDs, so they stay off the network.
-            events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"ipc://{run_dir}/{node}.events"}
-            publishing = [f"--kv-events-config={json.dumps(events)}"] if config is options else []
-            specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(sidecar))))
-            specs.append(replace(server, arguments=(*server.arguments, *parallel, *publishing, *shlex.split(options.vllm_args))))
-    return specs
+            yield role, engine_port, sidecar
 
 
 def require_vllm(who: str) -> None:

@@ -17,7 +17,7 @@ from kvferry.bench.vllm.results import Round
 from kvferry.errors import PeerUnavailableError
 from kvferry.workers.hub import name_of
 
-__all__ = ["run_load"]
+__all__ = ["read_cpu_seconds", "run_load"]
 
 _LOAD_SECONDS = 900.0
 _SAMPLE_SECONDS = 0.2
@@ -61,7 +61,7 @@ async def run_load(
     try:
         async with asyncio.timeout(_LOAD_SECONDS):
             while client.returncode is None:
-                cpu_samples.append((time.monotonic(), _read_cpu_seconds(groups())))
+                cpu_samples.append((time.monotonic(), read_cpu_seconds(groups())))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(client.wait(), _SAMPLE_SECONDS)
     except TimeoutError:
@@ -77,7 +77,7 @@ async def run_load(
     return Round.of(saved, cpu_samples)
 
 
-def _read_cpu_seconds(groups: Collection[int]) -> float:
+def read_cpu_seconds(groups: Collection[int]) -> float:
     """Return the CPU seconds used by the processes in ``groups`` and their reaped children (see proc(5))."""
     ticks = 0
     for stat in Path("/proc").glob("[0-9]*/stat"):

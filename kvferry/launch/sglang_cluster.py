@@ -1,0 +1,87 @@
+"""Builds the processes of ``kvferry up --engine sglang``: a router, sidecars and SGLang instances on this host."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections.abc import Sequence
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+
+from kvferry.config import UpCommandConfig, UpConfig
+from kvferry.errors import ConfigError, ModelFilesError
+from kvferry.launch.cluster import ProcessSpec, directory_of, free_port
+from kvferry.launch.vllm_cluster import HOST, configure_sidecars, router_over
+from kvferry.options import to_arguments
+from kvferry.types import Role
+from kvferry.workers.hub import name_of
+from kvferry.workers.models import read_json
+
+__all__ = ["build_sglang_processes", "build_sglang_server", "require_sglang"]
+
+_PAGE_SIZE = 16
+_STORE = {"backend_name": "kvferry", "module_path": "kvferry.workers.sglang.hicache", "class_name": "KvferryStorage"}
+
+
+def build_sglang_processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int, arguments: str = "") -> list[ProcessSpec]:
+    """Return one router, and a sidecar and SGLang for each instance. ``arguments`` replaces ``--sglang-args``.
+
+    Raises:
+        ConfigError: SGLang is not installed, or a store option is set without a store.
+    """
+    require_sglang("--engine sglang")
+    options = config if isinstance(config, UpCommandConfig) else UpCommandConfig()
+    specs = [router_over(config, port, (), (), directory_of(run_dir))]
+    for role, engine_port, sidecar in configure_sidecars(config, run_dir, options.store_bytes, "sglang"):
+        tp_size = options.prefill_tp_size if role.prefills else options.decode_tp_size
+        flags = ["--disaggregation-transfer-backend=kvferry", f"--tp-size={tp_size}"]
+        if sidecar.store_bytes:
+            store = json.dumps(_STORE | {"interface_v1": 1, "socket_dir": str(sidecar.socket_dir)})
+            flags += ["--enable-hierarchical-cache", "--hicache-storage-backend=dynamic"]
+            flags += [f"--hicache-storage-backend-extra-config={store}"]
+        flags += shlex.split(arguments or options.sglang_args)
+        staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES", str(config.pool_bytes))
+        environment = {"KVFERRY_SOCKET_DIR": str(sidecar.socket_dir), "KVFERRY_STAGING_BYTES": staging_bytes}
+        specs.append(ProcessSpec(f"{sidecar.node}-daemon", ("daemon", *to_arguments(replace(sidecar, grow_pool=True)))))
+        specs.append(build_sglang_server(config, sidecar.node, role, model_dir, engine_port, flags, **environment))
+    return specs
+
+
+def require_sglang(feature: str) -> None:
+    if find_spec("sglang") is None:
+        raise ConfigError(f"{feature} needs SGLang", hint="Install kvferry into SGLang's environment: see docs/sglang.md.")
+
+
+def build_sglang_server(
+    config: UpConfig, node: str, role: Role, model_dir: Path, port: int, flags: Sequence[str], **environment: str
+) -> ProcessSpec:
+    """Return a prefill or decode server. ``flags`` name its transfer backend and override the defaults."""
+    arguments = [
+        *(f"--model-path={model_dir}", f"--served-model-name={name_of(model_dir)}", f"--dtype={config.dtype}"),
+        *(f"--host={HOST}", f"--port={port}", "--sleep-on-idle", f"--page-size={_PAGE_SIZE}"),
+        f"--max-total-tokens={config.pool_bytes // _estimate_token_bytes(model_dir, config.dtype)}",
+        *(f"--disaggregation-mode={role.value}", f"--disaggregation-bootstrap-port={free_port(HOST, 0)}"),
+    ]
+    if config.context:
+        arguments.append(f"--context-length={config.context}")
+    if role.decodes and os.environ.get("SGLANG_USE_CPU_ENGINE") == "1":
+        arguments.append("--disaggregation-decode-retraction-backup=cpu_tensor")  # The default needs CUDA.
+    variables = (("SGLANG_HOST_IP", HOST), *environment.items())
+    return ProcessSpec(f"{node}-sglang", (*arguments, *flags), "kvferry.cli.sglang_server", variables)
+
+
+def _estimate_token_bytes(model_dir: Path, dtype: str) -> int:
+    """Return the size of one token's KV, because SGLang sizes its cache in tokens."""
+    model = read_json(model_dir, "config.json")
+    model = model.get("text_config") or model
+    try:
+        if model.get("kv_lora_rank"):
+            width = model["kv_lora_rank"] + model["qk_rope_head_dim"]
+        else:
+            heads = model["num_attention_heads"]
+            width = 2 * (model.get("num_key_value_heads") or heads) * (model.get("head_dim") or model["hidden_size"] // heads)
+        return max(1, int(model["num_hidden_layers"] * width) * (4 if dtype == "float32" else 2))
+    except (KeyError, TypeError, ZeroDivisionError) as error:
+        raise ModelFilesError(f"cannot derive the KV size from {model_dir / 'config.json'}", why=repr(error)) from None
