@@ -1,7 +1,8 @@
-# The build targets are router, daemon, vllm and worker. docker/build.sh builds them with the repository root as the context.
+# The build targets are router, daemon, vllm, sglang and worker. docker/build.sh builds them from the repository root.
 # BASE can be any Debian or Ubuntu image that provides Python 3.11 or newer as python3.
 ARG BASE=debian:bookworm-slim
 ARG VLLM_IMAGE=vllm/vllm-openai:v0.32.0
+ARG SGLANG_IMAGE=lmsysorg/sglang:v1.0.1
 
 FROM scratch AS source
 COPY pyproject.toml setup.py constraints.txt README.md LICENSE /
@@ -63,6 +64,14 @@ FROM ${VLLM_IMAGE} AS vllm
 RUN --mount=from=build-wheel,source=/dist,target=/dist \
     uv pip install --no-cache --python "$(command -v python3)" --break-system-packages "$(ls /dist/kvferry-*.whl)[object]" \
  && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.attachment' \
+ && kvferry drain --help >/dev/null \
+ && install --directory --owner 10001 --group 10001 /var/cache/engine
+
+# SGLang with the transfer and HiCache backends, likewise.
+FROM ${SGLANG_IMAGE} AS sglang
+RUN --mount=from=build-wheel,source=/dist,target=/dist \
+    python3 -m pip install --no-cache-dir --break-system-packages /dist/kvferry-*.whl \
+ && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.client' \
  && kvferry drain --help >/dev/null \
  && install --directory --owner 10001 --group 10001 /var/cache/engine
 

@@ -1,7 +1,7 @@
 # docs/kubernetes.md explains these values, and values.schema.json checks them.
 
 image:
-  # The chart uses REGISTRY/kvferry-{router,daemon,vllm}:TAG, as built by docker/build.sh. The registry is required.
+  # The chart uses REGISTRY/kvferry-{router,daemon,vllm,sglang}:TAG, as built by docker/build.sh. The registry is required.
   registry: ""
   tag: "" # default: the chart's appVersion
   pullPolicy: IfNotPresent
@@ -41,7 +41,7 @@ decode:
   pod: {}
 
 engine:
-  kind: vllm
+  kind: vllm # or sglang
   image: ""
   tensorParallelSize: 1
   gpuResource: nvidia.com/gpu # one is requested per rank; "" requests none

@@ -21,7 +21,7 @@ from tests.deploy import enter
 ROOT = Path(__file__).parents[2]
 DOCKERFILE = (ROOT / "docker/Dockerfile").read_text()
 # The interpreter that stands in for each engine image. Other images use this one.
-ENGINE_PYTHONS = {"vllm": os.environ.get("KVFERRY_VLLM_PYTHON", "")}
+ENGINE_PYTHONS = {engine: os.environ.get(f"KVFERRY_{engine.upper()}_PYTHON", "") for engine in ("vllm", "sglang")}
 _ENTRY_POINTS = {"python": "", "python3": "", "kvferry": "-m kvferry.cli", "vllm": "-m vllm.entrypoints.cli.main"}
 _SYSTEM_DIRECTORIES = ("/bin", "/etc", "/lib", "/lib64", "/sbin", "/sys", "/usr")
 

@@ -113,11 +113,12 @@ def apiserver(tmp_path_factory):
     ("values", "pod_security", "num_deployments"),
     [
         ({}, "restricted", 4),
+        ({"engine": {"kind": "sglang"}, "prefill": {"sidecar": {"storeBytes": "1Gi"}}}, "restricted", 4),
         (PLAINTEXT, "restricted", 4),
         (OWN_SECRETS | {"engine": {"runAsRoot": True}}, "baseline", 4),
         (ALL_VALUES, "privileged", 3),
     ],
-    ids=["defaults", "plaintext", "own-secrets-and-root", "everything"],
+    ids=["defaults", "sglang", "plaintext", "own-secrets-and-root", "everything"],
 )
 def test_chart_installs_and_its_pods_are_admitted(apiserver, values, pod_security, num_deployments):
     namespace = apiserver.create_namespace(pod_security)
