@@ -8,11 +8,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from tests.sglang.servers import wait_until
+from tests.sglang.servers import http, wait_until
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 
 pytestmark = pytest.mark.timeout(1200)
 
+ADMIN_KEY = "test"  # SGLang disables weight updates without one.
 NUM_STORED = 288  # the full pages of a 300-token prompt
 
 
@@ -27,6 +28,7 @@ def instances(servers):
             name,
             *("--enable-hierarchical-cache", "--hicache-ratio=2", "--hicache-io-backend=direct"),
             *("--hicache-mem-layout=page_first_direct", "--hicache-storage-prefetch-policy=wait_complete"),
+            f"--admin-api-key={ADMIN_KEY}",
             "--hicache-storage-backend=dynamic",
             f"--hicache-storage-backend-extra-config={json.dumps(backend)}",
         )
@@ -35,9 +37,13 @@ def instances(servers):
     return [server.wait() for server in started]
 
 
+def post_as_admin(server, path, **body):
+    return http.post(server.url + path, json=body, headers={"Authorization": f"Bearer {ADMIN_KEY}"})
+
+
 def count_hits(server, checkpoint, seed):
     """Generate from an empty local cache, compare with transformers, and return the number of tokens read from the store."""
-    wait_until(lambda: server.post("/flush_cache").is_success, "the cache is flushed")
+    wait_until(lambda: post_as_admin(server, "/flush_cache").is_success, "the cache is flushed")
     prompt = random.Random(seed).choices(range(VOCAB_SIZE), k=300)
     response = server.generate(prompt).json()
     logits = AutoModelForCausalLM.from_pretrained(checkpoint)(torch.tensor([prompt + response["output_ids"]])).logits
@@ -56,8 +62,8 @@ def assert_shared(writer, reader, checkpoint, name):
 
 
 def update_weights(server, checkpoint, **fields):
-    wait_until(lambda: server.post("/flush_cache").is_success, "the server is idle")
-    server.post("/update_weights_from_disk", model_path=str(checkpoint), **fields).raise_for_status()
+    wait_until(lambda: post_as_admin(server, "/flush_cache").is_success, "the server is idle")
+    post_as_admin(server, "/update_weights_from_disk", model_path=str(checkpoint), **fields).raise_for_status()
 
 
 def test_second_instance_hits_the_store(instances, model):
