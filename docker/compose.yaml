@@ -87,6 +87,10 @@ services:
       KVFERRY_HTTP_CERT_FILE: /tls/tls.crt
       KVFERRY_HTTP_KEY_FILE: /tls/tls.key
       KVFERRY_API_KEYS_FILE: /keys/api-keys.toml
+      # For `docker compose exec router kvferry blocks`.
+      KVFERRY_ROUTER: https://localhost:8000
+      KVFERRY_HTTP_CA_FILE: /tls/ca.crt
+      KVFERRY_ADMIN_KEY_FILE: /keys/admin-key
     ports: ["127.0.0.1:8000:8000"]
     volumes:
       - router:/mtls:ro

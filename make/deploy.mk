@@ -22,7 +22,7 @@ test-deploy: setup-vllm ## test-chart, and serve requests with the commands of t
 	@[ "$$(id -u)" = 0 ] || { echo 'make test-deploy needs root, to create namespaces and change users.' >&2; exit 1; }
 	scripts/install-tool $(DEPLOY_TOOLS) docker-compose=5.5.1
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(PYTEST) tests/deploy/test_chart.py \
-		tests/deploy/test_pods.py tests/deploy/test_compose.py $(ARGS)
+		tests/deploy/test_pods.py tests/deploy/test_containers.py tests/deploy/test_compose.py $(ARGS)
 
 test-objects: setup ## test the object tier against SeaweedFS
 	scripts/install-tool seaweedfs=4.18

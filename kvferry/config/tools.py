@@ -77,7 +77,7 @@ class DrainConfig(AdminClientOptions):
 
     nodes: tuple[str, ...] = option(
         MISSING,
-        "Node name, or the HOST:PORT of a daemon's control API. Several nodes drain concurrently.",
+        "Node name, HOST:PORT of a daemon's control API, or absolute path of its --socket-dir. Nodes drain concurrently.",
         values.list_of(_parse_node),
         operand="NODE",
     )

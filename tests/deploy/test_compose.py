@@ -70,3 +70,6 @@ def test_services_serve_a_request(runtime, model, tmp_path, file):
     with connect(addresses["router"], "localhost", ca, key) as http:
         runtime.wait_for(lambda: http.get("/ready").json()["whole"], "the router has both engines")
         check_serving(runtime, http, model, "shm", "The capital of France is " * 8)
+    listing = router.execute(["kvferry", "blocks"])
+    assert listing.returncode == 0, listing.stderr
+    assert "decode-0" in listing.stdout
