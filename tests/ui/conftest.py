@@ -19,7 +19,7 @@ def browser():
 def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ui")
     # A pool has 512 blocks, so that each cell of the overview is one block.
-    flags = ("--prefill=2", "--pool-bytes=6MiB", "--quota=limited=25%", f"--admin-key={ADMIN_KEY}")
+    flags = ("--prefill=2", "--pool-bytes=6MiB", "--quota=capped=25%", f"--admin-key={ADMIN_KEY}")
     with started(tiny_llama(folder / f"model{MARKUP}"), folder / "run", *flags, mock=True, cls=Cluster) as cluster:
         yield cluster
 

@@ -70,7 +70,7 @@ class Dashboard:
     def confirm(self, verb):
         self.click(verb, self.dialog)
         expect(self.dialog.get_by_role("button", name="Done").or_(self.dialog.get_by_role("alert"))).to_be_visible()
-        assert "succeeded" in self.dialog.inner_text()
+        assert "succeeded" in self.dialog.inner_text(), self.dialog.inner_text()
         self.click("Done")
 
     def count_cells(self, instance, color="match", tier="Host memory"):

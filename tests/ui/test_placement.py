@@ -29,14 +29,16 @@ def test_search_finds_a_new_prefix_by_text_tokens_key_and_request(ui, cluster):
     ui.expect_cells(stored.holder, 7)
 
 
-def test_search_applies_the_chat_template_and_the_tenant(ui, cluster):
+def test_search_applies_the_chat_template_and_finds_the_tenant(ui, cluster):
     text = make_prompt("chat", 4)
     body = {"model": cluster.model, "messages": [{"role": "user", "content": text}], "max_tokens": 2, "kv_namespace": "acme"}
     cluster.http.post(f"{cluster.url}/v1/chat/completions", json=body).raise_for_status()
-    ui.search(text)
+    ui.search(text, tenant="another")
     expect(ui.selection).to_contain_text("same model, tenant and cache salt")
-    ui.search(text, tenant="acme")
-    expect(ui.selection).to_contain_text("as a chat message")
+    ui.search(text)
+    expect(ui.selection).to_contain_text(re.compile("as a chat message.*acme"))
+    ui.search(text * 2, tenant="acme")
+    expect(ui.selection).to_contain_text("Actions apply to the 4 leading blocks")
     ui.search("too short")
     expect(ui.selection).to_contain_text("shorter than one block")
 
@@ -76,6 +78,20 @@ def test_pin_unpin_and_evict(ui, cluster):
     ui.click("Evict")
     ui.confirm("Evict")
     expect(ui.selection).to_contain_text("Not cached on any instance")
+
+
+def test_dragging_zooms_and_the_back_button_returns(ui, cluster):
+    holder = cluster.store("drag", 2).holder
+    ui.grid(holder).click()
+    expect(ui.panel("Block map")).to_contain_text("click a block")
+    grid, slots = ui.grid(holder), []
+    for position, action in (({"x": 200, "y": 30}, ui.page.mouse.down), ({"x": 500, "y": 120}, ui.page.mouse.up)):
+        grid.hover(position=position)
+        slots.append(ui.page.locator(".tooltip strong").inner_text().removeprefix("Block "))
+        action()
+    expect(ui.panel("Block map")).to_contain_text(f"Blocks {slots[0]}\N{EN DASH}{slots[1]} of 512")
+    ui.page.go_back()
+    expect(ui.panel("Block map")).to_contain_text("Blocks 0\N{EN DASH}511 of 512")
 
 
 def test_keyboard_search_zoom_and_block_selection(ui, cluster):

@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.cluster_process import wait_until
 from tests.ui.cluster import MARKUP, PREFILLS, make_prompt, suspended
-from tests.ui.dashboard import VIEWS, open_dashboard
+from tests.ui.dashboard import ADMIN_KEY, VIEWS, open_dashboard
 
 
 def test_killed_worker_is_flagged_until_it_is_back(ui, cluster):
@@ -48,7 +48,10 @@ def test_pool_counts_agree_with_the_cli(ui, cluster):
 
 
 def test_request_shows_stages_routing_and_misses(ui, cluster):
-    cluster.store("explain", 6)
+    first = cluster.store("explain", 6)
+    # With a replica on both instances, the hits do not depend on how soon the directory learns of the prefix.
+    copy = {"prefix": {"text": first.prompt}, "destination": first.other}
+    cluster.http.post(f"{cluster.url}/admin/api/MigratePrefix", json=copy, headers={"x-api-key": ADMIN_KEY}).raise_for_status()
     stored = cluster.store("explain", 8)
     ui.show("Requests")
     expect(ui.row("Recent requests", stored.request_id)).to_contain_text("73%")  # 96 of 131 tokens
@@ -66,9 +69,10 @@ def test_request_shows_stages_routing_and_misses(ui, cluster):
 def test_holds_and_quota(ui, cluster):
     ui.show("Holds and tenants")
     with ThreadPoolExecutor() as threads, suspended(*(cluster.pid(f"{name}-worker") for name in PREFILLS)):
-        threads.submit(cluster.complete, prompt=make_prompt("hold", 11), max_tokens=2, kv_namespace="limited")
+        threads.submit(cluster.complete, prompt=make_prompt("hold", 11), max_tokens=2, kv_namespace="capped")
         expect(ui.row("Holds", "decode-0")).to_contain_text(re.compile(r"/decode.*12.*in \d+ (s|min)"))
-    expect(ui.row("Tenants", "limited")).to_contain_text("% of 384")
+    ui.page.goto(f"{cluster.url}/admin#/holds?instance=decode-0")
+    expect(ui.row("Tenants", "capped")).to_contain_text("% of 128")
     cluster.wait_whole(3)
 
 
@@ -88,8 +92,10 @@ def test_views_are_accessible_unclipped_and_show_markup_as_text(browser, cluster
         expect(ui.page.locator("html")).to_have_css("color-scheme", scheme)
         ui.click("Tenant")
         ui.search(stored.prompt, tenant)
-        ui.click("Unpin")
+        ui.click("Pin")
         check()
+        ui.confirm("Pin")
+        ui.click("Unpin")
         ui.confirm("Unpin")
         check(tenant, f"model{MARKUP}")
         ui.grid(stored.holder).click()

@@ -35,7 +35,8 @@ def test_placement_and_request_views_show_live_data(cluster):
         ui.expect_cells("prefill-0", 6, "cached")
         ui.search(_PROMPT, tenant="acme")
         ui.expect_cells("prefill-0", 6)
-        expect(ui.grid("decode-0", "Engine cache")).to_be_visible()
+        for instance in ("prefill-0", "decode-0"):
+            ui.expect_cells(instance, 6, tier="Engine cache")
 
         ui.show("Requests")
         ui.row("Recent requests", "prefill-0 → decode-0").get_by_role("link").click()

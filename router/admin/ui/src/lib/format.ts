@@ -39,5 +39,8 @@ export function formatAge(seconds: number): string {
 
 /** Turns a code such as never_stored into words. */
 export const formatCode = (code: string): string => code.replaceAll("_", " ");
-export const formatSentence = (text: string): string =>
-  `${text.charAt(0).toUpperCase()}${text.slice(1)}${/[.?!]$/.test(text) ? "" : "."}`;
+
+/** Makes a sentence of a message from the router. A leading name such as prefill-0 keeps its case. */
+export function formatSentence(text: string): string {
+  return `${text.replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase())}${/[.?!]$/.test(text) ? "" : "."}`;
+}

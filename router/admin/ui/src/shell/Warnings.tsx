@@ -3,12 +3,13 @@ import { getTone } from "../components/status";
 import { unique } from "../lib/collections";
 
 const MAX_NAMES = 3;
+const MAX_LINES = 3;
 
 function Warning({ message, warnings }: { message: string; warnings: ClusterWarning[] }) {
-  const names = warnings.flatMap((each) => (each.message === message && each.instance) || []);
+  const names = warnings.flatMap((each) => (each.message === message && !message.includes(each.instance) && each.instance) || []);
   const rest = names.length > MAX_NAMES ? ` and ${names.length - MAX_NAMES} more` : "";
   return (
-    <>
+    <p>
       {names.length > 0 && (
         <strong title={names.join(", ")}>
           {names.slice(0, MAX_NAMES).join(", ")}
@@ -16,27 +17,22 @@ function Warning({ message, warnings }: { message: string; warnings: ClusterWarn
         </strong>
       )}
       {message}
-    </>
+    </p>
   );
 }
 
-/** Shows the warnings of one severity as a banner. Equal messages are merged, and all but the first are folded away. */
+/** Shows the warnings of one severity as a banner. Equal messages are merged, and a long list is folded. */
 function Banner({ severity, warnings }: { severity: string; warnings: ClusterWarning[] }) {
-  const [first, ...rest] = unique(warnings.map(({ message }) => message)).map((message) => (
+  const lines = unique(warnings.map(({ message }) => message)).map((message) => (
     <Warning key={message} message={message} warnings={warnings} />
   ));
   return (
     <div class={`notice ${getTone(severity)}`} role="status" aria-label={`Cluster ${severity}s`}>
-      {rest.length === 0 ? (
-        first
-      ) : (
+      {lines.slice(0, MAX_LINES)}
+      {lines.length > MAX_LINES && (
         <details>
-          <summary>
-            {first} <u>{rest.length} more</u>
-          </summary>
-          {rest.map((each) => (
-            <p key={each.key}>{each}</p>
-          ))}
+          <summary>{lines.length - MAX_LINES} more</summary>
+          {lines.slice(MAX_LINES)}
         </details>
       )}
     </div>

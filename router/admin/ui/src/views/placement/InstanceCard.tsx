@@ -28,10 +28,10 @@ function Tier({ instance, usage, maps, isCompact, ...appearance }: Props & { usa
     <a class="tier" href={linkWith({ instance: instance.name, tier: usage.tier })}>
       <div class="row" title={usage.note}>
         {isCompact ? usage.tier : formatTier(usage.tier)}
-        {match && <mark>{formatCount(match.numBlocks)} found</mark>}
-        <span class="tools">{describeUsage(usage, isCompact)}</span>
+
+        <span class="tools">{match ? <mark>{formatCount(match.numBlocks)} found</mark> : describeUsage(usage, isCompact)}</span>
       </div>
-      {map && <BlockGrid map={map} height={isCompact ? 18 : 64} {...appearance} />}
+      {map && <BlockGrid map={map} height={isCompact ? 18 : 76} {...appearance} />}
     </a>
   );
 }

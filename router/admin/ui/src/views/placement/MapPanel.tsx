@@ -36,9 +36,9 @@ function parseZoom(instance: Instance, params: Params) {
 
 function Cards({ instances, ...rest }: Appearance & { instances: Instance[]; maps: BlockMap[]; isCompact: boolean }) {
   if (instances.length === 0) return <Empty title="No instance matches the filter" />;
-  // In a large cluster, the instances that need attention must not be below the fold.
-  const holders = new Set(rest.located?.matches.flatMap((each) => (each.tiers.length > 0 ? each.instance : [])));
-  const rank = ({ name, state }: Instance) => 2 * Number(holders.has(name)) + Number(state !== "ready");
+  // In a large cluster, degraded instances and the longest matches must not be below the fold.
+  const matches = new Map(rest.located?.matches.map((each) => [each.instance, each.numCachedBlocks]));
+  const rank = ({ name, state }: Instance) => (state === "ready" ? (matches.get(name) ?? 0) : Number.MAX_SAFE_INTEGER);
   const ordered = rest.isCompact ? instances.toSorted((a, b) => rank(b) - rank(a)) : instances;
   return (
     <div class={rest.isCompact ? "cards compact" : "cards"}>

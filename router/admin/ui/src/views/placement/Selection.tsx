@@ -2,18 +2,16 @@ import { ActionButton } from "../../actions/ActionButton";
 import { formatTier } from "../../api/overview";
 import type { Query } from "../../api/queries";
 import type { LocatePrefixResponse, PrefixMatch } from "../../api/schema";
-import { Empty, Fact, Meter, Name, Panel } from "../../components/basics";
+import { Empty, Fact, Meter, Name, Notice, Panel } from "../../components/basics";
 import { IconButton } from "../../components/controls";
 import { PrefixLink } from "../../components/links";
 import { Loaded } from "../../components/status";
 import { formatCount, pluralize } from "../../lib/format";
 import { linkTo, linkWith } from "../../lib/route";
-import { hasBlocks, type Search } from "./search";
-
-const countFound = (match: PrefixMatch): number => Math.max(match.numCachedBlocks, ...match.tiers.map((each) => each.numBlocks));
+import { countBlocks, countTokens, hasBlocks, type Search } from "./search";
 
 function Replica({ match }: { match: PrefixMatch }) {
-  const total = Math.max(match.numBlocks, countFound(match));
+  const total = Math.max(match.numBlocks, countBlocks(match));
   return (
     <li class="replica">
       <strong>
@@ -31,10 +29,11 @@ function Replica({ match }: { match: PrefixMatch }) {
   );
 }
 
-function Found({ located: { key, matches } }: { located: LocatePrefixResponse }) {
+function Found({ located: { key, matches }, tenant }: { located: LocatePrefixResponse; tenant?: string }) {
   const found = matches
     .filter(({ tiers }) => tiers.length > 0)
-    .sort((a, b) => countFound(b) * b.blockTokens - countFound(a) * a.blockTokens);
+    .sort((a, b) => b.numCachedBlocks * b.blockTokens - a.numCachedBlocks * a.blockTokens);
+  const longest = found.find((match) => key && match.key === key);
   const holders = found.filter((match) => match.key === key).map(({ instance }) => instance);
   return (
     <div class="stack padded">
@@ -44,13 +43,22 @@ function Found({ located: { key, matches } }: { located: LocatePrefixResponse })
             <PrefixLink blockKey={key} />
           </Fact>
         )}
-        <Fact label="Longest match">
-          {pluralize(Math.max(...found.map((each) => countFound(each) * each.blockTokens)), "token")}
-        </Fact>
+        <Fact label="Longest match">{pluralize(countTokens(found), "token")}</Fact>
         <Fact label="Instances">
           {found.length} of {matches.length}
         </Fact>
+        {tenant && (
+          <Fact label="Tenant">
+            <Name text={tenant} />
+          </Fact>
+        )}
       </dl>
+      {longest && longest.numCachedBlocks < longest.numBlocks && (
+        <Notice tone="warn">
+          Actions apply to the {pluralize(longest.numCachedBlocks, "leading block")} in host memory or on disk. Other prompts may
+          start the same way.
+        </Notice>
+      )}
       {key && (
         <div class="row">
           {(["pin", "unpin", "migrate", "evict"] as const).map((kind) => (
@@ -95,7 +103,7 @@ export function Selection({
         <Loaded query={query}>
           {(located) =>
             hasBlocks(located) ? (
-              <Found located={located} />
+              <Found located={located} tenant={search.tenant} />
             ) : (
               <Empty title="Not cached on any instance">{explainAbsence(search, located)}</Empty>
             )

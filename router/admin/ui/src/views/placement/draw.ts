@@ -10,10 +10,10 @@ export interface Grid {
   height: number;
 }
 
-/** Arranges square cells in about `height` pixels. The number of columns is a power of two, so that typical pools fill their rows. */
+/** Arranges square cells in about `height` pixels, with a multiple of 16 in each row. */
 export function fitGrid(numCells: number, width: number, height: number): Grid {
-  const best = Math.round(Math.log2((numCells * width) / height) / 2);
-  const columns = 2 ** Math.max(best, Math.ceil(Math.log2(width / MAX_PITCH)), 0);
+  const best = Math.max(Math.sqrt((numCells * width) / height), width / MAX_PITCH);
+  const columns = 16 * Math.max(1, Math.round(best / 16));
   const pitch = width / columns;
   return { columns, pitch, height: Math.ceil(Math.ceil(numCells / columns) * pitch) };
 }

@@ -1,5 +1,5 @@
 import { ApiError, call, toApiError } from "../../api/client";
-import type { LocatePrefixResponse, PrefixQuery } from "../../api/schema";
+import type { LocatePrefixResponse, PrefixMatch, PrefixQuery } from "../../api/schema";
 
 export type Search = Partial<PrefixQuery>;
 
@@ -13,9 +13,14 @@ export const SEARCH_KINDS = {
 };
 type Kind = keyof typeof SEARCH_KINDS;
 
+const MAX_GUESSED_TENANTS = 8;
 const TOKEN_LIST = /^\[?[\s,]*\d[\d\s,]*\]?$/;
 
 export const hasBlocks = (located: LocatePrefixResponse): boolean => located.matches.some(({ tiers }) => tiers.length > 0);
+
+export const countBlocks = (match: PrefixMatch): number => Math.max(0, ...match.tiers.map((each) => each.numBlocks));
+export const countTokens = (matches: PrefixMatch[]): number =>
+  Math.max(0, ...matches.map((each) => countBlocks(each) * each.blockTokens));
 
 /** Returns what the input could be, most likely first. */
 function guessKinds(input: string, isAdmin: boolean): Exclude<Kind, "auto">[] {
@@ -39,14 +44,30 @@ export function parseSearch(text: string, kind: Kind, scope: Search, isAdmin: bo
   return (kind === "auto" ? guessKinds(input, isAdmin) : [kind]).map((each) => searches[each]);
 }
 
-/** Returns the first query that finds blocks. If none does, returns the first query, or throws its error. */
-export async function resolveSearch(candidates: Search[]): Promise<Search | undefined> {
-  const results = [];
-  for (const prefix of candidates) {
-    const result = await call("LocatePrefix", { prefix }).then(hasBlocks, toApiError);
-    if (result === true) return prefix;
-    results.push(result);
+/** Yields the candidates, and then those that name no tenant once more for each of the largest tenants. */
+async function* expandTenants(candidates: Search[]): AsyncGenerator<Search> {
+  yield* candidates;
+  const unscoped = candidates.filter(({ tenant }) => tenant === "");
+  if (unscoped.length === 0) return;
+  const { tenants } = await call("ListTenants", { pageSize: MAX_GUESSED_TENANTS });
+  for (const { tenant } of tenants) {
+    if (tenant) yield* unscoped.map((each) => ({ ...each, tenant }));
   }
-  if (results[0]) throw results[0];
-  return candidates[0];
+}
+
+/** Returns the query with the longest match. If nothing matches, returns the first query, or throws its error. */
+export async function resolveSearch(candidates: Search[]): Promise<Search | undefined> {
+  let best: { prefix?: Search; numTokens: number; error?: ApiError } = { prefix: candidates[0], numTokens: 0 };
+  for await (const prefix of expandTenants(candidates)) {
+    const result = await call("LocatePrefix", { prefix }).catch(toApiError);
+    if (result instanceof ApiError) {
+      if (prefix === best.prefix) best.error = result;
+    } else if (result.matches.some((each) => countBlocks(each) >= Math.max(each.numBlocks, 1))) {
+      return prefix;
+    } else if (countTokens(result.matches) > best.numTokens) {
+      best = { prefix, numTokens: countTokens(result.matches) };
+    }
+  }
+  if (best.error) throw best.error;
+  return best.prefix;
 }

@@ -89,7 +89,7 @@ export function RequestsView() {
     <div class="split">
       <Panel
         title="Recent requests"
-        note={<Legend entries={STAGE_LEGEND} />}
+        note={!id && <Legend entries={STAGE_LEGEND} />}
         tools={
           <>
             <ActiveFilter param="instance" />

@@ -1,4 +1,5 @@
 import type { RequestRecord, RequestStage } from "../../api/schema";
+import { sum, unique } from "../../lib/collections";
 import { formatDuration } from "../../lib/format";
 
 const COLORS: Record<string, string> = {
@@ -36,12 +37,15 @@ export function Timeline({ stages, seconds }: { stages: RequestStage[]; seconds:
 export function Waterfall({ request }: { request: RequestRecord }) {
   return (
     <ul class="waterfall" aria-label="Stages">
-      {request.stages.map((stage) => (
-        <li key={getId(stage)}>
-          {stage.name} <Timeline stages={[stage]} seconds={request.durationSeconds} />
-          <span>{formatDuration(getSeconds(stage))}</span>
-        </li>
-      ))}
+      {unique(request.stages.map(({ name }) => name)).map((name) => {
+        const stages = request.stages.filter((stage) => stage.name === name);
+        return (
+          <li key={name}>
+            {name} <Timeline stages={stages} seconds={request.durationSeconds} />
+            <span>{formatDuration(sum(stages, getSeconds))}</span>
+          </li>
+        );
+      })}
     </ul>
   );
 }
