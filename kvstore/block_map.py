@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from itertools import repeat
 from typing import TypeVar
 
 import numpy as np
@@ -15,7 +17,7 @@ from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.holds import Block
 from kvferry.stored import MapBlocks, TierMap
-from kvferry.types import BlockState
+from kvferry.types import PROBE_PREFIX, BlockState
 
 __all__ = [
     "DEFAULT_CELLS",
@@ -36,6 +38,7 @@ MAX_CELLS = 8192
 DEFAULT_CELLS = 256
 _SAMPLES_PER_CELL = 8
 _UNKNOWN = 255
+_PROBE_NAMESPACE = re.compile(PROBE_PREFIX + "[0-9a-f]{32}")  # Each probe has its own, which is no tenant.
 
 
 class CellState(IntEnum):
@@ -137,12 +140,11 @@ def _find_dominant_tenants(
     namespaces: Sequence[Namespace | None], cells: npt.NDArray[np.intp], is_used: npt.NDArray[np.bool_]
 ) -> tuple[tuple[str, ...], bytes]:
     """Return the tenants that dominate a cell, and each cell's index into them."""
-    tenant_of = {each: get_tenant(each) for each in set(namespaces) if each is not None}
+    tenant_of = {each: get_tenant(each) for each in set(namespaces) if each is not None and not _PROBE_NAMESPACE.fullmatch(each)}
     names = sorted(set(tenant_of.values()))[:_UNKNOWN]
     index_of = {name: index for index, name in enumerate(names)}
     codes: dict[Namespace | None, int] = {each: index_of.get(tenant, _UNKNOWN) for each, tenant in tenant_of.items()}
-    codes[None] = _UNKNOWN
-    indices = np.frombuffer(bytes(map(codes.__getitem__, namespaces)), np.uint8)
+    indices = np.frombuffer(bytes(map(codes.get, namespaces, repeat(_UNKNOWN))), np.uint8)
     is_known, width = is_used & (indices != _UNKNOWN), len(names) + 1
     votes = np.bincount((cells * width + indices)[is_known], minlength=(cells[-1] + 1) * width).reshape(-1, width)
     has_tenant, winners = votes.any(axis=1), votes.argmax(axis=1)

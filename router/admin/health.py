@@ -93,4 +93,6 @@ def _assess(record: Record) -> Health:
     if record.is_ready:
         return Health(record, "ready")
     error = next((status.error for side in record.pairs for status in side.values() if status.error), None)
-    return Health(record, "not_ready", redact(str(error)) if error else "no health check or test hand-off has succeeded yet")
+    partner = "decode" if record.instance.role.prefills else "prefill"
+    awaited = "its first health check" if record.instance.standalone else f"a test hand-off with a {partner} instance"
+    return Health(record, "not_ready", redact(str(error)) if error else f"it is waiting for {awaited}")

@@ -12,9 +12,10 @@ import grpc
 import pytest
 
 from kvferry.cli import blocks
-from kvferry.config import Common
+from kvferry.config import Common, DaemonConfig
 from kvferry.control import Acquire
 from kvferry.keys import block_keys, namespace_label
+from kvferry.options import parse
 from kvferry.proto import daemon_pb2, directory_pb2
 from kvferry.proto.admin_pb2_grpc import AdminServiceStub
 from kvferry.proto.codec import api, rpc
@@ -93,7 +94,9 @@ async def test_one_key_addresses_all_ranks(tmp_path, caplog):
     caplog.set_level(logging.INFO, "kvferry.audit")
     async with admin_api(tmp_path) as admin:
         for name in "ab":
-            await admin.add_instance(name)
+            await admin.add_instance(name, quota=parse(DaemonConfig, ["--quota=acme=50%"], {}, prog="daemon").quota)
+        capacity = sum(each.tiers[0].counts.total for each in (await admin("ListInstances")).instances)
+        assert [each.quota_blocks for each in (await admin("ListTenants")).tenants] == [pytest.approx(capacity / 2, abs=1)]
         key = await admin.store("a")
         await admin.store("b", TOKENS[: LAYOUT.block_tokens], "short")
         by_key = {"key": key[:12].upper()}

@@ -96,8 +96,10 @@ class Lookups:
         return tuple(BlockKey(chain[at : at + KEY_BYTES]) for at in range(0, len(chain), KEY_BYTES))
 
     def uses(self) -> tuple[NamespaceUse, ...]:
-        """Return the counters of each namespace, least recently used first."""
-        return tuple(self._summarize(namespace, use) for namespace, use in self._uses.items())
+        """Return the counters of each namespace that is active or has a quota, least recently used first."""
+        limited = self._store.ask(lambda pool, _: list(pool.quotas.most)) if self._store else []
+        unused = {namespace: _Use() for namespace in limited if namespace not in self._uses}
+        return tuple(self._summarize(namespace, use) for namespace, use in {**unused, **self._uses}.items())
 
     async def run(self) -> None:
         """Poll the pool's journal to timestamp evictions, until cancelled."""
