@@ -132,7 +132,6 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.workers.vllm.beginning": "kvferry.workers.vllm.split_worker",
     "kvferry.workers.vllm.carrier": "kvferry.workers.vllm.agent",
     "kvferry.workers.vllm.cores": "kvferry.workers.vllm.affinity",
-    "kvferry.workers.vllm.mirror": "kvferry.workers.vllm.staging",
     "kvferry.workers.vllm.orders": "kvferry.workers.vllm.metadata",
     "kvferry.workers.vllm.parts": "kvferry.workers.vllm.shards",
     "kvferry.workers.vllm.prefixes": "kvferry.workers.vllm.store_planner",
@@ -312,7 +311,6 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Lacking": "kvferry.workers.vllm.groups:TransferOrder",
         "lacking": "kvferry.workers.vllm.groups:order_blocks",
     },
-    "kvferry.workers.vllm.mirror": {"Mirror": "kvferry.workers.vllm.staging:HostStaging"},
     "kvferry.workers.vllm.orders": {
         "Orders": "kvferry.workers.vllm.metadata:StepPlan",
         "NO_ORDERS": "kvferry.workers.vllm.metadata:EMPTY_PLAN",

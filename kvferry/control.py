@@ -48,6 +48,7 @@ __all__ = [
     "Receive",
     "RevokeGrant",
     "Seal",
+    "Segment",
     "TakeOver",
 ]
 
@@ -394,6 +395,23 @@ class Receive:
 
 
 @dataclass(frozen=True, slots=True)
+class Segment:
+    """One of the ``num_segments`` grants in which an engine receives a prompt. The grant counts all earlier blocks as cached.
+
+    The whole prompt has ``num_blocks`` blocks, of which the engine had ``num_cached`` before the hand-off.
+    """
+
+    number: int
+    num_segments: int
+    num_cached: int
+    num_blocks: int
+
+    def qualify(self, request: RequestId) -> RequestId:
+        """Return the request ID under which a sidecar tracks this segment."""
+        return RequestId(f"{request}#s{self.number}") if self.number else request
+
+
+@dataclass(frozen=True, slots=True)
 class HandOver:
     """A decode engine's request to a prefill engine to send a prompt's KV.
 
@@ -407,6 +425,7 @@ class HandOver:
         num_readers: If 0, the ticket and ``part`` imply the rank, which receives one request per shard.
         is_redundant: Another rank sends the same KV, so this one only releases its copy.
         num_missing: Number of trailing blocks to send from each KV cache group. If empty, the grant implies them.
+        segment: Set if the decode engine receives through a staging pool.
     """
 
     request: RequestId
@@ -420,6 +439,7 @@ class HandOver:
     num_readers: int = 0
     is_redundant: bool = False
     num_missing: tuple[int, ...] = ()
+    segment: Segment | None = None
 
 
 @dataclass(frozen=True, slots=True)

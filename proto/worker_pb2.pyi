@@ -172,6 +172,7 @@ class HandOverRequest(_message.Message):
     NUM_READERS_FIELD_NUMBER: _builtins.int
     IS_REDUNDANT_FIELD_NUMBER: _builtins.int
     NUM_MISSING_FIELD_NUMBER: _builtins.int
+    SEGMENT_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     """The transfer ID from kv_transfer_params."""
     early: _builtins.bool
@@ -194,6 +195,10 @@ class HandOverRequest(_message.Message):
     def num_missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Number of trailing blocks to send from each KV cache group."""
 
+    @_builtins.property
+    def segment(self) -> Global___Segment:
+        """Set if the decode engine receives through a staging pool."""
+
     def __init__(
         self,
         *,
@@ -208,14 +213,47 @@ class HandOverRequest(_message.Message):
         num_readers: _builtins.int = ...,
         is_redundant: _builtins.bool = ...,
         num_missing: _abc.Iterable[_builtins.int] | None = ...,
+        segment: Global___Segment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ticket", b"ticket"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment", "ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "dp_rank", b"dp_rank", "early", b"early", "is_redundant", b"is_redundant", "num_missing", b"num_missing", "num_readers", b"num_readers", "part", b"part", "rank", b"rank", "reader", b"reader", "request", b"request", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "dp_rank", b"dp_rank", "early", b"early", "is_redundant", b"is_redundant", "num_missing", b"num_missing", "num_readers", b"num_readers", "part", b"part", "rank", b"rank", "reader", b"reader", "request", b"request", "segment", b"segment", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HandOverRequest: _TypeAlias = HandOverRequest  # noqa: Y015
+
+@_typing.final
+class Segment(_message.Message):
+    """One of the grants in which an engine receives a prompt. The grant counts all earlier blocks as cached."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    NUM_SEGMENTS_FIELD_NUMBER: _builtins.int
+    NUM_CACHED_FIELD_NUMBER: _builtins.int
+    NUM_BLOCKS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    num_segments: _builtins.int
+    num_cached: _builtins.int
+    """Number of leading blocks that the engine had before the hand-off."""
+    num_blocks: _builtins.int
+    """Number of blocks in the whole prompt."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        num_segments: _builtins.int = ...,
+        num_cached: _builtins.int = ...,
+        num_blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_blocks", b"num_blocks", "num_cached", b"num_cached", "num_segments", b"num_segments", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Segment: _TypeAlias = Segment  # noqa: Y015
 
 @_typing.final
 class HandOverResponse(_message.Message):

@@ -67,6 +67,8 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
         target: Layout of the pool that issued the grant.
         grant: Selects the blocks to checksum.
     """
+    if len(grant.blocks) > target.blocks:  # The grant is a segment of a prompt that exceeds a staging pool.
+        target = replace(target, blocks=1 << len(grant.blocks).bit_length())
     checked, spaced = checked_blocks(target, grant), _make_spaced_layout(target)
     even_blocks = 2 * np.arange(len(grant.blocks), dtype=np.int64)
     plans = Plans(pool, blocks, spaced, even_blocks, grant.tokens)

@@ -287,7 +287,9 @@ class GrantTable:
             return "its ID is already in use"
         if not 0 <= grant.cached_tokens <= grant.tokens:
             return f"cached_tokens is {grant.cached_tokens}, outside [0, {grant.tokens}]"
-        if len(grant.blocks) != self._layout.blocks_for(grant.tokens) or len(set(grant.blocks)) != len(grant.blocks):
+        first = grant.cached_tokens // self._layout.block_tokens  # Only cached blocks may repeat.
+        num_distinct = first + len(set(grant.blocks[first:]) - set(grant.blocks[:first]))
+        if len(grant.blocks) != self._layout.blocks_for(grant.tokens) or num_distinct != len(grant.blocks):
             return f"wrong block count for {grant.tokens} tokens: {len(grant.blocks)} ({len(set(grant.blocks))} distinct)"
         if not all(0 <= block < self._layout.blocks for block in grant.blocks):
             return f"a block ID is outside the pool of {self._layout.blocks} blocks"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 from kvferry.control import (
     DecodeWork,
     HandOver,
     PrefillOutput,
     PrefillWork,
     PromptKeys,
+    Segment,
 )
 from kvferry.generation import FinishReason, SamplingParams, Token, TokenLogprob, WorkerLoad
 from kvferry.keys import Namespace
@@ -212,6 +215,7 @@ def write_hand_over(value: HandOver) -> worker_pb2.HandOverRequest:
         num_readers=value.num_readers,
         is_redundant=value.is_redundant,
         num_missing=value.num_missing,
+        segment=worker_pb2.Segment(**asdict(value.segment)) if value.segment else None,
     )
 
 
@@ -228,4 +232,9 @@ def read_hand_over(message: worker_pb2.HandOverRequest) -> HandOver:
         num_readers=message.num_readers,
         is_redundant=message.is_redundant,
         num_missing=tuple(message.num_missing),
+        segment=_read_segment(message.segment) if message.HasField("segment") else None,
     )
+
+
+def _read_segment(message: worker_pb2.Segment) -> Segment:
+    return Segment(message.number, message.num_segments, message.num_cached, message.num_blocks)

@@ -1,7 +1,4 @@
-"""The connector as it is on a GPU, for an engine on a CPU: what daemons reach is a mirror of its KV cache.
-
-The engine's scheduler is one step ahead too, as vLLM's is on GPUs.
-"""
+"""Runs the connector's GPU path in vLLM for CPU: on the emulated device, and with asynchronous scheduling."""
 
 from __future__ import annotations
 
@@ -10,8 +7,24 @@ from typing import Any
 from vllm.platforms.cpu import CpuPlatform
 
 from kvferry.workers.vllm.connector import KvferryConnector
+from tests.fakes.device import EmulatedDevice
 
 __all__ = ["ConnectorAsOnGpu", "schedule_ahead"]
+
+
+class CheckedDevice(EmulatedDevice):
+    """Logs copies of blocks that vLLM considers free. It can see them only if the scheduler is in this process."""
+
+    pool = None
+
+    def start_copy(self, copy, *, to_host):
+        def check():
+            is_comparable = self.pool is not None and len(self.pool.blocks) == len(copy.device[0])
+            if is_comparable and not all(self.pool.blocks[block].ref_cnt for block in copy.blocks):
+                print("emulated device: copied a free block", flush=True)
+
+        copied = super().start_copy(copy, to_host=to_host)
+        return (self.downloads if to_host else self.uploads).enqueue(lambda: (copied.synchronize(), check()))
 
 
 class ConnectorAsOnGpu(KvferryConnector):
@@ -19,9 +32,22 @@ class ConnectorAsOnGpu(KvferryConnector):
     def is_on_gpu(_: object) -> bool:
         return True
 
+    @staticmethod
+    def open_device(cache):
+        return CheckedDevice([cache])
+
+    def bind_gpu_block_pool(self, gpu_block_pool):
+        CheckedDevice.pool = gpu_block_pool
+        super().bind_gpu_block_pool(gpu_block_pool)
+
+    def build_connector_meta(self, scheduler_output):
+        for request in scheduler_output.preempted_req_ids or ():
+            print(f"emulated device: preempted {request}", flush=True)
+        return super().build_connector_meta(scheduler_output)
+
 
 def schedule_ahead() -> None:
-    """To be called before the engine is made: vLLM's platform for CPUs has it wait for each step."""
+    """Enable asynchronous scheduling, which vLLM's CPU platform turns off. Call this before creating the engine."""
     as_on_cpu = CpuPlatform.check_and_update_config
 
     def check_and_update_config(config: Any) -> None:

@@ -58,11 +58,13 @@ class Engine:
         attention: str | None = None,
         events: str = "",
         as_on_gpu: bool = False,
+        overrides: dict[str, Any] | None = None,
+        gpu_module: str = "tests.vllm.as_on_gpu",
         **extra: object,
     ) -> None:
         transfer = {
             "kv_connector": "ConnectorAsOnGpu" if as_on_gpu else "KvferryConnector",
-            "kv_connector_module_path": "tests.vllm.as_on_gpu" if as_on_gpu else "kvferry.workers.vllm.connector",
+            "kv_connector_module_path": gpu_module if as_on_gpu else "kvferry.workers.vllm.connector",
             "kv_role": role,
             "kv_load_failure_policy": "recompute",
             "kv_connector_extra_config": extra,
@@ -80,6 +82,7 @@ class Engine:
             "tensor_parallel_size": ranks,
             "kv_transfer_config": transfer,
             "kv_events_config": {"enable_kv_cache_events": True, "endpoint": events} if events else None,
+            **(overrides or {}),
         }
         self.log = daemon.log.with_suffix(".engine.log")
         self.process: asyncio.subprocess.Process

@@ -199,6 +199,8 @@ async def test_a_killed_decode_engine_leaves_nothing_behind(engines: Pair) -> No
 
 async def test_a_stopped_daemon_changes_nothing_when_it_wakes(engines: Pair) -> None:
     """It then finds pages of prompts that the engine has given up, and whose blocks have other content."""
+    if engines.as_on_gpu:
+        pytest.skip("a sidecar cannot write to device memory")
     draw = random.Random(11)
     [known, *asked], others = ([[draw.randrange(VOCAB_SIZE) for _ in range(600)] for _ in range(count)] for count in (7, 20))
     params = await engines.compute(known)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
@@ -26,6 +27,9 @@ from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.split_scheduler import SplitQuery
 from kvferry.workers.vllm.split_worker import IncomingPrefix
+from kvferry.workers.vllm.staging.cache import DeviceCache
+from kvferry.workers.vllm.staging.receiver import StagedReceiver
+from kvferry.workers.vllm.staging.sender import StagedSender
 from kvferry.workers.vllm.topology import Topology
 
 __all__ = ["FinishedTransfers", "TransferAgent"]
@@ -41,6 +45,7 @@ class TransferAgent:
         local_rank: The rank's index among those that share its sidecar.
         wants_store: Whether to ask the sidecar for a store pool.
         topology: The rank's position. By default the engine has only the tensor parallelism of ``shards``.
+        device_cache: The KV cache, if it is on a device. ``worker`` then has the layout of its staging pool.
     """
 
     def __init__(
@@ -53,6 +58,7 @@ class TransferAgent:
         local_rank: int = 0,
         wants_store: bool = False,
         topology: Topology | None = None,
+        device_cache: DeviceCache | None = None,
     ) -> None:
         handlers: list[tuple[rpc.Rpc[Any, Any], rpc.Handler]] = [
             (api.HAND_OVER, self.hand_over),
@@ -69,8 +75,13 @@ class TransferAgent:
         runtime.services.extend([handlers, [(api.GET_LOAD, self._get_load)]])
         self.endpoint = runtime.endpoint
         self.connection = runtime.connection
-        self.sender = Sender(runtime, settings, worker.layout, shards, groups or (worker.layout.layers,))
-        self.receiver = Receiver(runtime, settings, worker.layout, shards, topology, self.prefix)
+        groups = groups or (worker.layout.layers,)
+        if device_cache is None:
+            self.sender = Sender(runtime, settings, worker.layout, shards, groups)
+            self.receiver = Receiver(runtime, settings, worker.layout, shards, topology, self.prefix)
+        else:
+            self.sender = StagedSender(runtime, settings, device_cache, shards, groups)
+            self.receiver = StagedReceiver(runtime, settings, device_cache, shards, topology, self.prefix)
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -124,9 +135,9 @@ class TransferAgent:
         """Report that the next layer of a group has been computed."""
         self.sender.layer_written(group)
 
-    def end(self) -> None:
-        """Report that the step has computed all layers."""
-        self.sender.end()
+    def end(self) -> list[Future[None]]:
+        """Report that the step has computed all layers. Return the copies that go on reading the blocks of its chunks."""
+        return self.sender.end()
 
     def wait_for_loads(self) -> None:
         """Wait briefly for a pending load or split query. Return immediately if there is none."""

@@ -29,6 +29,7 @@ from vllm.v1.kv_cache_interface import (
 from kvferry import tracing
 from kvferry.errors import ConfigError
 from kvferry.types import RequestId
+from kvferry.workers.device.base import Device, open_device
 from kvferry.workers.vllm.cache.specs import read_groups
 from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.groups import Groups
@@ -38,6 +39,7 @@ from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import Settings, settings_of
 from kvferry.workers.vllm.shards import assign_shards
+from kvferry.workers.vllm.staging.planner import StagingPlanner
 from kvferry.workers.vllm.stats import Metrics, Stats, lost, stats_of, unidentified
 from kvferry.workers.vllm.topology import read_topology
 from kvferry.workers.vllm.worker_side import WorkerSide
@@ -144,6 +146,7 @@ class RankReport(KVConnectorWorkerMetadata):
         tokens: Split points reported by prefill instances.
         changes: Blocks added to or evicted from the stores.
         sidecars: The new status of each rank whose sidecar changed.
+        released: Holds on device blocks, once for each rank that has released them.
     """
 
     blocks: dict[RequestId, tuple[int | None, ...]]
@@ -151,6 +154,7 @@ class RankReport(KVConnectorWorkerMetadata):
     changes: tuple[Change, ...]
     weights: tuple[WeightReport, ...] = ()
     sidecars: dict[int, SidecarStatus] = field(default_factory=dict)
+    released: tuple[int, ...] = ()
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> RankReport:
         """Merge in the report of other ranks."""
@@ -164,6 +168,7 @@ class RankReport(KVConnectorWorkerMetadata):
             self.changes + other.changes,
             self.weights + other.weights,
             self.sidecars | other.sidecars,
+            self.released + other.released,
         )
 
 
@@ -179,7 +184,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._on_gpu = self.is_on_gpu(vllm_config)
         self._topology = topology = read_topology(vllm_config)
         self._cache_config = kv_cache_config
-        groups = read_groups(kv_cache_config)
+        self._groups = groups = read_groups(kv_cache_config)
         self._settings = settings_of(transfer.kv_connector_extra_config, topology.num_ranks)
         _require_supported(vllm_config, groups, self._settings)
         self._supports_store = groups.has_all_tokens
@@ -188,6 +193,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             log.log(level, "the KV store is disabled because this model has local attention or a recurrent state")
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
+        self._staging: StagingPlanner | None = None
         self._worker: WorkerSide
         self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
         self._stats: Stats | None = None
@@ -208,7 +214,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
                 topology=topology,
             )
             if self._on_gpu:
-                log.warning("the connector is untested on GPUs; compare its output with that of a single vLLM")
+                log.warning("the connector is untested on GPUs; run kvferry doctor --gpu, and compare outputs with a single vLLM")
             if transfer.kv_connector_module_path is None:
                 # vLLM's default, "fail", looks the same as an explicit choice. The scheduler reads the policy after this call.
                 transfer.kv_load_failure_policy = "recompute"
@@ -220,6 +226,11 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def is_on_gpu(vllm_config: VllmConfig) -> bool:
         """Return whether the KV cache is in device memory, which the sidecar cannot access."""
         return str(vllm_config.device_config.device_type) != "cpu"
+
+    @staticmethod
+    def open_device(cache: torch.Tensor) -> Device:
+        """Return the adapter for the device that holds the KV cache."""
+        return open_device(cache)
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:
@@ -240,6 +251,12 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
         self._scheduler.bind_pool(gpu_block_pool)
+        if self._on_gpu:
+            self._staging = StagingPlanner(gpu_block_pool, self._groups, self._topology.num_ranks)
+
+    def has_pending_push_work(self) -> bool:
+        """Keep an idle engine stepping until the ranks have released all held blocks."""
+        return self._staging is not None and self._staging.has_holds
 
     def on_new_request(self, request: Request) -> None:
         if tracing.is_enabled() and request.trace_headers:
@@ -254,6 +271,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
         plan = self._scheduler.build_plan(scheduler_output)
+        if self._staging is not None:
+            plan = self._staging.extend(plan, scheduler_output, self._scheduler.prefills)
         is_idle = not scheduler_output.total_num_scheduled_tokens
         traces, self._traces = self._traces, {}
         return StepMetadata(
@@ -273,6 +292,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             self._scheduler.store.found(connector_output.kv_connector_worker_meta.blocks)
             self._scheduler.splits.told(connector_output.kv_connector_worker_meta.tokens)
             self._scheduler.events.follow(connector_output.kv_connector_worker_meta.changes)
+            if self._staging is not None:
+                self._staging.release(connector_output.kv_connector_worker_meta.released)
             if sidecars := connector_output.kv_connector_worker_meta.sidecars:
                 self._scheduler.update_sidecars(sidecars)
             if reports := connector_output.kv_connector_worker_meta.weights:
@@ -296,8 +317,11 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         topology = replace(self._topology, tp_rank=get_tensor_model_parallel_rank(), pp_rank=get_pp_group().rank_in_group)
-        traits = {"supports_store": self._supports_store, "on_gpu": self._on_gpu, "has_events": self._has_events}
-        self._worker = WorkerSide(self._settings, self._vllm_config, topology, kv_caches, self._cache_config, **traits)
+        traits = {"supports_store": self._supports_store, "has_events": self._has_events}
+        device = self.open_device(next(iter(kv_caches.values()))) if self._on_gpu else None
+        self._worker = WorkerSide(
+            self._settings, self._vllm_config, topology, kv_caches, self._cache_config, device=device, **traits
+        )
 
     def get_handshake_metadata(self) -> RankHandshake:
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
@@ -345,9 +369,12 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             self._worker.take_changes(),
         )
         weights, sidecars = self._worker.weights.take_reports(), self._worker.take_status()
-        if not (found or split_points or changes or weights or sidecars):
+        released = self._worker.take_released()
+        if not (released or found or split_points or changes or weights or sidecars):
             return None
-        return RankReport({request: (blocks,) for request, blocks in found.items()}, split_points, changes, weights, sidecars)
+        return RankReport(
+            {request: (blocks,) for request, blocks in found.items()}, split_points, changes, weights, sidecars, released
+        )
 
     # --- vLLM's log and metrics ---------------------------------------------------------------------------------------
 

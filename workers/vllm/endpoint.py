@@ -37,6 +37,7 @@ class ConnectorEndpoint:
     Attributes:
         address: The HOST:PORT at which peers reach this rank. Empty until it is known.
         is_direct: Whether that is the rank's own listener.
+        pool_dir: The socket directory of the rank's transfer pool, once it is known.
         store_dir: The socket directory of the rank's store pool, if its sidecar has one.
     """
 
@@ -45,6 +46,7 @@ class ConnectorEndpoint:
     ) -> None:
         self.address = ""
         self.is_direct = False
+        self.pool_dir: Path | None = None
         self.store_dir: Path | None = None
         self._settings = settings
         self._rank = rank
@@ -77,7 +79,8 @@ class ConnectorEndpoint:
             self.address = pools.connector
             if not pools.connector:
                 await self._listen_directly()
-        return socket_dir / pools.transfer
+        self.pool_dir = socket_dir / pools.transfer
+        return self.pool_dir
 
     async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float, *, has_sidecar: bool) -> A:
         """Call a prefill instance. Without a sidecar the call is direct, so that the peer can still be told to release its KV."""

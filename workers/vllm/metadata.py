@@ -13,7 +13,7 @@ from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.split_scheduler import SplitQuery
 from kvferry.workers.vllm.store_planner import EMPTY_STORE_PLAN, StorePlan
 
-__all__ = ["EMPTY_PLAN", "Adapter", "Load", "Prompt", "SidecarStatus", "StepPlan", "digest_of"]
+__all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "Prompt", "SidecarStatus", "StepPlan", "digest_of"]
 
 _DIGEST_BYTES = 16
 
@@ -67,6 +67,15 @@ class Prompt:
 
 
 @dataclass(frozen=True, slots=True)
+class Chunk:
+    """Device blocks of a prompt that this step completes. In its last step, ``offer_hold`` is the hold on all offered blocks."""
+
+    request: RequestId
+    blocks: tuple[BlockId, ...]
+    offer_hold: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class Load:
     """KV to receive from a prefill instance.
 
@@ -97,6 +106,9 @@ class StepPlan:
         declined: Remote prompts whose KV this engine will not request.
         stored: Operations on the KV store.
         asked: Split points to query.
+        chunks: Blocks to download from the device after the step.
+        abandoned: Prefills whose earlier chunks are void, because they were aborted or preempted.
+        hold: The hold on the device blocks that the step's downloads read, or 0.
     """
 
     prompts: tuple[Prompt, ...] = ()
@@ -105,6 +117,9 @@ class StepPlan:
     declined: tuple[Source, ...] = ()
     stored: StorePlan = EMPTY_STORE_PLAN
     asked: tuple[SplitQuery, ...] = ()
+    chunks: tuple[Chunk, ...] = ()
+    abandoned: tuple[RequestId, ...] = ()
+    hold: int = 0
 
 
 EMPTY_PLAN = StepPlan()

@@ -2,7 +2,7 @@
 
 A prompt is offered from its last prefill step on, when all its blocks are allocated. Layers computed before the peer's request
 are reported at once and the rest one by one. That includes prefix cache hits, which another request in the same step may still be
-computing. Each *part*, a head shard or a reader, is a separate hand-off.
+computing. Each *part*, a head shard or a reader, is a separate hand-off, which the peer may request in several segments.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from kvferry.control import Segment
 from kvferry.errors import ProtocolError, Stage, Where
 from kvferry.handoff import PagesReady
 from kvferry.types import BlockId, RequestId
@@ -40,7 +41,10 @@ class _Push(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Offer:
-    """An offered prompt. ``pushes`` has the shards in flight and ``over`` the finished ones; ``is_closed`` rejects others."""
+    """An offered prompt. ``is_closed`` rejects further pushes.
+
+    ``pushes`` has each (part, segment) in flight, ``segments`` each part's finished segments, and ``over`` the finished parts.
+    """
 
     request: RequestId
     name: RequestId
@@ -51,7 +55,8 @@ class _Offer:
     num_parts: int
     prompt: Prompt
     written: bool = False
-    pushes: dict[int, _Push] = field(default_factory=dict)
+    pushes: dict[tuple[int, int], _Push] = field(default_factory=dict)
+    segments: dict[int, set[int]] = field(default_factory=dict)
     over: set[int] = field(default_factory=set)
     is_closed: bool = False
 
@@ -174,6 +179,7 @@ class Outgoing:
         num_readers: int = 0,
         num_missing: Sequence[int] = (),
         block_tokens: int = 0,
+        segment: Segment | None = None,
     ) -> tuple[RequestId, tuple[BlockId, ...], list[Ring]]:
         """Open the push of shard ``part`` to a peer that has ``there`` blocks cached and needs ``lacks`` more.
 
@@ -186,7 +192,11 @@ class Outgoing:
         Raises:
             ProtocolError: The transfer is unknown or was already requested, or the prompts differ.
         """
-        offer = self._admit(name, part, num_readers)
+        offer = self._admit(name, part, num_readers, segment)
+        if segment is not None:  # The sidecar clips the records to the segment's grant.
+            if not segment.num_cached <= there < there + lacks <= segment.num_blocks:
+                raise _refused(name, "the segment is outside the prompt")
+            there, lacks = segment.num_cached, segment.num_blocks - segment.num_cached
         if mismatch := find_mismatch(offer.digest, digest):
             raise _refused(name, mismatch.why, mismatch.hint)
         size = block_tokens or self._block_tokens
@@ -194,24 +204,28 @@ class Outgoing:
             order = _match_blocks(offer, there, lacks, num_missing)
         else:
             order = TransferOrder(_resize_blocks(offer, there + lacks, self._block_tokens, size), there, ((there, lacks),))
-        offer.pushes[part] = opened = _Push(push, tuple((first * size, count * size) for first, count in order.spans))
+        offer.pushes[part, _get_number(segment)] = opened = _Push(
+            push, tuple((first * size, count * size) for first, count in order.spans)
+        )
         written = self._groups if offer.written else self._written
         rings = [ring for group, layers in enumerate(written) for ring in self._pages(opened, group, 0, layers)]
         for group, layers in enumerate(self._groups):  # The grant also covers the padding layers of smaller groups.
             rings += self._pages(opened, group, layers, self._max_layers - layers)
         return offer.request, order.blocks, rings + [Ring(push, None)] * offer.written
 
-    def skip(self, name: RequestId, part: int, num_readers: int) -> RequestId:
+    def skip(self, name: RequestId, part: int, num_readers: int, segment: Segment | None = None) -> RequestId:
         """Accept a reader that needs nothing, and return the request to pass to :meth:`ended`. Errors are as for :meth:`open`."""
-        return self._admit(name, part, num_readers).request
+        return self._admit(name, part, num_readers, segment).request
 
-    def ended(self, request: RequestId, part: int = 0) -> bool:
+    def ended(self, request: RequestId, part: int = 0, segment: Segment | None = None) -> bool:
         """Record the end of a shard's push, and return whether the request's blocks can be released."""
         offer = self._offers.get(request)
         if offer is None:
             return True
-        offer.pushes.pop(part, None)
-        offer.over.add(part)
+        offer.pushes.pop((part, _get_number(segment)), None)
+        offer.segments.setdefault(part, set()).add(_get_number(segment))
+        if segment is None or len(offer.segments[part]) >= segment.num_segments:
+            offer.over.add(part)
         return not offer.pushes and (offer.is_closed or len(offer.over) >= offer.num_parts)
 
     def close(self, request: RequestId) -> bool:
@@ -232,12 +246,12 @@ class Outgoing:
         if offer in self._step:
             self._step.remove(offer)
 
-    def _admit(self, name: RequestId, part: int, num_readers: int) -> _Offer:
-        offer = self._named.get(name)
+    def _admit(self, name: RequestId, part: int, num_readers: int, segment: Segment | None) -> _Offer:
+        offer, number = self._named.get(name), _get_number(segment)
         if not 0 <= part < (num_readers or self._parts):
             hint = "The router must forward kv_transfer_params unchanged, and all engines need the same max_tp_size."
             raise _refused(name, "the requested KV heads belong to another rank", hint)
-        if offer is None or offer.is_closed or part in offer.pushes or part in offer.over:
+        if offer is None or offer.is_closed or (part, number) in offer.pushes or number in offer.segments.get(part, ()):
             gone = offer is None or offer.is_closed
             why = "it was never computed here, or has been released" if gone else "another engine has requested it"
             raise _refused(name, why)
@@ -253,6 +267,10 @@ class Outgoing:
         """Return the record for a range of layers of a group's missing blocks, unless it is empty."""
         first, tokens = push.spans[group]
         return [Ring(push.number, PagesReady(first_layer, layers, first, tokens))] if layers and tokens else []
+
+
+def _get_number(segment: Segment | None) -> int:
+    return segment.number if segment else 0
 
 
 def _refused(name: RequestId, why: str, hint: str = "") -> ProtocolError:

@@ -121,6 +121,11 @@ class SchedulerSide:
         """The number of unfinished requests in the engine."""
         return len(self._present)
 
+    @property
+    def prefills(self) -> Mapping[RequestId, tuple[RequestId, Request]]:
+        """The unfinished requests whose KV will be handed off, with their transfer IDs."""
+        return self._names
+
     def bind_pool(self, pool: BlockPool) -> None:
         """Bind vLLM's block pool."""
         self._pool = pool

@@ -9,7 +9,7 @@ from typing import Any
 
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.errors import ConfigError
-from kvferry.values import file_path, parse_address, parse_count, parse_duration, parse_name
+from kvferry.values import file_path, parse_address, parse_bool, parse_count, parse_duration, parse_name, parse_size
 
 __all__ = ["Settings", "parse_weight_version", "settings_of"]
 
@@ -27,6 +27,8 @@ _PARSERS: dict[str, Callable[[str], object]] = {
     "keep_seconds": parse_duration,
     "most_ranks": parse_count,
     "weight_version": parse_name,
+    "staging_bytes": parse_size,
+    "gpudirect": parse_bool,
 }
 
 
@@ -44,6 +46,8 @@ class Settings:
         most_ranks: The largest tensor-parallel size among engines that exchange KV, if some run version 0.1.
         weight_version: The operator's name for the weights loaded at start; empty to identify them by their files.
         mtls_dir: A sidecar certificate for ``listen`` and for calls that bypass the sidecar; None leaves them in plaintext.
+        staging_bytes: The maximum size of each rank's pinned staging pool, if the KV cache is on a device.
+        gpudirect: Whether the sidecar's RDMA NIC should read KV directly from the device.
     """
 
     socket_dir: Path | None
@@ -55,6 +59,8 @@ class Settings:
     most_ranks: int = 0
     weight_version: str = ""
     mtls_dir: Path | None = None
+    staging_bytes: int = 2 << 30
+    gpudirect: bool = False
 
     @property
     def has_listener(self) -> bool:
@@ -114,7 +120,7 @@ def parse_weight_version(value: object) -> str:
 
 def _parse(name: str, value: object, parser: Callable[[str], object]) -> object:
     try:
-        return parser(_as_text(value))
+        return parser(str(value) if parser is parse_bool else _as_text(value))
     except ValueError as error:
         raise _invalid(f"{name} is {value!r}: {error}") from None
 

@@ -1,25 +1,24 @@
-"""The connector's worker side, which places one rank's KV cache in the sidecar's arena and runs its transfers."""
+"""The connector's worker side, which runs a rank's transfers and keeps its KV cache or staging pool in the sidecar's arena."""
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-import numpy.typing as npt
 import torch
 
 from kvferry import logs
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
-from kvferry.types import BlockId, RequestId, Role
+from kvferry.types import RequestId, Role
 from kvferry.workers.attachment import Attachment
+from kvferry.workers.device.base import Device
 from kvferry.workers.vllm.affinity import IdleAffinity
 from kvferry.workers.vllm.agent import FinishedTransfers, TransferAgent
 from kvferry.workers.vllm.cache.rank import RankCache
@@ -32,7 +31,7 @@ from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.shards import assign_shards
-from kvferry.workers.vllm.staging import HostStaging
+from kvferry.workers.vllm.staging.cache import DeviceCache
 from kvferry.workers.vllm.store_client import NOTHING_FETCHED, StoreClient
 from kvferry.workers.vllm.store_planner import StorePlan
 from kvferry.workers.vllm.topology import Topology
@@ -53,13 +52,13 @@ class WorkerSide:
     """The connector's state in one rank.
 
     Args:
-        on_gpu: Keep the cache on the device, and place a host staging buffer in the arena.
+        device: The device that holds the cache, or None if it is in host memory.
         has_events: Whether KV events are enabled.
         supports_store: Whether the model's blocks can be stored.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
-        ConfigError: The ``listen`` address is unavailable.
+        ConfigError: The ``listen`` address is unavailable, or ``staging_bytes`` is too small.
     """
 
     def __init__(
@@ -70,19 +69,13 @@ class WorkerSide:
         kv_caches: dict[str, torch.Tensor],
         config: KVCacheConfig,
         *,
-        on_gpu: bool,
+        device: Device | None,
         has_events: bool,
         supports_store: bool = True,
     ) -> None:
-        groups = [group.layer_names for group in config.kv_cache_groups]
         self._cache = RankCache(engine, config, kv_caches, topology)
         self._layout = self._cache.format.layout
-        self._staging = HostStaging(kv_caches, groups, self._layout.block_tokens) if on_gpu else None
-        if self._staging is not None:
-            kv_caches = self._staging.host
-            self._views = [*kv_caches.values()]
-        else:
-            self._views = self._cache.list_tensors()
+        self._views = self._cache.list_tensors()
         self._groups = {layer.name: layer.group for layer in self._cache.layers if self._cache.format.is_layerwise}
         self._layers = {name: number for number, name in enumerate(self._groups)}
         self.rank = rank = topology.rank
@@ -95,7 +88,13 @@ class WorkerSide:
         self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version, self._follow_weights)
         self._identity = self.weights.report.identity
         self._fingerprint, self._store_fingerprint = self._build_fingerprints()
-        info = _describe(engine, self.weights.checkpoints.directory, parts.layout(self._layout), self._fingerprint)
+        if settings.gpudirect and engine.model_config.enable_sleep_mode:
+            log.warning("GPUDirect is unavailable, so sends are staged: sleep mode replaces the KV cache's memory")
+            settings = replace(settings, gpudirect=False)
+        layout = parts.layout(self._layout)
+        self._staging = None if device is None else DeviceCache(device, _view_storage(self._views[0]), layout, settings)
+        layout = layout if self._staging is None else self._staging.pool_layout
+        info = _describe(engine, self.weights.checkpoints.directory, layout, self._fingerprint)
         if supports_store and self._cache.store_layout is None:
             log.warning("the KV store is disabled because it does not support this model's pages")
             supports_store, settings = False, replace(settings, store_dir=None)
@@ -108,9 +107,10 @@ class WorkerSide:
             local_rank=local_rank,
             wants_store=wants_store,
             topology=topology,
+            device_cache=self._staging,
         )
         self.agent.start()
-        self._copying = threading.Lock()  # Held while the cache moves or a store block is copied.
+        self._copying = threading.Lock()  # Held while the cache moves or a store copy starts.
         self._store: StoreClient | None = None
         self._store_info = replace(info, role=Role.STORE, layout=self._cache.store_layout or self._layout)
         self._has_events = has_events
@@ -127,6 +127,8 @@ class WorkerSide:
         if self._store is not None:
             self._store.close()
         self.agent.close()
+        if self._staging is not None:
+            self._staging.close()
 
     def prepare(self, plan: StepPlan, view: WeightView) -> StepPlan:
         """Check a step's plan against the weights that will compute it, and return the plan to execute.
@@ -151,8 +153,6 @@ class WorkerSide:
         if not is_idle:
             self._cores.work()
         self._relocate_cache()
-        if self._staging is not None:
-            self._staging.begin(plan)
         self.agent.begin(plan)
         if plan.asked:
             self.agent.query_split_points(plan.asked)
@@ -161,6 +161,7 @@ class WorkerSide:
             if not self._cache.format.is_layerwise:  # No hook would wait for the prefix of a split prefill.
                 self.agent.wait_for_layers(inf)
         if self._store is not None:
+            self._store.pin()
             self._store.let_go(plan.stored.over)
             self._store.find(plan.stored.finds)
             self._store.fetch(plan.stored.fetches)
@@ -173,16 +174,16 @@ class WorkerSide:
     def layer_written(self, name: str) -> None:
         """Report a computed layer. Layers without their own KV are ignored."""
         group = self._groups.get(name)
-        if group is not None and self._staging is None:  # Staged blocks reach the host only at the end of the step.
+        if group is not None and self._staging is None:  # A device has only queued the layer.
             self.agent.layer_written(group)
 
     def end(self, plan: StepPlan) -> None:
         """Finish a step: report its remaining pages and write its full blocks to the store."""
-        if self._staging is not None:
-            self._staging.end(plan)
-        self.agent.end()
+        copies = self.agent.end()
         if self._store is not None:
-            self._store.keep(plan.stored.keeps)
+            copies += self._store.keep(plan.stored.keeps)
+        if self._staging is not None and plan.hold:
+            self._staging.hold_until(plan.hold, copies)
 
     def take_finished(self, finished: Collection[str]) -> tuple[FinishedTransfers, int]:
         """Return the finished hand-offs and store reads, and the number of successful reads. An idle step waits briefly."""
@@ -195,9 +196,11 @@ class WorkerSide:
         ended = self.agent.take_finished(finished)
         fetched = self._store.take_fetched() if self._store is not None else NOTHING_FETCHED
         ended = replace(ended, received=ended.received | fetched.requests, failed=ended.failed | fetched.lost)
-        if self._staging is not None:
-            self._staging.ended(ended.sent | ended.received, ended.received - ended.failed)
         return ended, len(fetched.requests - fetched.lost)
+
+    def take_released(self) -> tuple[int, ...]:
+        """Return and clear the scheduler's holds on device blocks that this rank no longer needs."""
+        return self._staging.take_released() if self._staging is not None else ()
 
     def take_found(self) -> dict[RequestId, int | None]:
         """Return and clear the store's lookup results."""
@@ -216,9 +219,10 @@ class WorkerSide:
         fingerprint = self._store_fingerprint
         # A non-empty target makes the daemon allocate the pool's blocks.
         info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}", fingerprint=fingerprint)
-        self._store = StoreClient(directory, info, self.agent.loop, self._copying, follows=self._has_events)
+        copier = self._staging.copier if self._staging is not None else None
+        self._store = StoreClient(directory, info, self.agent.loop, self._copying, follows=self._has_events, copier=copier)
         with self._copying:
-            self._store.use(_memory(self._views[0]))
+            self._store.use(_view_storage(self._views[0]))
         return self._store
 
     def _build_fingerprints(self) -> tuple[Fingerprint, Fingerprint]:
@@ -255,38 +259,38 @@ class WorkerSide:
 
     def _relocate_cache(self) -> None:
         """Move the cache to the live sidecar's arena, or to private memory, because a lost sidecar may still write to its own."""
-        attachment, size = self.agent.connection.select_session(), self._layout.pool_bytes
+        attachment = self.agent.connection.select_session()
         if attachment is self._attachment:
             return
-        memory = torch.from_numpy(attachment.arena.array[:size]) if attachment else torch.empty(size, dtype=torch.uint8)
-        with self._copying:
-            _move(self._views, memory, self._layout, None if self._staging is None else self._staging.crossing)
-            if self._store is not None:
-                self._store.use(memory.numpy())
+        if self._staging is None:
+            self._move_cache(attachment)
+        else:
+            self._staging.use(attachment, self.agent.endpoint.pool_dir)
         self._attachment = attachment
         self.agent.connection.use(attachment)
         if self._store is None and (directory := self.agent.endpoint.store_dir) is not None:
-            self._open_store(directory).wait_until_attached(_STORE_ATTACH_SECONDS)
+            store = self._open_store(directory)
+            store.wait_until_attached(_STORE_ATTACH_SECONDS)
+            store.pin()
+
+    def _move_cache(self, attachment: Attachment | None) -> None:
+        """Copy a host KV cache to new memory and rebind vLLM's views of it."""
+        size = self._layout.pool_bytes
+        memory = torch.from_numpy(attachment.arena.array[:size]) if attachment else torch.empty(size, dtype=torch.uint8)
+        with self._copying, torch.inference_mode():
+            if self._store is not None:
+                self._store.wait_for_copies()
+                self._store.use(memory.numpy())
+            memory.copy_(_view_storage(self._views[0])[:size])
+            for view in self._views:
+                view.set_(memory.untyped_storage(), view.storage_offset(), view.shape, view.stride())
         where = "the daemon's arena" if attachment else "the engine's private memory"
-        what = "KV cache" if self._staging is None else "host staging buffer"
-        log.info("moved the %s to %s: %s", what, where, logs.shown(blocks=self._layout.blocks, bytes=size))
+        log.info("moved the KV cache to %s: %s", where, logs.shown(blocks=self._layout.blocks, bytes=size))
 
 
-def _memory(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
-    """Return a byte view of the tensor's whole storage."""
-    return torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy()
-
-
-def _move(tensors: Sequence[torch.Tensor], arena: torch.Tensor, layout: Layout, blocks: list[BlockId] | None) -> None:
-    """Rebind ``tensors``, which share one storage, to ``arena``. Copy ``blocks``, or everything if it is None."""
-    source = torch.from_numpy(_memory(tensors[0]))
-    some = slice(None) if blocks is None else torch.tensor(blocks, dtype=torch.long)
-    with torch.inference_mode():
-        for offset, stride, nbytes in layout.locate_pages():
-            old, new = (memory.as_strided((layout.blocks, nbytes), (stride, 1), offset) for memory in (source, arena))
-            new[some] = old[some]
-        for tensor in tensors:
-            tensor.set_(arena.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride())
+def _view_storage(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a flat byte view of the tensor's whole storage."""
+    return torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
 
 
 def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: Fingerprint) -> WorkerInfo:

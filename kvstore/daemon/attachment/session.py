@@ -78,7 +78,7 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
             hint="Give the daemon a larger --pool-bytes.",
         )
     needed = layout.blocks_for(worker.context)
-    if needed > layout.blocks:
+    if needed > layout.blocks and not worker.gives_blocks:  # A staging pool moves longer prompts in segments.
         log.warning(
             "the pool cannot hold one sequence of the maximum context length: %s. Increase --pool-bytes.",
             logs.shown(context=worker.context, needs_bytes=needed * layout.block_bytes, pool_bytes=arena_bytes),

@@ -285,7 +285,8 @@ class Store:
                 where=Where(stage=Stage.GRANT),
                 why=f"{len(blocks)} blocks of {size} tokens do not fit {request.tokens} tokens with {cached} cached",
             )
-        if len(set(blocks)) < len(blocks) or max(blocks) >= self.layout.blocks:
+        writable = blocks[cached // size :]  # A staging pool repeats one placeholder for the cached blocks.
+        if len(set(writable) - set(blocks[: cached // size])) < len(writable) or max(blocks) >= self.layout.blocks:
             raise ProtocolError(
                 f"{request.request} cannot be received",
                 where=Where(stage=Stage.GRANT),
@@ -294,7 +295,7 @@ class Store:
         with self._lock:
             now = self._clock.now()
             deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
-            self._pool.claim(decode_owner(request.request), blocks[cached // size :], deadline, now)
+            self._pool.claim(decode_owner(request.request), writable, deadline, now)
             every = self._get_checksum_interval(request.request)
             grant, done = self._ledger.create(request.request, blocks, request.tokens, cached, deadline, every)
         self._notify(done)

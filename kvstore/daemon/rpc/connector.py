@@ -7,6 +7,7 @@ call to the rank that holds the requested KV heads. Errors, deadlines and cancel
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -100,7 +101,7 @@ class ConnectorService:
     async def _hand_over(self, request: HandOver, call: rpc.Call) -> HandoffReport:
         first = request.rank if request.num_readers else request.ticket.layout.tp_rank
         rank = self._find_rank(first, request.part, request.dp_rank)
-        shard = rank.info.rank, request.part or request.reader
+        shard = rank.info.rank, request.part or request.reader, request.segment.number if request.segment else 0
         with self._record_outcome(request.request, shard) as outcome:
             outcome.set_result(report := await rank.call(api.HAND_OVER, request, _get_timeout(call)))
         return report
@@ -135,20 +136,35 @@ class ConnectorService:
         return Empty()
 
     async def _await_prompt(self, name: RequestId, call: rpc.Call) -> int:
-        return await self._find_rank(0, 0).call(api.AWAIT_PROMPT, name, _get_timeout(call))
+        """Wait for whichever data-parallel engine computes the prompt."""
+        ranks = [rank for rank in self._list_attached() if rank.info.rank == 0] or [self._find_rank(0, 0)]
+        calls = [asyncio.ensure_future(rank.call(api.AWAIT_PROMPT, name, _get_timeout(call))) for rank in ranks]
+        try:
+            done, _ = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+        finally:
+            for each in calls:
+                each.cancel()
+            await asyncio.gather(*calls, return_exceptions=True)
 
     async def _get_handoff(self, name: RequestId, _: rpc.Call) -> HandoffReport:
         if name not in self._outcomes:
             raise StaleGrantError(f"no hand-off of {name} is known", why="it was declined, not requested yet, or is too old")
         reports = []
-        for future in list(self._outcomes[name].values()):
+        seconds: defaultdict[tuple[int, ...], float] = defaultdict(float)
+        for shard, future in list(self._outcomes[name].items()):
             outcome = await asyncio.shield(future)
             if isinstance(outcome, KvferryError):
                 raise _copy_error(outcome)
             reports.append(outcome)
+            seconds[shard[:2]] += outcome.transfer_seconds  # A shard's segments add up, while shards run in parallel.
         slowest = max(reports, key=lambda report: report.transfer_seconds)
         return replace(
-            slowest, request=name, bytes=sum(each.bytes for each in reports), pages=sum(each.pages for each in reports)
+            slowest,
+            request=name,
+            transfer_seconds=max(seconds.values()),
+            bytes=sum(each.bytes for each in reports),
+            pages=sum(each.pages for each in reports),
         )
 
     def _list_attached(self) -> list[_Rank]:

@@ -11,12 +11,13 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from kvferry import logs, tracing
-from kvferry.control import HandOver, Receive
+from kvferry.control import HandOver, Receive, Segment
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, decode_owner
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.vllm.handoff.routes import plan_routes
 from kvferry.workers.vllm.handoff.runtime import Runtime
 from kvferry.workers.vllm.metadata import Load
@@ -27,12 +28,12 @@ from kvferry.workers.vllm.split_scheduler import SplitQuery
 from kvferry.workers.vllm.split_worker import IncomingPrefix
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["FinishedTransfers", "Receiver"]
+__all__ = ["CONCURRENT_SECONDS", "FinishedTransfers", "Receiver"]
 
 log = logging.getLogger(__name__)
 
 # Timeout under concurrent dispatch, which includes the prefill. The router normally ends the request sooner.
-_CONCURRENT_SECONDS = 300.0
+CONCURRENT_SECONDS = 300.0
 # An engine that only waits for KV runs empty steps in a busy loop and takes CPU from prefill. Sleeping in them also delays new
 # requests, so the sleep is no longer than a short step.
 _IDLE_STEP_SECONDS = 0.005
@@ -186,7 +187,7 @@ class Receiver:
     async def _query_split_point(self, asked: SplitQuery) -> None:
         tokens, address = 0, asked.source.addresses[0]
         try:  # On failure the whole prompt is requested, and that hand-off reports the cause.
-            tokens = await self._runtime.call(address, api.AWAIT_PROMPT, asked.source.name, _CONCURRENT_SECONDS)
+            tokens = await self._runtime.call(address, api.AWAIT_PROMPT, asked.source.name, CONCURRENT_SECONDS)
         except KvferryError as error:
             log.debug("the prefill instance did not report its split point: %s", logs.shown(request=asked.request, why=error))
         finally:  # The request cannot be scheduled without a result.
@@ -198,39 +199,59 @@ class Receiver:
     async def _receive(self, load: Load, shard: int) -> None:
         """Receive one head shard. On failure, raise only after no peer can write its blocks."""
         tokens = len(load.blocks) * self._layout.block_tokens
-        seconds = _CONCURRENT_SECONDS if load.source.early else self._settings.load_seconds
+        seconds = CONCURRENT_SECONDS if load.source.early else self._settings.load_seconds
         name = self._shards.names(load.request)[shard]
         wanted = Receive(name, tokens, self._shards.blocks(load.blocks, shard), load.cached_tokens, seconds)
-        attachment = self._runtime.connection.current()
+        await self._fill(self._runtime.connection.current(), load, shard, wanted)
+
+    async def _fill(
+        self, attachment: Attachment, load: Load, shard: int, wanted: Receive, segment: Segment | None = None
+    ) -> None:
+        """Open a grant and have the prefill ranks fill it. On failure, raise only after no peer can write its blocks."""
         refusals: list[KvferryError] = []
         calls: list[asyncio.Task[None]] = []
         try:
             async with aclosing(rpc.stream(attachment.channel, api.RECEIVE, wanted, None, attachment.daemon)) as tickets:
                 async for ticket in tickets:  # One ticket; the stream ends when all pages have arrived.
-                    for address, request in self._build_requests(load, shard, ticket):
-                        calls.append(asyncio.ensure_future(self._request(address, request, seconds, refusals)))
+                    for address, request in self._build_requests(load, shard, ticket, segment):
+                        calls.append(asyncio.ensure_future(self._request(address, request, wanted.timeout_seconds, refusals)))
                         self._runtime.track(calls[-1])
                     if load.in_step:
                         self._runtime.track(asyncio.ensure_future(self._prefix.follow(attachment, load.request, ticket.grant)))
         except Exception as error:
             for task in calls:
                 task.cancel()  # The prefill instance may still be waiting for the prompt.
-            await self._runtime.connection.await_quiescence(attachment, decode_owner(name))
+            await self._runtime.connection.await_quiescence(attachment, decode_owner(wanted.request))
             if refusals and isinstance(error, KvferryError):
                 raise refusals[0] from None
             raise
+        if segment is not None:
+            # A stalled sidecar can read device memory after its engine has reused it. Only the engine can confirm the pages.
+            await asyncio.gather(*calls)
+            if refusals:
+                raise refusals[0]
 
-    def _build_requests(self, load: Load, shard: int, ticket: Ticket) -> list[tuple[str, HandOver]]:
+    def _build_requests(self, load: Load, shard: int, ticket: Ticket, segment: Segment | None) -> list[tuple[str, HandOver]]:
         """Return the address and request for each prefill rank that takes part in filling a grant."""
         source = load.source
         request = HandOver(
-            source.name, ticket, source.early, digest=load.digest, dp_rank=source.dp_rank or 0, num_missing=load.num_missing
+            source.name,
+            ticket,
+            source.early,
+            digest=load.digest,
+            dp_rank=source.dp_rank or 0,
+            num_missing=load.num_missing,
+            segment=segment,
         )
         if self._shards.is_cut:
             address, part = self._shards.sources(source.addresses)[shard]
             return [(address, replace(request, part=part))]
         routes = plan_routes(self._layout, self._topology, source.tp_size, source.pp_size)
-        return [(source.addresses[route.rank], replace(request, **route._asdict())) for route in routes]
+        return [  # A redundant rank is released as a whole with the first segment.
+            (source.addresses[route.rank], replace(request, segment=None if route.is_redundant else segment, **route._asdict()))
+            for route in routes
+            if not (route.is_redundant and segment and segment.number)
+        ]
 
     async def _request(self, address: str, wanted: HandOver, seconds: float, refusals: list[KvferryError]) -> None:
         """Request KV from one prefill rank. On failure, append the error to ``refusals`` and revoke the grant."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
 from kvferry import logs
 from kvferry.clock import SystemClock
-from kvferry.control import Empty, HandOver, PushOpen
+from kvferry.control import Empty, HandOver, PushOpen, Segment
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
@@ -75,10 +76,11 @@ class Sender:
         with self._lock:
             self._ring(self._outgoing.layer_written(group))
 
-    def end(self) -> None:
-        """Report that the step has computed all layers."""
+    def end(self) -> list[Future[None]]:
+        """Report that the step has computed all layers. Return the copies that go on reading the blocks of its chunks."""
         with self._lock:
             self._ring(self._outgoing.end())
+        return []
 
     def withdraw_all(self) -> None:
         """Stop offering all KV."""
@@ -151,8 +153,8 @@ class Sender:
         """Count a reader that needs nothing from this rank."""
         with self._lock:
             source = self._runtime.connection.current().attached.address
-            request = self._outgoing.skip(wanted.request, wanted.reader, wanted.num_readers)
-        self._sent(request, wanted.reader)
+            request = self._outgoing.skip(wanted.request, wanted.reader, wanted.num_readers, wanted.segment)
+        self._sent(request, wanted.reader, wanted.segment)
         return HandoffReport(wanted.ticket.grant.request, source, wanted.ticket.target, Path.TCP, 0, 0, 0, 0.0, 0.0)
 
     async def _send(self, wanted: HandOver, seconds: float) -> HandoffReport:
@@ -173,28 +175,41 @@ class Sender:
                 num_readers=num_readers,
                 num_missing=wanted.num_missing,
                 block_tokens=size,
+                segment=wanted.segment,
             )
-            owner = prefill_owner(RequestId(f"{request}#{part}") if num_readers > 1 else self._shards.names(request)[shard])
+            name = RequestId(f"{request}#{part}") if num_readers > 1 else self._shards.names(request)[shard]
+            owner = prefill_owner(wanted.segment.qualify(name) if wanted.segment else name)
             self._owners.setdefault(request, []).append(owner)
             self._ring(written)
             prompt = self._outgoing.get_prompt(request)
-        opening = PushOpen(push, owner, wanted.ticket, self._shards.blocks(blocks, shard), prompt.namespace, prompt.num_tokens)
+            opening = PushOpen(
+                push, owner, wanted.ticket, self._shards.blocks(blocks, shard), prompt.namespace, prompt.num_tokens
+            )
+            pushing = self._start_push(attachment, request, opening, seconds)
         try:
-            report = await attachment.push(opening, seconds)
+            report = await pushing
         except KvferryError:  # Report the error now and clean up in the background.
-            self._runtime.track(asyncio.ensure_future(self._end_failed(attachment, owner, request, part)))
+            self._runtime.track(asyncio.ensure_future(self._end_failed(attachment, owner, request, part, wanted.segment)))
             raise
-        self._sent(request, part)
+        self._sent(request, part, wanted.segment)
         return report
 
-    async def _end_failed(self, attachment: Attachment, owner: OwnerId, request: RequestId, part: int) -> None:
-        await self._runtime.connection.await_quiescence(attachment, owner)
-        self._sent(request, part)
+    def _start_push(
+        self, attachment: Attachment, request: RequestId, opening: PushOpen, seconds: float
+    ) -> Awaitable[HandoffReport]:
+        """Start sending the blocks of ``opening``. The caller holds the lock."""
+        return attachment.push(opening, seconds)
 
-    def _sent(self, request: RequestId, part: int) -> None:
+    async def _end_failed(
+        self, attachment: Attachment, owner: OwnerId, request: RequestId, part: int, segment: Segment | None
+    ) -> None:
+        await self._runtime.connection.await_quiescence(attachment, owner)
+        self._sent(request, part, segment)
+
+    def _sent(self, request: RequestId, part: int, segment: Segment | None) -> None:
         """Record that no peer reads this part any more."""
         with self._lock:
-            if self._outgoing.ended(request, part):
+            if self._outgoing.ended(request, part, segment):
                 self._release(request)
 
     def _expire(self, request: RequestId) -> None:

@@ -1,0 +1,100 @@
+"""Plans each step's downloads, and keeps vLLM from reusing blocks that a copy may still read.
+
+vLLM frees the blocks of an aborted or preempted request at once, and may zero them before a rank learns of it. The scheduler
+therefore takes its own references, called a hold, until every rank has released them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from itertools import chain, count
+from typing import TYPE_CHECKING
+
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.metadata import Chunk, StepPlan
+
+if TYPE_CHECKING:
+    from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.kv_cache_utils import KVCacheBlock
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.request import Request
+
+__all__ = ["StagingPlanner"]
+
+
+@dataclass(slots=True)
+class _Hold:
+    blocks: list[KVCacheBlock]
+    num_ranks: int  # that have not released it
+
+
+class StagingPlanner:
+    """The scheduler's part of staging, for an engine with ``num_ranks`` ranks."""
+
+    def __init__(self, pool: BlockPool, groups: Groups, num_ranks: int) -> None:
+        self._pool = pool
+        self._groups = groups
+        self._num_ranks = num_ranks
+        self._ids = count(1)
+        self._holds: dict[int, _Hold] = {}
+        self._started: dict[RequestId, tuple[int, bool]] = {}  # each prefill's number of preemptions, and whether it is offered
+
+    @property
+    def has_holds(self) -> bool:
+        return bool(self._holds)
+
+    def extend(self, plan: StepPlan, step: SchedulerOutput, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> StepPlan:
+        """Add downloads and holds to a step's plan. ``prefills`` has the unfinished requests that will be handed off."""
+        if self._holds:
+            # vLLM derives the batch's common prefix for cascade attention from reference counts, which holds inflate.
+            step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
+        if not (prefills or self._started or plan.stored.keeps):
+            return plan
+        abandoned = self._take_abandoned(prefills)
+        offers = {prompt.request: tuple(chain.from_iterable(prompt.blocks)) for prompt in plan.prompts}
+        chunks, size = [], self._groups.block_tokens
+        for req_id, num_tokens in step.num_scheduled_tokens.items():
+            if req_id not in prefills:
+                continue
+            request = prefills[req_id][1]
+            start, end = request.num_computed_tokens, request.num_computed_tokens + num_tokens
+            if (offered := offers.get(req_id)) is not None:
+                # The decode instance may have the cached prefix too, so that is downloaded only on request.
+                computed = offered[start // size :] if self._groups.has_all_tokens else offered
+                chunks.append(Chunk(req_id, computed, self._hold(offered)))
+            elif self._groups.has_all_tokens and end < request.num_prompt_tokens:  # Windows and states are final only at the end.
+                [blocks] = step.kv_connector_block_state.get_block_ids(req_id)
+                chunks.append(Chunk(req_id, tuple(blocks[start // size : end // size])))
+            else:
+                continue
+            self._started[req_id] = request.num_preemptions, offered is not None
+        copied = [*(span.blocks for span in plan.stored.keeps), *(chunk.blocks for chunk in chunks if not chunk.offer_hold)]
+        hold = self._hold(chain.from_iterable(copied)) if copied else 0
+        return replace(plan, chunks=tuple(chunks), abandoned=abandoned, hold=hold)
+
+    def release(self, holds: Iterable[int]) -> None:
+        """Count one rank's release for each occurrence of a hold."""
+        for number in holds:
+            hold = self._holds[number]
+            hold.num_ranks -= 1
+            if not hold.num_ranks:
+                self._pool.free_blocks(reversed(self._holds.pop(number).blocks))  # A suffix is evicted before its prefix.
+
+    def _take_abandoned(self, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> tuple[RequestId, ...]:
+        abandoned = []
+        for req_id, (num_preemptions, is_offered) in list(self._started.items()):
+            is_finished = req_id not in prefills
+            if is_finished or prefills[req_id][1].num_preemptions != num_preemptions:
+                del self._started[req_id]
+                if not (is_finished and is_offered):
+                    abandoned.append(req_id)
+        return tuple(abandoned)
+
+    def _hold(self, block_ids: Iterable[BlockId]) -> int:
+        blocks = list(map(self._pool.blocks.__getitem__, block_ids))
+        self._pool.touch(blocks)
+        number = next(self._ids)
+        self._holds[number] = _Hold(blocks, self._num_ranks)
+        return number
