@@ -1,0 +1,81 @@
+"""The router's SGLang backend over fake servers. tests/sglang checks the protocol against real ones."""
+
+import contextlib
+import json
+import time
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from kvferry.config import Engine
+from tests.fakes.cluster import eventually, serving
+
+
+class FakeSglang:
+    def __init__(self, mode):
+        self.mode, self.num_failures, self.bodies, self.headers = mode, 0, [], {}
+
+    async def handle(self, request):
+        if request.method == "GET":
+            load = {"timestamp": time.time(), "num_running_reqs": 0, "num_used_tokens": 40, "max_total_num_tokens": 160}
+            flags = {"mode": self.mode, "bootstrap_port": 9001, "transfer_backend": "kvferry"}
+            info = {"page_size": 16, "weight_version": "1", "data": [{"id": "tiny"}], "loads": [load]}
+            return web.json_response(info | {f"disaggregation_{name}": value for name, value in flags.items()})
+        self.headers = request.headers
+        self.bodies.append(body := await request.json())
+        fails = len(self.bodies) <= self.num_failures
+        result = {"error": {"message": "KVTransferError: link down", "code": 500}} if fails else {"text": self.mode}
+        if body.get("stream"):
+            return web.Response(text=f"data: {json.dumps(result)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
+        return web.json_response(result, status=500 if fails else 200)
+
+
+@contextlib.asynccontextmanager
+async def serve_pair(prefill_mode="prefill"):
+    prefill, decode = FakeSglang(prefill_mode), FakeSglang("decode")
+    async with RawTestServer(prefill.handle) as first, RawTestServer(decode.handle) as second:
+        urls = {"prefill": (f"http://127.0.0.1:{first.port}",), "decode": (f"http://127.0.0.1:{second.port}",)}
+        async with serving([], wait_ready=False, engine=Engine.SGLANG, **urls) as cluster:
+            records = cluster.router.cluster.registry.records
+            await eventually(lambda: sum(each.was_probed for each in records.values()) == 2, "both are probed", 60)
+            yield cluster, prefill, decode
+
+
+async def test_both_instances_get_the_routers_room_and_the_tenants_salt():
+    async with serve_pair() as (cluster, prefill, decode):
+        body = {"text": "a", "bootstrap_host": "other.invalid", "bootstrap_room": 7, "kv_namespace": "acme"}
+        response = await cluster.http.post("/generate", json=body, headers={"x-override-bootstrap-room": "7"})
+        assert response.json() == {"text": "decode"}
+        assert prefill.bodies == decode.bodies
+        assert decode.bodies[0].pop("bootstrap_room") != 7
+        assert decode.bodies == [{"text": "a", "bootstrap_host": "127.0.0.1", "bootstrap_port": 9001, "cache_salt": "acme"}]
+        assert "x-override-bootstrap-room" not in decode.headers
+        assert prefill.headers["traceparent"][:35] == decode.headers["traceparent"][:35]
+        assert [(each.num_blocks, each.usage) for each in cluster.router.backend.list_engine_caches().values()] == [
+            (10, 0.25)
+        ] * 2
+        assert (await cluster.complete(model="default")).status_code == 200
+        assert (await cluster.complete(model="other")).status_code == 404
+        assert (await cluster.complete(echo=True, logprobs=1)).status_code == 400
+        for path in ("/v1/embeddings", "/update_weights_from_disk"):
+            assert (await cluster.http.post(path, json={})).status_code == 404
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_failed_transfer_is_retried_twice_in_new_rooms(stream):
+    async with serve_pair() as (cluster, _, decode):
+        decode.num_failures = 5
+        failed, served = await cluster.complete(stream=stream), await cluster.complete(stream=stream)
+        assert (failed.status_code, served.status_code) == (503, 200)
+        assert "link down" in failed.text
+        assert "link down" not in served.text
+        assert len({body["bootstrap_room"] for body in decode.bodies}) == 6
+
+
+async def test_decode_instance_never_serves_alone():
+    async with serve_pair(prefill_mode="null") as (cluster, _, decode):
+        ready = await cluster.http.get("/ready")
+        assert ready.status_code == (await cluster.complete()).status_code == 503
+        assert "--disaggregation-mode is null" in ready.text
+        assert not decode.bodies
