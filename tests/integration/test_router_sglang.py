@@ -67,7 +67,7 @@ async def test_failed_transfer_is_retried_twice_in_new_rooms(stream):
     async with serve_pair() as (cluster, _, decode):
         decode.num_failures = 5
         failed, served = await cluster.complete(stream=stream), await cluster.complete(stream=stream)
-        assert (failed.status_code, served.status_code) == (503, 200)
+        assert (failed.status_code, served.status_code) == (502, 200)
         assert "link down" in failed.text
         assert "link down" not in served.text
         assert len({body["bootstrap_room"] for body in decode.bodies}) == 6

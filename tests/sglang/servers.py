@@ -13,11 +13,13 @@ import httpx
 
 PYTHON = os.environ.get("KVFERRY_SGLANG_PYTHON", "")
 PAGE_SIZE = 16
+ADMIN_KEY = "test-admin-key"  # Without one, SGLang disables routes such as /pause_generation.
 CPU_ENVIRONMENT = {
     "PYTHONPATH": f"{Path(__file__).parent / 'cpu'}:{Path(__file__).parents[2]}",
     "PATH": f"{Path(PYTHON).parent}:{os.environ['PATH']}",  # HiCache compiles an extension with ninja.
     "TORCH_EXTENSIONS_DIR": str(Path(PYTHON).parent.parent / "extensions"),
     "SGLANG_USE_CPU_ENGINE": "1",
+    "SGLANG_ADMIN_API_KEY": ADMIN_KEY,
     "SGLANG_HOST_IP": "127.0.0.1",
     "MC_TCP_BIND_ADDRESS": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",
@@ -69,7 +71,7 @@ class Server:
         return http.get(self.url + path)
 
     def post(self, path, **body):
-        return http.post(self.url + path, json=body)
+        return http.post(self.url + path, json=body, headers={"authorization": f"Bearer {ADMIN_KEY}"})
 
     def generate(self, tokens, num_tokens=8, **fields):
         """Return the response of a greedy ``/generate``."""

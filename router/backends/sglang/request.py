@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import secrets
 from collections.abc import Iterator
 from dataclasses import replace
@@ -25,7 +26,7 @@ __all__ = ["SPLIT_PATHS", "SglangRequest"]
 
 SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
 
-_TRANSFER_ERROR = "KVTransferError"
+_TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
 _DECODE_ERROR_SECONDS = 0.25
 
@@ -101,7 +102,6 @@ def _attribute_to_pair() -> Iterator[None]:
     try:
         yield
     except PeerUnavailableError as error:
-        if _TRANSFER_ERROR not in error.why:
+        if not (found := _TRANSFER_ERROR.search(error.why)):
             raise
-        why = error.why[error.why.index(_TRANSFER_ERROR) :]
-        raise PeerUnavailableError("the KV transfer failed", where=Where(stage=Stage.HANDOFF), why=why) from None
+        raise PeerUnavailableError("the KV transfer failed", where=Where(stage=Stage.HANDOFF), why=found[0]) from None

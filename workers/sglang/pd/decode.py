@@ -126,4 +126,4 @@ class Receiver(Transfer, BaseKVReceiver):
             del self.kv_mgr.prefill_info_table[self.bootstrap_addr]
         if self._incoming is None:
             with suppress(InvalidRequestError):  # One prefill rank's failure ends the request on all of them.
-                self.kv_mgr.cache.decline(self._name, self._ranks[:1])
+                _ = self.kv_mgr.cache.decline(self._name, self._ranks[:1])
