@@ -47,8 +47,8 @@ class StagingPlanner:
 
     def extend(self, plan: StepPlan, step: SchedulerOutput, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> StepPlan:
         """Add downloads and holds to a step's plan. ``prefills`` has the unfinished requests that will be handed off."""
-        if self._holds and hasattr(step, "num_common_prefix_blocks"):
-            # Before 0.32, vLLM derives the common prefix for cascade attention from reference counts, which holds inflate.
+        if self._holds:
+            # vLLM versions with cascade attention derive the common prefix from reference counts, which holds inflate.
             step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
         if not (prefills or self._started or plan.stored.keeps):
             return plan
