@@ -1,0 +1,62 @@
+"""GPUDirect sends from an emulated device between two hosts, and their fallbacks."""
+
+import asyncio
+import contextlib
+import mmap
+import os
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.integration.daemons import Daemon, directory_server
+from tests.integration.device_ranks import CACHE, DeviceRank
+
+OFFSET = 1 << 36  # an address that is free in the sidecar
+SOURCE, TARGET = [70, 3, 4, 41, 9], [5, 6, 60, 2, 1]
+
+
+@pytest.mark.parametrize(
+    ("can_register", "peer_flag", "fallback"),
+    [(True, "--verify=sampled", ""), (True, "--verify=full", "--verify=full"), (False, "--verify=sampled", "dma-buf")],
+    ids=["direct", "refused by the peer", "refused by the NIC"],
+)
+async def test_gpudirect_send(tmp_path, hosts, can_register, peer_flag, fallback):
+    async with directory_server(tmp_path / "directory.sock") as directory, contextlib.AsyncExitStack() as stack:
+        daemons = []
+        for name, host in zip("pd", hosts, strict=True):
+            flags = f"--listen=unix:{tmp_path / name}.control", f"--data-listen={host.ipv4}:0", "--path=require=rdma", peer_flag
+            within = (*host.command, *((sys.executable, "-m", "tests.rdma.memfd_daemon") if can_register else ()))
+            daemons.append(Daemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", *flags, within=within))
+            stack.push_async_callback(daemons[-1].close)
+            await daemons[-1].ready(directory)
+        stack.callback(os.close, fd := os.memfd_create("device-kv"))
+        os.ftruncate(fd, OFFSET + CACHE.pool_bytes)
+        p = DeviceRank(daemons[0], memory=np.frombuffer(mmap.mmap(fd, CACHE.pool_bytes, offset=OFFSET), np.uint8), gpudirect=True)
+        p.device.export_dma_buf = lambda _: (os.dup(fd), OFFSET)
+        d = await stack.enter_async_context(DeviceRank(daemons[1]))
+        async with p:
+            p.prefill("connects", [0])
+            d.load("connects", [0], p)
+            await d.until_received("connects")
+            with p.device.compute.paused():
+                p.prefill("r", SOURCE)
+                d.load("r", TARGET, p)
+                await asyncio.sleep(1)
+                assert d.device.uploads.num_queued == 1, "nothing is sent before the kernels finish"
+            await d.until_received("r")
+            await p.until_free()
+            assert np.array_equal(d.kv[:, TARGET], p.kv[:, SOURCE])
+            assert bool(p.device.downloads.num_queued) == bool(fallback)
+            assert all(fallback in each.detail and ("GPUDirect" in each.detail) == bool(fallback) for each in d.reports)
+            assert holds_device_memory(daemons[0]) == can_register
+        await d.until(lambda: not holds_device_memory(daemons[0]))
+
+
+def holds_device_memory(daemon):
+    for path in Path(f"/proc/{daemon.process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if "device-kv" in str(path.readlink()):
+                return True
+    return False
