@@ -13,6 +13,7 @@ import pytest_asyncio
 import torch
 from safetensors.torch import load_file
 
+import kvferry
 from kvferry.workers.models import fingerprint
 from tests.integration.daemons import all_free, eventually
 from tests.vllm.conftest import PYTHON
@@ -272,3 +273,24 @@ async def test_tenants_share_no_cache(fleet, way):
     before = await fleet.prefill.read_counter("prefix_cache_hits")
     assert await cached_tokens("globex") == cold
     assert await fleet.prefill.read_counter("prefix_cache_hits") == before
+
+
+async def test_published_weights_are_loaded_under_their_version(fleet):
+    prompts = make_prompts("published")
+    await assert_shares_kv(fleet, fleet.old, prompts)
+
+    async def fetch(server, handle):
+        response = await server.post("/collective_rpc", method="kvferry_fetch_weights", kwargs={"handle": handle})
+        await server.reset_prefix_cache()
+        return response.json()["results"][0]
+
+    async with kvferry.AsyncClient() as trainer:
+        handle = await trainer.publish_weights("published/step-1", load_file(fleet.new / "model.safetensors"))
+        relayed = (await fetch(fleet.prefill, handle))["handle"]
+    assert "cannot fetch" in (await fetch(fleet.decode, handle))["error"]
+    async with fleet.decode.counts(received=0, lost=3):
+        others = make_prompts("half published")
+        assert await split(*fleet.pair, others) == expected_tokens(fleet.old, others)
+    assert "handle" in await fetch(fleet.decode, relayed)
+    await assert_shares_kv(fleet, fleet.new, prompts)
+    assert "published/step-1" in fleet.prefill.log.read_text()

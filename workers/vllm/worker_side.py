@@ -35,6 +35,7 @@ from kvferry.workers.vllm.staging.cache import DeviceCache
 from kvferry.workers.vllm.store_client import NOTHING_FETCHED, StoreClient
 from kvferry.workers.vllm.store_planner import StorePlan
 from kvferry.workers.vllm.topology import Topology
+from kvferry.workers.vllm.weight_fetcher import install_weight_fetcher
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -86,6 +87,7 @@ class WorkerSide:
         settings = replace(settings, listen=localize_listen(settings.listen, is_first=topology.server_rank == 0))
         self._shards = parts = assign_shards(topology.tp_rank, topology.tp_size, settings.most_ranks)
         self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version, self._follow_weights)
+        install_weight_fetcher(_find_worker(), settings.socket_dir, local_rank)
         self._identity = self.weights.report.identity
         self._fingerprint, self._store_fingerprint = self._build_fingerprints()
         if settings.gpudirect and engine.model_config.enable_sleep_mode:
