@@ -319,6 +319,7 @@ class Acquire:
         namespace: The namespace for which the keys were computed.
         key_salt: The extra key that was hashed into them, if any. Operators need it to find a prefix by its text.
         engine_hashes: The last 8 bytes of each block's hash in the engine's KV events, if it publishes any.
+        skip_restore: The worker already has all the blocks, so only a prefix in memory is reused, and no lookup is counted.
     """
 
     owner: OwnerId
@@ -327,6 +328,7 @@ class Acquire:
     namespace: Namespace = NO_NAMESPACE
     key_salt: str = ""
     engine_hashes: tuple[bytes, ...] = ()
+    skip_restore: bool = False
 
 
 @dataclass(frozen=True, slots=True)

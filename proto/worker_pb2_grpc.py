@@ -253,6 +253,11 @@ class ConnectorServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_worker__pb2.DeclineRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_worker__pb2.DeclineResponse.FromString,
                 _registered_method=True)
+        self.Renew = channel.unary_unary(
+                '/kvferry.v1.ConnectorService/Renew',
+                request_serializer=kvferry_dot_proto_dot_worker__pb2.RenewRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_worker__pb2.RenewResponse.FromString,
+                _registered_method=True)
         self.AwaitPrompt = channel.unary_unary(
                 '/kvferry.v1.ConnectorService/AwaitPrompt',
                 request_serializer=kvferry_dot_proto_dot_worker__pb2.AwaitPromptRequest.SerializeToString,
@@ -283,6 +288,13 @@ class ConnectorServiceServicer(object):
 
     def Decline(self, request, context):
         """Release a prompt's KV, because the decode instance has it cached or the request was aborted.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Renew(self, request, context):
+        """Extend the lease on a prompt's KV, because its request is still queued on the decode instance.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -321,6 +333,11 @@ def add_ConnectorServiceServicer_to_server(servicer, server):
                     servicer.Decline,
                     request_deserializer=kvferry_dot_proto_dot_worker__pb2.DeclineRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_worker__pb2.DeclineResponse.SerializeToString,
+            ),
+            'Renew': grpc.unary_unary_rpc_method_handler(
+                    servicer.Renew,
+                    request_deserializer=kvferry_dot_proto_dot_worker__pb2.RenewRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_worker__pb2.RenewResponse.SerializeToString,
             ),
             'AwaitPrompt': grpc.unary_unary_rpc_method_handler(
                     servicer.AwaitPrompt,
@@ -393,6 +410,33 @@ class ConnectorService(object):
             '/kvferry.v1.ConnectorService/Decline',
             kvferry_dot_proto_dot_worker__pb2.DeclineRequest.SerializeToString,
             kvferry_dot_proto_dot_worker__pb2.DeclineResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Renew(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.ConnectorService/Renew',
+            kvferry_dot_proto_dot_worker__pb2.RenewRequest.SerializeToString,
+            kvferry_dot_proto_dot_worker__pb2.RenewResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -104,6 +104,8 @@ class ConnectorServiceStub:
     """Send the KV of a prompt that the engine has computed or is computing. Responds when all pages have arrived."""
     Decline: _grpc.UnaryUnaryMultiCallable[_worker_pb2.DeclineRequest, _worker_pb2.DeclineResponse]
     """Release a prompt's KV, because the decode instance has it cached or the request was aborted."""
+    Renew: _grpc.UnaryUnaryMultiCallable[_worker_pb2.RenewRequest, _worker_pb2.RenewResponse]
+    """Extend the lease on a prompt's KV, because its request is still queued on the decode instance."""
     AwaitPrompt: _grpc.UnaryUnaryMultiCallable[_worker_pb2.AwaitPromptRequest, _worker_pb2.AwaitPromptResponse]
     """Wait for the last prefill step of a prompt to start, and return its split point."""
     GetHandoff: _grpc.UnaryUnaryMultiCallable[_worker_pb2.GetHandoffRequest, _worker_pb2.GetHandoffResponse]
@@ -120,6 +122,8 @@ class ConnectorServiceAsyncStub(ConnectorServiceStub):
     """Send the KV of a prompt that the engine has computed or is computing. Responds when all pages have arrived."""
     Decline: _aio.UnaryUnaryMultiCallable[_worker_pb2.DeclineRequest, _worker_pb2.DeclineResponse]  # type: ignore[assignment]
     """Release a prompt's KV, because the decode instance has it cached or the request was aborted."""
+    Renew: _aio.UnaryUnaryMultiCallable[_worker_pb2.RenewRequest, _worker_pb2.RenewResponse]  # type: ignore[assignment]
+    """Extend the lease on a prompt's KV, because its request is still queued on the decode instance."""
     AwaitPrompt: _aio.UnaryUnaryMultiCallable[_worker_pb2.AwaitPromptRequest, _worker_pb2.AwaitPromptResponse]  # type: ignore[assignment]
     """Wait for the last prefill step of a prompt to start, and return its split point."""
     GetHandoff: _aio.UnaryUnaryMultiCallable[_worker_pb2.GetHandoffRequest, _worker_pb2.GetHandoffResponse]  # type: ignore[assignment]
@@ -145,6 +149,14 @@ class ConnectorServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.DeclineResponse, _abc.Awaitable[_worker_pb2.DeclineResponse]]:
         """Release a prompt's KV, because the decode instance has it cached or the request was aborted."""
+
+    @_abc_1.abstractmethod
+    def Renew(
+        self,
+        request: _worker_pb2.RenewRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_worker_pb2.RenewResponse, _abc.Awaitable[_worker_pb2.RenewResponse]]:
+        """Extend the lease on a prompt's KV, because its request is still queued on the decode instance."""
 
     @_abc_1.abstractmethod
     def AwaitPrompt(

@@ -120,6 +120,9 @@ class UpCommandConfig(_EngineClusterConfig):
         "", "Key for admin actions and prompt search.", group="security", secret=True, default_text="generated at start-up"
     )
     admin_listen: str = cluster_option("127.0.0.1:0", "Address of the gRPC admin API. Port 0 selects a free port.", parse_target)
+    decode_store_bytes: int = memory_option(
+        0, "Size of the KV store for each decode rank of vLLM, which keeps generated tokens for the next turn.", parse_size
+    )
     prefill_tp_size: int = model_option(
         1, "Tensor-parallel size of each prefill instance. Requires vLLM or SGLang.", positive=True, metavar="N"
     )

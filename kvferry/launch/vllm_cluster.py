@@ -45,7 +45,7 @@ def vllm_processes(
     store_bytes = stores.nbytes if stores else options.store_bytes
     sizes = {Role.PREFILL: options.prefill_tp_size, Role.DECODE: options.decode_tp_size}
     specs = [router_over(config, port, (), (), directory_of(run_dir))]
-    for role, engine_port, sidecar in configure_sidecars(config, run_dir, store_bytes, "vllm"):
+    for role, engine_port, sidecar in configure_sidecars(config, run_dir, store_bytes, "vllm", options.decode_store_bytes):
         node = sidecar.node
         connector = _connector(socket_dir=str(sidecar.socket_dir))
         server = vllm_server(config, f"{node}-vllm", model_dir, engine_port, connector)
@@ -59,7 +59,7 @@ def vllm_processes(
 
 
 def configure_sidecars(
-    config: UpConfig, run_dir: Path, store_bytes: int, engine: str
+    config: UpConfig, run_dir: Path, store_bytes: int, engine: str, decode_store_bytes: int = 0
 ) -> Iterator[tuple[Role, int, DaemonConfig]]:
     """Yield each instance's role, engine port and sidecar. Raises ConfigError if a store option is set without a store."""
     store_options = {"--disk-dir": config.disk_dir, "--object-url": config.object_url, "--quota": config.quota}
@@ -77,7 +77,7 @@ def configure_sidecars(
                 disk_dir = config.disk_dir and config.disk_dir / f"store-{number}"
                 sidecar = replace(sidecar, store_bytes=store_bytes, disk_dir=disk_dir)
             else:
-                sidecar = replace(sidecar, quota=())
+                sidecar = replace(sidecar, store_bytes=decode_store_bytes, quota=sidecar.quota if decode_store_bytes else ())
             yield role, engine_port, sidecar
 
 

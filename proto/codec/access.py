@@ -18,6 +18,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "ConnectorService/GetHandoff": (_ROUTER,),
     "ConnectorService/HandOver": (_SIDECAR,),
     "ConnectorService/Pull": (_SIDECAR,),
+    "ConnectorService/Renew": (_SIDECAR,),
     "DaemonService/CopyPrompt": (_ADMIN, _ROUTER),
     "DaemonService/Drain": (_ADMIN, _ROUTER),
     "DaemonService/EvictPrompt": (_ADMIN, _ROUTER),

@@ -96,6 +96,7 @@ __all__ = [
     "READ_BLOCKS",
     "RECEIVE",
     "RELEASE",
+    "RENEW",
     "REPORT_INVENTORY",
     "RESERVE",
     "REVOKE_GRANT",
@@ -396,6 +397,16 @@ DECLINE: Rpc[RequestId, Empty] = Rpc(
         lambda message: RequestId(message.request),
     ),
     _empty(worker_pb2.DeclineResponse),
+)
+RENEW: Rpc[RequestId, Empty] = Rpc(
+    _CONNECTOR,
+    "Renew",
+    Wire(
+        worker_pb2.RenewRequest,
+        lambda request: worker_pb2.RenewRequest(request=request),
+        lambda message: RequestId(message.request),
+    ),
+    _empty(worker_pb2.RenewResponse),
 )
 AWAIT_PROMPT: Rpc[RequestId, int] = Rpc(
     _CONNECTOR,

@@ -391,6 +391,7 @@ def write_acquire(value: Acquire) -> daemon_pb2.AcquireRequest:
         namespace=value.namespace,
         key_salt=value.key_salt,
         engine_hashes=value.engine_hashes,
+        skip_restore=value.skip_restore,
     )
 
 
@@ -402,6 +403,7 @@ def read_acquire(message: daemon_pb2.AcquireRequest) -> Acquire:
         Namespace(message.namespace),
         message.key_salt,
         tuple(message.engine_hashes),
+        message.skip_restore,
     )
 
 

@@ -63,6 +63,7 @@ class TransferAgent:
         handlers: list[tuple[rpc.Rpc[Any, Any], rpc.Handler]] = [
             (api.HAND_OVER, self.hand_over),
             (api.DECLINE, self.decline),
+            (api.RENEW, self._renew),
             (api.AWAIT_PROMPT, self.await_prompt),
         ]
         topology = topology or Topology(shards.rank, shards.ranks)
@@ -109,7 +110,8 @@ class TransferAgent:
     def begin(self, plan: StepPlan) -> None:
         """Offer the prompts that this step completes, and withdraw or decline those that are no longer needed."""
         self.sender.begin(plan)
-        self.receiver.decline(plan.declined)
+        self.receiver.notify(api.DECLINE, plan.declined)
+        self.receiver.notify(api.RENEW, plan.renewed)
 
     def load(self, loads: Collection[Load]) -> None:
         """Start receiving KV from prefill instances."""
@@ -158,6 +160,10 @@ class TransferAgent:
     async def await_prompt(self, name: RequestId, call: rpc.Call) -> int:
         """Serve AwaitPrompt: return the split point once the last prefill step has started."""
         return await self.sender.await_prompt(name, call)
+
+    async def _renew(self, name: RequestId, _: rpc.Call) -> Empty:
+        self.sender.renew(name)
+        return Empty()
 
     async def _get_load(self, _: Empty, __: rpc.Call) -> WorkerLoad:
         """Tell a draining sidecar how many requests are unfinished, and how many finished ones still offer their KV."""

@@ -36,6 +36,7 @@ from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
+from kvferry.workers.vllm.multi_connector import find_handoff_sibling, find_parent_config
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import Settings, settings_of
 from kvferry.workers.vllm.shards import assign_shards
@@ -181,7 +182,10 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         tracing.set_up("kvferry-engine")
         self._traces: dict[str, dict[str, str]] = {}
         transfer = vllm_config.kv_transfer_config
-        self._on_gpu = self.is_on_gpu(vllm_config)
+        parent = find_parent_config()
+        self._has_siblings = parent is not None
+        # Other connectors keep pointers into the KV cache, so beside them it cannot move into the arena.
+        self._is_staged = self.is_on_gpu(vllm_config) or self._has_siblings
         self._topology = topology = read_topology(vllm_config)
         self._cache_config = kv_cache_config
         self._groups = groups = read_groups(kv_cache_config)
@@ -202,6 +206,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         events = vllm_config.kv_events_config
         self._has_events = events is not None and events.enable_kv_cache_events
         if role is KVConnectorRole.SCHEDULER:
+            if sibling := find_handoff_sibling(parent):
+                log.info("%s performs the hand-offs, so kvferry provides only the KV store", sibling)
             self._scheduler = SchedulerSide(
                 transfer.engine_id,
                 assign_shards(0, topology.tp_size, self._settings.most_ranks),
@@ -209,17 +215,21 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
                 vllm_config.scheduler_config.max_num_batched_tokens,
                 has_store=self._settings.store_dir is not None,
                 has_events=self._has_events,
-                can_wait=not self._on_gpu,
+                can_wait=not self._is_staged,
                 media=MediaHasher(vllm_config),
                 topology=topology,
+                hands_off=sibling is None,
+                lease_seconds=self._settings.keep_seconds,
             )
-            if self._on_gpu:
+            if self._has_siblings:
+                self._scheduler.weights.expect(topology.num_ranks)
+            if self.is_on_gpu(vllm_config):
                 log.warning("the connector is untested on GPUs; run kvferry doctor --gpu, and compare outputs with a single vLLM")
-            if transfer.kv_connector_module_path is None:
+            if transfer.kv_connector_module_path is None and parent is None:
                 # vLLM's default, "fail", looks the same as an explicit choice. The scheduler reads the policy after this call.
                 transfer.kv_load_failure_policy = "recompute"
                 log.info("prompts whose hand-off fails will be recomputed")
-            elif transfer.kv_load_failure_policy != "recompute":
+            elif (parent or transfer).kv_load_failure_policy != "recompute":
                 log.warning('a failed or refused hand-off will fail its request; set "kv_load_failure_policy": "recompute"')
 
     @staticmethod
@@ -240,6 +250,8 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     # --- the scheduler side -------------------------------------------------------------------------------------------
 
     def set_xfer_handshake_metadata(self, metadata: dict[int, RankHandshake]) -> None:
+        if self._has_siblings:
+            return
         self._scheduler.update_sidecars({rank: status for each in metadata.values() for rank, status in each.sidecars.items()})
         self._scheduler.update_weights(report for endpoint in metadata.values() for report in endpoint.weights)
 
@@ -251,12 +263,12 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
         self._scheduler.bind_pool(gpu_block_pool)
-        if self._on_gpu:
+        if self._is_staged:
             self._staging = StagingPlanner(gpu_block_pool, self._groups, self._topology.num_ranks)
 
     def has_pending_push_work(self) -> bool:
-        """Keep an idle engine stepping until the ranks have released all held blocks."""
-        return self._staging is not None and self._staging.has_holds
+        """Keep an idle engine stepping until responses are stored and the ranks have released all held blocks."""
+        return self._scheduler.outputs.is_busy or (self._staging is not None and self._staging.has_holds)
 
     def on_new_request(self, request: Request) -> None:
         if tracing.is_enabled() and request.trace_headers:
@@ -281,6 +293,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         failed = connector_output.failed_recving or ()
+        self._scheduler.stop_renewing(connector_output.finished_recving or ())
         self._scheduler.defer_failed_loads(failed)
         num_failed = len(failed) + bool(connector_output.invalid_block_ids)
         if num_failed:
@@ -318,12 +331,15 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         topology = replace(self._topology, tp_rank=get_tensor_model_parallel_rank(), pp_rank=get_pp_group().rank_in_group)
         traits = {"supports_store": self._supports_store, "has_events": self._has_events}
-        device = self.open_device(next(iter(kv_caches.values()))) if self._on_gpu else None
+        device = self.open_device(next(iter(kv_caches.values()))) if self._is_staged else None
         self._worker = WorkerSide(
             self._settings, self._vllm_config, topology, kv_caches, self._cache_config, device=device, **traits
         )
 
-    def get_handshake_metadata(self) -> RankHandshake:
+    def get_handshake_metadata(self) -> RankHandshake | None:
+        """MultiConnector gives one child's metadata to all children, so there the first step reports instead."""
+        if self._has_siblings:
+            return None
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
@@ -333,6 +349,9 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._plan = self._worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
         self._worker.agent.num_requests = connector_metadata.num_requests
         self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
+        if connector_metadata.is_idle and self._plan.stored.keeps:  # Not every model runner calls wait_for_save in such a step.
+            self._worker.end(self._plan)
+            self._plan = EMPTY_PLAN
 
     def start_load_kv(self, forward_context: object, **_: object) -> None:
         """Do nothing. Loads start when the metadata is bound, because vLLM usually calls this after the forward pass."""

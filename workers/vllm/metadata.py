@@ -109,6 +109,7 @@ class StepPlan:
         chunks: Blocks to download from the device after the step.
         abandoned: Prefills whose earlier chunks are void, because they were aborted or preempted.
         hold: The hold on the device blocks that the step's downloads read, or 0.
+        renewed: Remote prompts whose requests are still queued here.
     """
 
     prompts: tuple[Prompt, ...] = ()
@@ -120,6 +121,7 @@ class StepPlan:
     chunks: tuple[Chunk, ...] = ()
     abandoned: tuple[RequestId, ...] = ()
     hold: int = 0
+    renewed: tuple[Source, ...] = ()
 
 
 EMPTY_PLAN = StepPlan()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
@@ -16,6 +17,7 @@ from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.events import EventAggregator
 from kvferry.workers.vllm.groups import Groups, order_blocks
+from kvferry.workers.vllm.handoff.leases import Renewals
 from kvferry.workers.vllm.identity.digest import Field, with_field
 from kvferry.workers.vllm.identity.hooks import intercept
 from kvferry.workers.vllm.identity.inputs import MediaHasher
@@ -26,6 +28,7 @@ from kvferry.workers.vllm.params import Source, build_response_params, get_trans
 from kvferry.workers.vllm.requests import can_hold_back, get_adapter, has_plain_prompt, truncate_prompt
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.split_scheduler import SplitPoints, choose_split_point
+from kvferry.workers.vllm.store_outputs import OutputWriter
 from kvferry.workers.vllm.store_planner import StorePlanner
 from kvferry.workers.vllm.topology import Topology
 
@@ -68,6 +71,8 @@ class SchedulerSide:
         has_store: Whether a separate store daemon is configured. A sidecar's own store is reported by the ranks.
         has_events: Whether KV events are enabled.
         can_wait: Whether a step can wait for individual layers, as split prefill requires.
+        hands_off: False if ``kv_transfer_params`` belong to another connector.
+        lease_seconds: How long prefill instances keep KV unless its lease is renewed.
     """
 
     def __init__(
@@ -82,6 +87,8 @@ class SchedulerSide:
         can_wait: bool = True,
         media: MediaHasher | None = None,
         topology: Topology | None = None,
+        hands_off: bool = True,
+        lease_seconds: float = 60.0,
     ) -> None:
         self._topology = topology = topology or Topology(tp_size=parts.ranks)
         self.weights = EngineWeights()
@@ -92,6 +99,9 @@ class SchedulerSide:
         self._sidecars: dict[int, SidecarStatus] = {}  # by rank
         self._responses: dict[RequestId, _Response] = {}  # of the prefills that the last step finished
         self.store = StorePlanner(groups.block_tokens, topology.num_ranks)
+        self.outputs = OutputWriter(self.store, groups.block_tokens, has_events=has_events)
+        self._renewals = Renewals(lease_seconds)
+        self._hands_off = hands_off
         self.events = EventAggregator(topology.num_ranks)
         self._has_events = has_events
         self.splits = SplitPoints()
@@ -135,7 +145,9 @@ class SchedulerSide:
         """Register a new request."""
         req_id = RequestId(request.request_id)
         self._present[req_id] = request
-        name = get_transfer_id(request.kv_transfer_params, req_id)
+        if (source := self._source(request)) is not None:
+            self._renewals.add(req_id, source, time.monotonic())
+        name = get_transfer_id(request.kv_transfer_params, req_id) if self._hands_off else None
         # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
         if name is not None and request.max_tokens == 1 and can_hold_back(request, self._groups.num_held_back):
             self._names[req_id] = name, request
@@ -209,6 +221,7 @@ class SchedulerSide:
         request.kv_transfer_params["do_remote_prefill"] = False  # After a preemption the prompt is recomputed locally.
         self.splits.ended(req_id)
         if not tokens:
+            self.stop_renewing([req_id])
             self._declined.append(source)
             return
         end, in_step = self._planned.pop(req_id)
@@ -222,7 +235,13 @@ class SchedulerSide:
         )
         self._loads.append(Load(req_id, source, load.blocks, num_cached, digest, in_step, get_adapter(request), num_missing))
         if in_step:
+            self.stop_renewing([req_id])
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
+
+    def stop_renewing(self, requests: Iterable[str]) -> None:
+        """Stop renewing the leases of requests that no longer wait for remote KV."""
+        for req_id in map(RequestId, requests):
+            self._renewals.discard(req_id)
 
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
         """Make requests whose loads failed yield their place in the queue once.
@@ -259,11 +278,12 @@ class SchedulerSide:
             if req_id in step.num_scheduled_tokens and self.store.lacks(req_id):
                 [held] = self._prompt_blocks(request, step.kv_connector_block_state.get_block_ids(req_id))
                 self.store.computes(req_id, request.num_computed_tokens + step.num_scheduled_tokens[req_id], held)
+        self.outputs.plan()
         stored = self.store.orders()
         asked = self.splits.take_asked()
         plan = StepPlan(tuple(prompts), tuple(self._loads), tuple(self._unwanted), tuple(self._declined), stored, asked)
         self._loads, self._unwanted, self._declined = [], [], []
-        return plan
+        return replace(plan, renewed=due) if (due := self._renewals.take_due(time.monotonic())) else plan
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
@@ -271,6 +291,10 @@ class SchedulerSide:
         if source is not None:  # The request was aborted before allocation.
             self._declined.append(source)
         req_id = RequestId(request.request_id)
+        is_storable = self._has_store and request.status in _SUCCESS_STATUSES and has_plain_prompt(request)
+        if is_storable and (weights := self._weight_salt(req_id)) is not None:
+            self.outputs.add(request, [self._pool.blocks[block] for block in blocks[0]], weights)
+        self._renewals.discard(req_id)
         self._present.pop(req_id, None)
         self._deferred.pop(req_id, None)
         self._stale.discard(req_id)
@@ -315,7 +339,7 @@ class SchedulerSide:
         weights = self._weight_salt(req_id)
         if weights is None:
             self._num_unidentified += 1
-        elif self._has_store and has_plain_prompt(request) and self._source(request) is None:
+        elif self._has_store and has_plain_prompt(request) and not (request.kv_transfer_params or {}).get("do_remote_prefill"):
             self._requests[req_id] = request
             names = request.block_hashes if self._has_events else ()
             self.store.is_new(req_id, Namespace(request.cache_salt or ""), request.prompt_token_ids, names, weights)
@@ -347,6 +371,7 @@ class SchedulerSide:
                 request.update_block_hashes()
 
     def _release_store(self) -> None:
+        self.outputs.cancel()
         for req_id in self._requests:
             self.store.ended(req_id)
         self._requests.clear()
@@ -364,7 +389,7 @@ class SchedulerSide:
     def _source(self, request: Request) -> Source | None:
         """Return the source of a request's KV, or None if it has none or the source is unusable."""
         try:
-            source = source_of(request.kv_transfer_params)
+            source = source_of(request.kv_transfer_params) if self._hands_off else None
         except InvalidRequestError as error:
             log.warning("recomputing the prompt of request %s: %s", request.request_id, error)
             request.kv_transfer_params["do_remote_prefill"] = False

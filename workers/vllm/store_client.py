@@ -310,6 +310,7 @@ class StoreClient:
                     find.namespace,
                     find.weights,
                     tuple(name[-8:] for name in find.names),
+                    find.skip_restore,
                 ),
             )
             with self._copying:

@@ -29,6 +29,7 @@ class StoreLookup:
     token_ids: tuple[int, ...]
     names: tuple[bytes, ...] = ()
     weights: str = ""  # the salt of the weight identity; empty for checkpoint weights
+    skip_restore: bool = False  # the engine has all the blocks, so none is read from other tiers or peers
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,15 +90,21 @@ class StorePlanner:
         self._releases: list[RequestId] = []
 
     def is_new(
-        self, request: RequestId, namespace: Namespace, token_ids: Sequence[int], names: Sequence[bytes] = (), weights: str = ""
+        self,
+        request: RequestId,
+        namespace: Namespace,
+        token_ids: Sequence[int],
+        names: Sequence[bytes] = (),
+        weights: str = "",
+        *,
+        skip_restore: bool = False,
     ) -> None:
         """Queue the lookup for a new request. ``names`` are vLLM's hashes of its full blocks."""
         full = len(token_ids) // self._block_tokens
         if full:
             self._prompts[request] = _Prompt(full)
-            self._lookups.append(
-                StoreLookup(request, namespace, tuple(token_ids[: full * self._block_tokens]), tuple(names[:full]), weights)
-            )
+            tokens = tuple(token_ids[: full * self._block_tokens])
+            self._lookups.append(StoreLookup(request, namespace, tokens, tuple(names[:full]), weights, skip_restore))
 
     def found(self, stored: Mapping[RequestId, Collection[int | None]]) -> None:
         """Apply the ranks' lookup results. None from any rank ends the request's use of the store."""

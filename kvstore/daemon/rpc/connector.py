@@ -66,14 +66,15 @@ class ConnectorService:
         return [
             (api.HAND_OVER, self._hand_over),
             (api.PULL, self._pull),
-            (api.DECLINE, self._decline),
+            (api.DECLINE, partial(self._broadcast, api.DECLINE)),
+            (api.RENEW, partial(self._broadcast, api.RENEW)),
             (api.AWAIT_PROMPT, self._await_prompt),
             (api.GET_HANDOFF, self._get_handoff),
         ]
 
     def outbound_handlers(self) -> Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]:
         """Return the handlers for the local engine. They call any address, so serve them only on private sockets."""
-        methods: list[rpc.Rpc[Any, Any]] = [api.HAND_OVER, api.PULL, api.DECLINE, api.AWAIT_PROMPT]
+        methods: list[rpc.Rpc[Any, Any]] = [api.HAND_OVER, api.PULL, api.DECLINE, api.RENEW, api.AWAIT_PROMPT]
         return [(method, partial(self._call_peer, method)) for method in methods]
 
     async def register(self, rank: OpenRank, node: Node, socket: Path) -> None:
@@ -131,8 +132,8 @@ class ConnectorService:
             future.set_result(_copy_error(known))
             raise
 
-    async def _decline(self, name: RequestId, call: rpc.Call) -> Empty:
-        await asyncio.gather(*(rank.call(api.DECLINE, name, _get_timeout(call)) for rank in self._list_attached()))
+    async def _broadcast(self, method: rpc.Rpc[RequestId, Empty], name: RequestId, call: rpc.Call) -> Empty:
+        await asyncio.gather(*(rank.call(method, name, _get_timeout(call)) for rank in self._list_attached()))
         return Empty()
 
     async def _await_prompt(self, name: RequestId, call: rpc.Call) -> int:

@@ -165,9 +165,12 @@ class AttachmentService:
 
     async def acquire(self, request: Acquire, _: rpc.Call) -> Acquired:
         self._node.require_allocator(engine=False)  # A worker may still call after another has replaced it.
-        acquired = await self._restoring.acquire(request)
-        self._node.costs.begin(request.owner, self._node.pushes.clock.now())
-        self._node.lookups.answered(request.owner, request.namespace, request.keys)
+        if request.skip_restore:
+            acquired = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
+        else:
+            acquired = await self._restoring.acquire(request)
+            self._node.costs.begin(request.owner, self._node.pushes.clock.now())
+            self._node.lookups.answered(request.owner, request.namespace, request.keys)
         self._node.links.salt = request.key_salt
         self._node.links.record(request.owner, request.keys, request.engine_hashes)
         return acquired

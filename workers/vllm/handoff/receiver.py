@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from kvferry import logs, tracing
-from kvferry.control import HandOver, Receive, Segment
+from kvferry.control import Empty, HandOver, Receive, Segment
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.layout import Layout
@@ -94,11 +94,11 @@ class Receiver:
         ):  # The load would wait for the next step to move the KV, while this step waits for the load.
             self._prefix.give_up()
 
-    def decline(self, sources: Iterable[Source]) -> None:
-        """Tell prefill instances that their KV will not be requested. The engine's ranks share the calls."""
+    def notify(self, method: rpc.Rpc[RequestId, Empty], sources: Iterable[Source]) -> None:
+        """Call Decline or Renew on prefill instances. The engine's ranks share the calls."""
         for source in sources:
             for address in list(dict.fromkeys(source.addresses))[self._topology.rank :: self._topology.num_ranks]:
-                self._runtime.spawn(self._decline(source.name, address))
+                self._runtime.spawn(self._notify(method, source.name, address))
 
     def query_split_points(self, prompts: Collection[SplitQuery]) -> None:
         """Query prefill instances for their split points. Only rank 0 sends the queries."""
@@ -162,7 +162,7 @@ class Receiver:
             tracing.mark_failed(error)
             sources = set(load.source.addresses)
             for source in sources:
-                self._runtime.track(asyncio.ensure_future(self._decline(load.source.name, source)))
+                self._runtime.track(asyncio.ensure_future(self._notify(api.DECLINE, load.source.name, source)))
             if not all(task.done() for task in tasks):
                 await self._abort(load.request)
                 await asyncio.gather(*tasks, return_exceptions=True)
@@ -265,7 +265,7 @@ class Receiver:
             with self._lock:
                 self._ended.reports.append(report)
 
-    async def _decline(self, name: RequestId, address: str) -> None:
-        """Tell a prefill instance to release a prompt's KV. If the call fails, it does so after ``keep_seconds``."""
+    async def _notify(self, method: rpc.Rpc[RequestId, Empty], name: RequestId, address: str) -> None:
+        """Ignore a failure, because the prefill instance then releases the KV after ``keep_seconds``."""
         with suppress(KvferryError):
-            await self._runtime.call(address, api.DECLINE, name, self._settings.load_seconds)
+            await self._runtime.call(address, method, name, self._settings.load_seconds)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Awaitable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -20,6 +19,7 @@ from kvferry.proto.codec import rpc
 from kvferry.transfer.doorbell import Kind
 from kvferry.types import OwnerId, Path, RequestId, prefill_owner
 from kvferry.workers.attachment import Attachment
+from kvferry.workers.vllm.handoff.leases import Leases
 from kvferry.workers.vllm.handoff.runtime import Runtime
 from kvferry.workers.vllm.metadata import StepPlan
 from kvferry.workers.vllm.outgoing import Outgoing, Ring
@@ -48,7 +48,7 @@ class Sender:
         self._owners: dict[RequestId, list[OwnerId]] = {}  # of each offered request's pushes
         self._released: set[RequestId] = set()  # requests that no peer reads any more, until they are reported
         self._finished: set[RequestId] = set()  # finished requests whose blocks are kept for a peer
-        self._kept: deque[tuple[float, RequestId]] = deque()  # their expiry times, oldest first
+        self._leases = Leases(settings.keep_seconds)
         self._awaited: dict[RequestId, asyncio.Event] = {}  # transfer IDs that a peer requested before their prefill
 
     @property
@@ -94,15 +94,21 @@ class Sender:
             for request in map(RequestId, finished):
                 if request in self._outgoing:
                     self._finished.add(request)
-                    self._kept.append((self._clock.now() + self._settings.keep_seconds, request))
+                    self._leases.start(request, self._clock.now())
                 elif request in self._released:
                     self._finished.add(request)
-            while self._kept and self._kept[0][0] <= self._clock.now():
-                self._expire(self._kept.popleft()[1])
+            for request in self._leases.take_expired(self._clock.now()):
+                self._expire(request)
             sent = self._released & self._finished
             self._finished -= sent
             self._released -= sent
         return sent
+
+    def renew(self, name: RequestId) -> None:
+        """Extend the lease on a transfer's KV, if it has one."""
+        with self._lock:
+            if (request := self._outgoing.find(name)) is not None:
+                self._leases.renew(request, self._clock.now())
 
     async def hand_over(self, request: HandOver, call: rpc.Call) -> HandoffReport:
         """Serve HandOver. If the caller disconnects, the transfer continues until its grant ends."""

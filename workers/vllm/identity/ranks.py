@@ -46,12 +46,20 @@ class EngineWeights:
     def __init__(self) -> None:
         self.identity = unknown("no rank has reported its weights yet")
         self.view = WeightView()
+        self._num_expected = 0
         self._reports: dict[int, WeightReport] = {}
 
     @property
     def is_checking(self) -> bool:
         """Whether a requested check is still unanswered by some rank."""
+        if len(self._reports) < self._num_expected:
+            return True
         return any(report.num_checks < self.view.num_checks for report in self._reports.values())
+
+    def expect(self, num_ranks: int) -> None:
+        """Get the ranks' first reports through a check, because they could not send them at start-up."""
+        self._num_expected = num_ranks
+        self.request_check()
 
     def request_check(self) -> None:
         """Make every rank examine its weights at the next step."""
