@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 
 import httpx
 import pytest
@@ -11,6 +12,7 @@ from kvferry.proto.codec import api, rpc
 from tests.e2e.cluster_process import children, command_line
 from tests.integration.daemons import eventually
 from tests.tiny_models import tiny_llama
+from tests.vllm.admin_checks import check_admin_api
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT, START_SECONDS
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
@@ -61,6 +63,7 @@ async def test_one_router_and_two_sidecars_serve_mixed_tp_sizes(tmp_path):
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, env=environment)
     try:
         banner = await asyncio.wait_for(process.stdout.readuntil(b"/v1\n"), START_SECONDS)
+        key = re.search(r"#key=(\S+)", rest := (await process.stdout.readuntil(b"Ctrl-C")).decode())[1]
         lines = [command_line(pid) for pid in children(process.pid)]
         assert [sum(word in line for line in lines) for word in ("router", "daemon", "kvferry.cli.vllm_server")] == [1, 2, 2]
         nodes = {node.address.node: node for node in await query(f"unix:{tmp_path}/run/directory.sock", api.LIST_NODES)}
@@ -80,6 +83,8 @@ async def test_one_router_and_two_sidecars_serve_mixed_tp_sizes(tmp_path):
             await check_rolling_update(
                 *map(Server, (first, second, third)), tiny_llama(tmp_path / "new", 1, head_dim=32), prompts
             )
+            assert all(text in rest for text in (*urls, "/run/logs"))
+            await check_admin_api(*map(Server, (first, second, third)), key)
     finally:
         if process.returncode is None:
             process.terminate()
