@@ -5,11 +5,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import kvferry
 from kvferry import errors
-from tests.client.conftest import SPEC
+from kvferry.cli import main
+from tests.client.conftest import SPEC, random_kv
 
 pytestmark = pytest.mark.slow
 
@@ -50,3 +52,16 @@ def test_invalid_sidecar_option_is_named():
 def test_missing_sidecar_is_named(tmp_path):
     with kvferry.Client(SPEC, tmp_path, timeout=2) as client, pytest.raises(errors.PeerUnavailableError, match=str(tmp_path)):
         client.lookup([1])
+
+
+def test_handoff_and_weights_under_mtls(tmp_path):
+    assert main(["certs", str(tmp_path)]) == 0
+    options, kv = {"mtls_dir": tmp_path / "sidecar", "path": "tcp"}, random_kv(2, 4)
+    blocks, weights = np.zeros_like(kv), np.zeros_like(kv)
+    with kvferry.Client(SPEC, sidecar=options, weight_version="v1") as first, kvferry.Client(SPEC, sidecar=options) as second:
+        second.fetch_weights(first.publish_weights("v1", {"w": kv}), {"w": weights})
+        sender = first.register(kv)
+        sender.send("r", 2).write([0, 1])
+        second.register(blocks).receive("r", [0, 1], sender.address).result()
+    assert np.array_equal(blocks, kv)
+    assert np.array_equal(weights, kv)

@@ -19,7 +19,8 @@ from kvferry.workers.client.spec import get_dtype_name
 __all__ = ["BLOCK_BYTES", "Entry", "Handle", "build_manifest", "check_state_dict", "parse_manifest", "require_same_tensors"]
 
 BLOCK_BYTES = 1 << 20
-_SEGMENT_BLOCKS = 64  # the unit of one read between sidecars
+# The unit of one read between sidecars. Larger segments cost less CPU time, but a source allows only 10 s per read.
+_SEGMENT_BLOCKS = 128
 _ALIGNMENT = 64
 
 
