@@ -20,7 +20,8 @@ class FakeSglang:
         if request.method == "GET":
             load = {"timestamp": time.time(), "num_running_reqs": 0, "num_used_tokens": 40, "max_total_num_tokens": 160}
             flags = {"mode": self.mode, "bootstrap_port": 9001, "transfer_backend": "kvferry"}
-            info = {"page_size": 16, "weight_version": "1", "data": [{"id": "tiny"}], "loads": [load]}
+            info = {"page_size": 16, "weight_version": "1", "served_model_name": "tiny", "loads": [load]}
+            info["data"] = [{"id": "/checkpoints/step-1"}]
             return web.json_response(info | {f"disaggregation_{name}": value for name, value in flags.items()})
         self.headers = request.headers
         self.bodies.append(body := await request.json())

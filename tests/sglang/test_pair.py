@@ -72,7 +72,7 @@ def test_handoffs_need_equal_identified_weights(fleet, model):
         refused = pair.generate(PROMPTS[4])
         assert refused.status_code == 500
         assert "step-1" in refused.text
-        wait_until(lambda: fleet.router.get("/ready").status_code == 503, "the router separates the versions")
+        wait_until(lambda: "weight_version" in fleet.router.get("/ready").text, "the router separates the versions")
     finally:
         for instance in (fleet.prefill, fleet.decode):
             instance.post("/update_weight_version", new_version="step-1").raise_for_status()

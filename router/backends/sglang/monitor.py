@@ -7,6 +7,7 @@ timestamps in ``/v1/loads`` show whether the schedulers are running.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
@@ -36,6 +37,7 @@ class Monitor(ProxyMonitor):
         self._where = Where(peer=client.name)
         self._stall_seconds = stall_seconds
         self._settings: list[tuple[str, str]] = []  # Empty after a failure, because the instance may restart with others.
+        self._model = ""
         self._load_timestamp = 0.0
         self._alive_at = cluster.clock.now()
 
@@ -48,6 +50,14 @@ class Monitor(ProxyMonitor):
             if self._is_stalled():
                 self._cluster.report_stall(self.client.name, error)
             raise
+
+    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        """Keep the name that the model had at start. After a weight update from disk, SGLang lists the new path instead."""
+        status, body = await super().list_models(headers)
+        if status == 200 and body["data"] and self._model and self._model not in self.instance.models:
+            body["data"][0]["id"], self.cache.models = self._model, (self._model,)
+            self._update(models=(self._model, *self.adapters))
+        return status, body
 
     async def _check(self) -> None:
         try:
@@ -81,6 +91,7 @@ class Monitor(ProxyMonitor):
             why = f"its --disaggregation-mode is {mode}"
             raise WrongRoleError(f"the instance cannot have the role {role}", where=self._where, why=why)
         self.bootstrap_port, self.cache.block_tokens = int(info["disaggregation_bootstrap_port"]), int(info["page_size"])
+        self._model = str(info["served_model_name"])
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
 
     def _read_loads(self, loads: list[dict[str, Any]], *, is_paused: bool) -> None:
