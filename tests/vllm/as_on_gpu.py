@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from vllm.platforms.cpu import CpuPlatform
+from vllm.v1.core.sched.scheduler import Scheduler
 
 from kvferry.workers.vllm.connector import KvferryConnector
 from tests.fakes.device import EmulatedDevice
@@ -38,12 +40,33 @@ class ConnectorAsOnGpu(KvferryConnector):
 
     def bind_gpu_block_pool(self, gpu_block_pool):
         CheckedDevice.pool = gpu_block_pool
+        _preempt_on_request()
         super().bind_gpu_block_pool(gpu_block_pool)
+
+    def update_connector_output(self, connector_output):
+        for request in (connector_output.finished_recving or set()) - (connector_output.failed_recving or set()):
+            print(f"emulated device: loaded {request}", flush=True)
+        super().update_connector_output(connector_output)
 
     def build_connector_meta(self, scheduler_output):
         for request in scheduler_output.preempted_req_ids or ():
             print(f"emulated device: preempted {request}", flush=True)
         return super().build_connector_meta(scheduler_output)
+
+
+def _preempt_on_request():
+    """Make vLLM preempt a request once, after the number of tokens in its transfer parameter ``preempt_after``."""
+    schedule = Scheduler.schedule
+
+    def schedule_and_preempt(self, *args, **kwargs):
+        for request in list(self.running):
+            if (request.kv_transfer_params or {}).get("preempt_after", float("inf")) <= request.num_computed_tokens:
+                del request.kv_transfer_params["preempt_after"]
+                self.running.remove(request)
+                self._preempt_request(request, time.monotonic())
+        return schedule(self, *args, **kwargs)
+
+    Scheduler.schedule = schedule_and_preempt
 
 
 def schedule_ahead() -> None:

@@ -93,3 +93,11 @@ def test_close_unpins_memory(copier, device, host):
     assert device.pinned
     copier.close()
     assert not device.pinned
+
+
+def test_failed_kernel_fails_the_copies_behind_it(copier, device, cache, host):
+    def crash():
+        raise RuntimeError("illegal memory access")
+
+    with pytest.raises(InternalError, match="illegal memory access"):
+        copier.download(PageCopy([cache], [0], [host], [0]), device.compute.enqueue(crash)).result()
