@@ -155,11 +155,12 @@ def require_compatible(ours: Layout, theirs: Layout, peer: str) -> None:
     """Raise LayoutMismatchError, listing the conflicting fields, if pages cannot be copied between the two layouts."""
     mismatches = differences(ours, theirs)
     if mismatches:
+        also = "" if ours.tp_size == theirs.tp_size else " Some KV formats also need the same --tensor-parallel-size."
         raise LayoutMismatchError(
             "KV layouts do not match",
             where=Where(stage=Stage.CONNECT, peer=peer),
             why=render_differences(mismatches),
-            hint="Serve the same model with the same KV dtype on both sides.",
+            hint=f"Serve the same model with the same KV dtype on both sides.{also}",
         )
 
 

@@ -18,6 +18,7 @@ def fork_workers():
 
 
 if __name__ == "__main__":
+    os.environ["TORCHDYNAMO_DISABLE"] = "1"  # Even in eager mode, each tensor-parallel rank would run the C++ compiler.
     from vllm.entrypoints.cli.main import main
 
     fork_workers()

@@ -58,7 +58,11 @@ async def serving(model, log, transfer, *extra_flags, within=(), forks=False, po
         del _running[url]
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
-        await process.wait()
+        try:
+            await asyncio.wait_for(process.wait(), 60)
+        except TimeoutError:  # vLLM waits forever for requests that its stopped engine had accepted.
+            process.kill()
+            await process.wait()
 
 
 async def ready(urls):

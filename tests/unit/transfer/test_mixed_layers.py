@@ -1,0 +1,42 @@
+"""Layouts whose layers differ in size, and the fingerprints that allow resharding."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvferry.formats import find_handoff_differences
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.daemon.tiers.slot_buffer import SlotBuffer
+from kvferry.layout import FUSED, NHD, DType, Layout, differences
+
+MIXED = Layout(3, 1, 1, 3, DType.UINT8, 1, 2, FUSED, layer_dims=(1, 3, 1), layer_order=(0, 2, 1))
+
+
+def test_disk_slots_hold_layers_in_model_order():
+    pool, buffer = np.arange(10, dtype=np.uint8), SlotBuffer(MIXED, 5, 2)
+    buffer.fill(pool, (1, 0))
+    assert buffer.memory.tolist() == [1, 7, 8, 9, 3, 0, 4, 5, 6, 2]
+    buffer.empty(pool, (0, 1))
+    assert pool.tolist() == [1, 0, 3, 2, 7, 8, 9, 4, 5, 6]
+
+
+@pytest.mark.parametrize("wrong", [{"layer_order": (0, 1, 1)}, {"layer_dims": (0, 3, 1)}, {"head_dim": 1}, {"order": NHD}])
+def test_invalid_layer_dims_are_rejected(wrong):
+    with pytest.raises(ValueError, match="layout field layer_"):
+        replace(MIXED, **wrong)
+
+
+def test_differences_name_the_layer():
+    [found] = differences(Layout.from_json(MIXED.to_json()), replace(MIXED, layer_dims=(1, 3, 2)))
+    assert str(found) == "head_dim: 1 in layer 2 here, 2 in layer 2 there"
+
+
+@pytest.mark.parametrize(
+    ("packing", "extra", "fields"),
+    [("plain", "", []), ("amx", "", ["--block-size"]), ("plain", ", --attention-backend ROCM_ATTN", ["--block-size", "dtype"])],
+)
+def test_only_known_page_formats_are_resharded(packing, extra, fields):
+    placements = ("32 tokens a block", "64 tokens a block, heads 0 to 3 of 8, layers 0 to 1 of 4")
+    ours, theirs = (Fingerprint("m", "1", f"float16, vLLM's, {packing}, {each}{extra}") for each in placements)
+    assert [found.field for found in find_handoff_differences(ours, theirs)] == fields

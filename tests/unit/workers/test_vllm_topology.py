@@ -1,0 +1,100 @@
+"""Rank numbering, and the requests between engines of different parallel sizes."""
+
+import sys
+from collections import defaultdict
+from dataclasses import replace
+from itertools import product
+from types import SimpleNamespace
+
+import pytest
+
+from kvferry.errors import InvalidRequestError, LayoutMismatchError
+from kvferry.layout import DType, Layout
+from kvferry.router.backends.vllm.prediction import Ahead
+from kvferry.workers.vllm import endpoint
+from kvferry.workers.vllm.handoff.routes import plan_routes
+from kvferry.workers.vllm.params import Source, build_response_params, source_of
+from kvferry.workers.vllm.settings import settings_of
+from kvferry.workers.vllm.topology import Topology, read_topology
+
+SOURCE = Source("engine", ("a:1", "a:1", "b:1", "b:1"), "name", pp_size=2, dp_rank=0)
+
+
+def make_layout(num_heads, rank, size):
+    return Layout(
+        1, 2, max(1, num_heads // size), 8, DType.UINT8, 4, tp_rank=rank, tp_size=size, head_copies=max(1, size // num_heads)
+    )
+
+
+@pytest.mark.parametrize("num_heads", [1, 2, 8])
+def test_routes_fetch_each_head_once_and_release_every_source(num_heads):
+    for ours, theirs, our_stages, their_stages in product((1, 2, 4, 8), (1, 2, 4, 8), (1, 2), (1, 3)):
+        readers = defaultdict(list)
+        for stage, rank in product(range(our_stages), range(ours)):
+            layout = make_layout(num_heads, rank, ours)
+            routes = plan_routes(layout, Topology(rank, ours, stage, our_stages), theirs, their_stages)
+            senders = [divmod(route.rank, theirs) for route in routes if not route.is_redundant]
+            heads = [
+                (pp, head)
+                for pp, tp in senders
+                for head in make_layout(num_heads, tp, theirs).held_heads
+                if head in layout.held_heads
+            ]
+            assert sorted(heads) == list(product(range(their_stages), layout.held_heads))
+            assert ours != theirs or {tp for _, tp in senders} == {rank}, "version 0.1 pairs equal ranks"
+            for route in routes:
+                readers[route.rank].append((route.reader, route.num_readers))
+        assert len(readers) == theirs * their_stages
+        assert all(calls == [(index, len(calls)) for index in range(len(calls))] for calls in readers.values())
+
+
+def test_indivisible_heads_name_the_flag():
+    with pytest.raises(LayoutMismatchError, match="--tensor-parallel-size"):
+        plan_routes(make_layout(2, 0, 1), Topology(), 3, 1)
+
+
+def test_params_carry_pipeline_size_and_data_parallel_rank():
+    assert source_of(build_response_params(SOURCE, [])) == SOURCE
+
+
+@pytest.mark.parametrize("wrong", [{"tp_size": 3}, {"tp_size": -2}, {"remote_dp_rank": -1}, {"remote_dp_rank": "0"}])
+def test_invalid_topology_params_are_rejected(wrong):
+    with pytest.raises(InvalidRequestError, match=next(iter(wrong))):
+        source_of(build_response_params(SOURCE, []) | wrong)
+
+
+def test_router_predicts_pipelines_but_not_data_parallel_ranks():
+    predictor = Ahead()
+    for _ in range(5):
+        predictor.answered("dp", build_response_params(SOURCE, []), 100, 0.1)
+        predictor.answered("pp", build_response_params(replace(SOURCE, dp_rank=None), []), 100, 0.1)
+    assert predictor.early("dp", "name") is None
+    assert source_of(predictor.early("pp", "name")).pp_size == 2
+
+
+@pytest.mark.parametrize(("is_external", "dp_rank", "local_rank"), [(False, 5, 3), (True, None, 1)])
+def test_dense_data_parallel_engine_on_a_second_node(is_external, dp_rank, local_rank):
+    parallel = SimpleNamespace(
+        tensor_parallel_size=2,
+        pipeline_parallel_size=1,
+        data_parallel_size=1,
+        data_parallel_index=5,
+        data_parallel_rank_local=1,
+        data_parallel_external_lb=is_external,
+        nnodes_within_dp=1,
+    )
+    engine = SimpleNamespace(parallel_config=parallel, kv_transfer_config=SimpleNamespace(engine_id="id_dp5"))
+    topology = replace(read_topology(engine), tp_rank=1)
+    assert (topology.dp_rank, topology.get_local_rank(has_own_sidecar=False)) == (dp_rank, local_rank)
+    settings = settings_of({"socket_dir": "/run/{dp_rank}"})
+    assert topology.get_local_rank(has_own_sidecar=settings.has_daemon_per_engine) == 1
+    assert settings.of_rank(topology.server_rank, topology.dp_index).socket_dir.name == "5"
+
+
+def test_ranks_on_other_hosts_listen_on_their_own_address(monkeypatch):
+    network = SimpleNamespace(get_ip=lambda: "follower", join_host_port="{}:{}".format)
+    monkeypatch.setitem(sys.modules, "vllm.utils.network_utils", network)
+    assert endpoint.localize_listen("127.0.0.1:7401", is_first=False) == "127.0.0.1:7401"
+    monkeypatch.setattr(endpoint, "_can_bind", lambda _: False)
+    assert endpoint.localize_listen("leader:7401", is_first=False) == "follower:7401"
+    assert endpoint.localize_listen("leader:7400", is_first=True) == "leader:7400"
