@@ -122,7 +122,7 @@ class Sidecar:
             pool.node.require_vacant()
             if store:
                 links = (await self._ensure_store(store, request)).node.links
-                links.join(self._store_ranks, request.local_rank, request.tp_size)
+                links.join(self._store_ranks, request.local_rank, request.tp_size * request.pp_size)
         if transfer == _PRIMARY:
             self._first_rank = request
             if not config.store_bytes and (config.disk_dir or config.object_url):
@@ -252,5 +252,6 @@ def _without_tiers(config: DaemonConfig) -> DaemonConfig:
 def _choose_disk_dir(base: Path, rank: OpenRank | OpenPool) -> Path:
     """Return a rank's disk directory: ``base`` with ``{rank}`` replaced, or else a subdirectory for all but the first rank."""
     if "{rank}" in str(base):
-        return Path(str(base).replace("{rank}", str(rank.rank)))
+        first = rank.dp_rank * rank.pp_size * rank.tp_size if isinstance(rank, OpenRank) else 0
+        return Path(str(base).replace("{rank}", str(first + rank.rank)))
     return base / f"rank{rank.local_rank}" if rank.local_rank else base

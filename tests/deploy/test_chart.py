@@ -193,7 +193,7 @@ def test_pool_values_override_shared_ones_and_reach_the_commands():
         settings = json.loads(dict(word.split("=") for word in engine["args"][1:])["--kv-transfer-config"])[
             "kv_connector_extra_config"
         ]
-        assert settings == {"socket_dir": "/run/kvferry", "max_tp_size": 4, "staging_bytes": 4 << 30}
+        assert settings == {"socket_dir": "/run/kvferry", "staging_bytes": 4 << 30}
         assert sidecar["resources"]["limits"] == {"rdma/hca": 1, "hugepages-2Mi": "28Gi"}
         arguments = [word.replace("$(POD_IP)", "fd00::2").replace("$(POD_NAME)", "pod") for word in sidecar["args"]]
         config = parse(DaemonConfig, arguments, prog="daemon")

@@ -10,11 +10,6 @@ merged values), and returns:
 {{- define "kvferry.engine.vllm" -}}
 {{- $values := .root.Values -}}
 {{- $settings := dict "socket_dir" "/run/kvferry" -}}
-{{- $prefillSize := $values.prefill.engine.tensorParallelSize | default $values.engine.tensorParallelSize | int -}}
-{{- $decodeSize := $values.decode.engine.tensorParallelSize | default $values.engine.tensorParallelSize | int -}}
-{{- if ne $prefillSize $decodeSize -}}
-{{- $_ := set $settings "max_tp_size" (max $prefillSize $decodeSize) -}}
-{{- end -}}
 {{- $settings = mergeOverwrite $settings .engine.connector -}}
 {{- $transfer := dict "kv_connector" "KvferryConnector" "kv_role" "kv_both" "kv_connector_extra_config" $settings -}}
 command: [vllm, serve]
