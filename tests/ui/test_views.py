@@ -100,6 +100,8 @@ def test_views_are_accessible_unclipped_and_show_markup_as_text(browser, cluster
         check(tenant, f"model{MARKUP}")
         ui.grid(stored.holder).click()
         check("per cell")
+        ui.show("Cluster")
+        expect(ui.page.get_by_role("figure").locator("canvas")).to_have_count(6)
         for view, text in zip(VIEWS[1:], (f"model{MARKUP}", tenant, tenant, "unpin"), strict=True):
             ui.show(view)
             check(text)

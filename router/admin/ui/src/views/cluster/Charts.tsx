@@ -1,5 +1,6 @@
 import { useQuery } from "../../api/queries";
 import type { TimeSample } from "../../api/schema";
+import { Empty } from "../../components/basics";
 import { Chart, type ChartSpec } from "../../components/Chart";
 import { Segmented } from "../../components/controls";
 import { Loaded } from "../../components/status";
@@ -35,13 +36,21 @@ export function Charts() {
         </div>
       </div>
       <Loaded query={query}>
-        {({ samples }) => (
-          <div class="charts">
-            {CHARTS.map((spec) => (
-              <Chart key={spec.title} spec={spec} samples={samples} />
-            ))}
-          </div>
-        )}
+        {({ samples }) =>
+          samples.every((each) => each.requestsPerSecond === 0) ? (
+            <div class="panel">
+              <Empty title={`No requests finished in the last ${WINDOWS[seconds]}`}>
+                Hit ratio, latency and throughput appear here once there is traffic.
+              </Empty>
+            </div>
+          ) : (
+            <div class="charts">
+              {CHARTS.map((spec) => (
+                <Chart key={spec.title} spec={spec} samples={samples} />
+              ))}
+            </div>
+          )
+        }
       </Loaded>
     </>
   );

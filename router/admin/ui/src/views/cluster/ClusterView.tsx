@@ -6,7 +6,7 @@ import { Filter } from "../../components/controls";
 import { InstanceLink } from "../../components/links";
 import { State } from "../../components/status";
 import { type Column, Table } from "../../components/Table";
-import { matchesFilter, unique } from "../../lib/collections";
+import { compareNames, matchesFilter, unique } from "../../lib/collections";
 import { formatCount, formatPercent, formatRate, MISSING } from "../../lib/format";
 import { useParams } from "../../lib/route";
 import { NoInstances } from "../NoInstances";
@@ -23,6 +23,9 @@ const HEALTH: Column<Instance | Link> = {
     </>
   ),
 };
+
+const compareHealth = (a: Instance | Link, b: Instance | Link): number =>
+  Number(a.state === "ready") - Number(b.state === "ready");
 
 function createTierColumn(tier: string): Column<Instance> {
   function getFraction(instance: Instance) {
@@ -128,11 +131,11 @@ function summarizeRoles(instances: Instance[]): string {
 export function ClusterView() {
   const { instances, links } = useOverview();
   const { filter } = useParams();
-  const shown = instances
-    .filter(({ name, role, model }) => matchesFilter(filter, name, role, model))
-    .sort((a, b) => Number(a.state === "ready") - Number(b.state === "ready"));
+  const shown = instances.filter(({ name, role, model }) => matchesFilter(filter, name, role, model)).sort(compareHealth);
   const names = new Set(shown.map(({ name }) => name));
-  const shownLinks = links.filter(({ prefill, decode }) => !filter || names.has(prefill) || names.has(decode));
+  const shownLinks = links
+    .filter(({ prefill, decode }) => !filter || names.has(prefill) || names.has(decode))
+    .sort((a, b) => compareHealth(a, b) || compareNames(a.prefill, b.prefill));
   const pools = shown.flatMap((instance) => instance.pools);
   return (
     <>

@@ -1,3 +1,4 @@
+import type { ComponentChildren } from "preact";
 import { useMemo, useRef } from "preact/hooks";
 import { useOverview } from "../../api/overview";
 import { useQuery } from "../../api/queries";
@@ -49,7 +50,8 @@ function Cards({ instances, ...rest }: Appearance & { instances: Instance[]; map
   );
 }
 
-export function MapPanel({ located }: { located?: LocatePrefixResponse }) {
+/** `children` appear below the map once it has loaded, so that their queries do not delay it. */
+export function MapPanel({ located, children }: { located?: LocatePrefixResponse; children: ComponentChildren }) {
   const params = useParams();
   const { instances } = useOverview();
   const shown = instances.filter(({ name, role, model }) => matchesFilter(params.filter, name, role, model));
@@ -68,18 +70,21 @@ export function MapPanel({ located }: { located?: LocatePrefixResponse }) {
   }
 
   return (
-    <Panel
-      title="Block map"
-      note={params.instance && <a href={linkWith({ instance: "", tier: "", blocks: "" })}>← All instances</a>}
-      tools={
-        <>
-          {!params.instance && <Filter label="Filter instances" />}
-          <Segmented label="Color by" param="color" options={COLOR_MODES} value={mode} />
-        </>
-      }
-    >
-      <Legend entries={located ? [{ label: "selected prefix", color: "match" }, ...palette.legend] : palette.legend} />
-      <Loaded query={query}>{renderMaps}</Loaded>
-    </Panel>
+    <div class="stack">
+      <Panel
+        title="Block map"
+        note={params.instance && <a href={linkWith({ instance: "", tier: "", blocks: "" })}>← All instances</a>}
+        tools={
+          <>
+            {!params.instance && <Filter label="Filter instances" />}
+            <Segmented label="Color by" param="color" options={COLOR_MODES} value={mode} />
+          </>
+        }
+      >
+        <Legend entries={located ? [{ label: "selected prefix", color: "match" }, ...palette.legend] : palette.legend} />
+        <Loaded query={query}>{renderMaps}</Loaded>
+      </Panel>
+      {(query.data || query.error) && children}
+    </div>
   );
 }

@@ -72,10 +72,9 @@ export function PlacementView() {
       <SearchBar onSearch={select} />
       <Totals instances={instances} />
       <div class="split">
-        <div class="stack">
-          <MapPanel located={query.data && hasBlocks(query.data) ? query.data : undefined} />
+        <MapPanel located={query.data && hasBlocks(query.data) ? query.data : undefined}>
           <PrefixPanel selected={query.data?.key} />
-        </div>
+        </MapPanel>
         {search && <Selection search={search} query={query} onClose={() => select()} />}
       </div>
     </>
