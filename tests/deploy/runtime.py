@@ -92,8 +92,9 @@ class Runtime:
 
     def create_container(self, name, *, target, address, env, mounts, uid, gid, is_read_only, capabilities=()):
         """Prepare a container of the Dockerfile's ``target``. ``mounts`` maps each path to (source, is_read_only)."""
-        python = ENGINE_PYTHONS.get(target, sys.executable)
-        shared = (*_SYSTEM_DIRECTORIES, ROOT, sys.base_prefix, Path(python).parents[1])
+        python = Path(ENGINE_PYTHONS.get(target, sys.executable))
+        python = python.parent.resolve() / python.name  # The environment may be a link out of the checkout.
+        shared = (*_SYSTEM_DIRECTORIES, ROOT, sys.base_prefix, python.parents[1])
         table = {path: (path, True) for path in shared if Path(path).exists()}
         table |= {"/dev": ("/dev", False), "/proc": ("/proc", False), "/image": (self._create_image(python), True)}
         table |= {f"/etc/{file}": (self.folder / file, True) for file in ("hosts", "resolv.conf")}
