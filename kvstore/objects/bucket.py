@@ -91,9 +91,8 @@ class Bucket:
             return None
 
     async def write(self, name: str, parts: Sequence[memoryview | bytes]) -> None:
-        """Atomically upload ``parts`` as one object. The caller may reuse the buffers once this returns or raises."""
+        """Atomically upload ``parts`` as one object. Reuse the buffers only after success, because obstore may hold them."""
         try:
-            # For a single-request upload, obstore copies the buffers.
             call = obstore.put_async(self._store, name, list(parts), use_multipart=False)
             await self._request(Ask.WRITE, call, _WRITE_SECONDS)
         except FileNotFoundError as error:

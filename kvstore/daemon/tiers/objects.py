@@ -188,9 +188,7 @@ class ObjectTier:
         blocks = [block for block in pool.store.find([stored.key for stored in run]) if block is not None]
         if len(blocks) < len(run):
             return False
-        layout = pool.store.layout
-        buffer = pool.spare_buffers.pop() if pool.spare_buffers else SlotBuffer(layout, layout.block_bytes, RUN_BLOCKS)
-        records = await self._in_thread(lambda: _gather(self._arena, run, blocks, buffer))
+        buffer, records = await self._in_thread(lambda: _gather(self._arena, run, blocks, pool))
         pool.backlog.follow(pool.store.changes(pool.backlog.position))
         if self._node.store_or_none is not pool.store or not pool.backlog.unchanged(run):
             return False
@@ -240,7 +238,11 @@ class ObjectTier:
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
 
-def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], buffer: SlotBuffer) -> bytes:
-    """Copy blocks from the arena into ``buffer`` and return their checksum records."""
+def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool) -> tuple[SlotBuffer, bytes]:
+    """Copy blocks from the arena into a buffer, and return it with their checksum records."""
+    try:
+        buffer = pool.spare_buffers.pop()  # Taken only now, so that runs that wait for a thread use no memory.
+    except IndexError:
+        buffer = SlotBuffer(pool.store.layout, pool.store.layout.block_bytes, RUN_BLOCKS)
     buffer.fill(arena, blocks)
-    return checksummed(run, buffer.memory)
+    return buffer, checksummed(run, buffer.memory)
