@@ -15,7 +15,7 @@ PACKAGES.system-packages += $(PACKAGES.setup-sglang)
 setup-sglang: setup $(SGLANG_VENV)/.linked ## install SGLang for the CPU into its own environment
 
 test-sglang: setup-sglang ## run the tests against real SGLang, in a private network namespace
-	$(SGLANG_RUN) $(PYTEST) tests/sglang $(ARGS)
+	$(SGLANG_RUN) $(PYTEST) --timeout=900 tests/sglang $(ARGS)
 
 test-deploy-sglang: setup-sglang ## serve requests with the chart's SGLang pods; needs root
 	scripts/install-tool $(DEPLOY_TOOLS)

@@ -105,7 +105,7 @@ class Servers(contextlib.ExitStack):
         port, cores = port or next(ports), sorted(os.sched_getaffinity(0))
         command = [
             *(PYTHON, "-m", "sglang.launch_server", f"--model-path={self.model}", "--served-model-name=tiny", "--dtype=float32"),
-            *("--host=127.0.0.1", f"--port={port}", f"--nccl-port={next(ports)}", f"--tp-size={tp_size}", *CPU_ARGUMENTS),
+            *("--host=127.0.0.1", f"--port={port}", f"--tp-size={tp_size}", *CPU_ARGUMENTS),
             *("--max-total-tokens=4096", "--max-running-requests=8", f"--page-size={PAGE_SIZE}", *arguments),
         ]
         if tp_size > 1:

@@ -1,5 +1,7 @@
 """Hand-offs between unequal parallel sizes, to a decode instance with a prefix cache, and with MLA."""
 
+import json
+
 import pytest
 
 from tests.sglang.checks import PAGE_BYTES, PROMPTS, Pair, assert_idle, count_pages, count_sent_bytes, generate_all, read_tokens
@@ -39,6 +41,9 @@ def test_tp1_to_tp2_sends_only_what_decode_has_not_cached(fleet, servers):
 
 def test_mla_latent_is_sent_once_from_tp2_with_one_token_per_page(servers, tmp_path):
     servers.model = tiny_deepseek(tmp_path)
+    config = json.loads((tmp_path / "config.json").read_text())
+    config["rope_parameters"] |= {"rope_type": "yarn", "factor": 1.0, "original_max_position_embeddings": 1024}  # Needed on CPUs.
+    (tmp_path / "config.json").write_text(json.dumps(config | {"moe_layer_freq": 1}))
     single = servers.start_sglang("single", "--page-size=1")
     prefill = servers.start_instance("prefill", "prefill", "--page-size=1", tp_size=2)
     decode = servers.start_instance("decode", "decode", "--page-size=1")

@@ -12,6 +12,7 @@ def apply():
     if os.environ.get("OMP_NUM_THREADS") == "1":  # Forking is safe then, and saves importing SGLang in each process.
         multiprocessing.set_start_method("fork", force=True)
         multiprocessing.set_start_method = lambda *_, **__: None
+    patch_mla()
 
 
 def skip_unused_models():
@@ -26,6 +27,13 @@ def patch_mooncake():
     from sglang.srt.disaggregation.mooncake.conn import MooncakeKVSender
 
     MooncakeKVSender.supports_host_tensor_indices = False  # Such indices are in pinned memory.
+
+
+def patch_mla():
+    """The torch_native backend reads K and V only from the cache, so prefill must attend to the latent as decode does."""
+    from sglang.srt.models.deepseek_common.attention_backend_handler import AttentionBackendRegistry, AttnForwardMethod
+
+    AttentionBackendRegistry.register("torch_native", lambda *_: AttnForwardMethod.MLA)
 
 
 def patch_hicache():
