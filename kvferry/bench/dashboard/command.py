@@ -35,6 +35,8 @@ def run(config: BenchDashboardConfig) -> int:
         idle_cores = _measure_cores(cluster.router_pid, config.duration)
         with open_page(f"{cluster.url}/admin#key={cluster.admin_key}") as first_paint_seconds:
             open_cores = _measure_cores(cluster.router_pid, config.duration)
+        # Work left over from start-up would inflate the baseline and hide the page's cost.
+        idle_cores = min(idle_cores, _measure_cores(cluster.router_pid, config.duration))
         bodies = {method: _call(cluster, method, request) for method, request in _UPDATE.items()}
     instances, update_bytes = json.loads(bodies["ListInstances"])["instances"], sum(map(len, bodies.values()))
     num_blocks = sum(tier["counts"]["cached"] for each in instances for tier in each["tiers"])

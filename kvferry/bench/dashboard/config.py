@@ -17,5 +17,5 @@ class BenchDashboardConfig(Common):
 
     nodes: int = option(64, "Number of sidecars.", group="workload", positive=True, variable="BENCH_NODES")
     blocks: int = option(1_000_000, "Cached blocks over all sidecars.", group="workload", positive=True, variable="BENCH_BLOCKS")
-    duration: float = option(20.0, "How long to measure CPU time, with and without a page.", parse_duration, group="workload")
+    duration: float = option(30.0, "How long to measure CPU time, with and without a page.", parse_duration, group="workload")
     json: bool = option(False, "Print the results as JSON.", group="output")
