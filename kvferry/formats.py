@@ -12,7 +12,7 @@ from dataclasses import replace
 from kvferry.keys import Fingerprint, fingerprint_differences
 from kvferry.layout import Axis, FieldDifference, Layout
 
-__all__ = ["find_handoff_differences", "suggest_fix", "with_token_order"]
+__all__ = ["find_handoff_differences", "strip_placement", "suggest_fix", "with_token_order"]
 
 _BLOCK_SIZE_FLAG = "--block-size"
 _BLOCK_SIZE = re.compile(r", (\d+) tokens a block")
@@ -25,7 +25,7 @@ _NEEDS_WHOLE_BLOCKS = (_UNKNOWN_BACKEND, ", layers in ", ", opaque pages ")
 
 def find_handoff_differences(ours: Fingerprint, theirs: Fingerprint) -> list[FieldDifference]:
     """Return the differences between two fingerprints that prevent a hand-off."""
-    found = fingerprint_differences(_strip_placement(ours), _strip_placement(theirs))
+    found = fingerprint_differences(strip_placement(ours), strip_placement(theirs))
     here, there = _BLOCK_SIZE.search(ours.dtype), _BLOCK_SIZE.search(theirs.dtype)
     if here and there and here[1] != there[1] and not (_has_token_rows(ours) and _has_token_rows(theirs)):
         found.insert(0, FieldDifference(_BLOCK_SIZE_FLAG, here[1], there[1]))
@@ -54,6 +54,7 @@ def _has_token_rows(fingerprint: Fingerprint) -> bool:
     return _UNPACKED in fingerprint.dtype and not any(trait in fingerprint.dtype for trait in _NEEDS_WHOLE_BLOCKS)
 
 
-def _strip_placement(fingerprint: Fingerprint) -> Fingerprint:
+def strip_placement(fingerprint: Fingerprint) -> Fingerprint:
+    """Return the fingerprint without its block size, and without its shard if the layout describes that."""
     traits = _LAYERS.sub("", _BLOCK_SIZE.sub("", fingerprint.dtype))
     return replace(fingerprint, dtype=traits if _UNKNOWN_BACKEND in traits else _HEADS.sub("", traits))

@@ -224,8 +224,11 @@ class Sidecar:
     def _add_engine(self, info: NodeInfo) -> NodeInfo:
         """Announce the engine if its rank 0 is attached here and the operator gave its role or URL."""
         config, rank, worker = self._config, self._first_rank, self._pools[_PRIMARY].node.worker_or_none
-        if not (rank and rank.rank == 0 and worker and worker.gives_blocks and (config.role or config.engine_url)):
+        if not (rank and worker and worker.gives_blocks):
             return info
+        if rank.rank or not (config.role or config.engine_url):
+            # Another node announces this engine. Mark the pool as an additional one, or routers would wait for its worker.
+            return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
         url = config.engine_url or _DEFAULT_ENGINE_PORT
         if url.isdecimal():
             address = info.endpoint.tcp if info.control.startswith("unix:") else info.control

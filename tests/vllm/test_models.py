@@ -79,6 +79,7 @@ class Deployment:
             return await decode.read_counter("kvferry_received_prompts")
 
         await eventually(hands_off, "the first hand-off", 30)
+        assert (await router.http.get("/ready")).json()["why"] is None
         return router
 
 
@@ -136,6 +137,7 @@ async def test_staging_on_the_emulated_device(deployment, tmp_path, make_model, 
     await check_both_directions(deployment, model, *await deployment.start_pair(model, prefill_flags, decode_flags))
 
 
+@pytest.mark.vllm_ci
 async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment, tmp_path):
     model, nodes = llama(tmp_path), f"-tp 2 --nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()}"
     await deployment.start("follower", model, f"{nodes} --node-rank=1 --headless")

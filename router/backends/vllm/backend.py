@@ -13,6 +13,7 @@ import aiohttp
 
 from kvferry.config import RouterConfig, SharePrompts
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
+from kvferry.formats import strip_placement
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
@@ -51,7 +52,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         self._degraded: dict[tuple[str, str], tuple[float, KvferryError]] = {}
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
-        versions = {(node.engine.worker.model, node.engine.worker.fingerprint) for node in nodes if node.engine}
+        versions = {(node.engine.worker.model, strip_placement(node.engine.worker.fingerprint)) for node in nodes if node.engine}
         self._mixed_models = {model for model, count in Counter(model for model, _ in versions).items() if count > 1}
         return super().discover(nodes)
 
