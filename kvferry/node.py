@@ -93,7 +93,8 @@ class NodeInfo:
         control: gRPC target. For all but a sidecar's primary pool it ends in ``#POOL``.
         worker: The attached worker. None if there is none, or if the engine allocates the pool's blocks itself.
         engine: The engine that routers may send HTTP requests to. Set only on the primary pool, while rank 0 is attached.
-        sidecar: Node name of the primary pool of the same sidecar. Empty for a primary pool.
+        sidecar: Node name of the primary pool of the same sidecar. Empty for a primary pool, except on the further nodes of an
+            engine that spans several.
     """
 
     address: NodeAddress
