@@ -59,6 +59,18 @@ def test_migrate_moves_a_prefix_on_the_map(ui, cluster):
     expect(ui.row("Audit log", "migrate").first).to_contain_text(re.compile(f"{stored.holder}→{stored.other}.*admin.*succeeded"))
 
 
+def test_migrate_copies_by_default_and_can_be_repeated(ui, cluster):
+    stored = cluster.store("copy", 8)
+    ui.search(stored.prompt)
+    for _ in range(2):
+        ui.click("Migrate")
+        ui.dialog.get_by_label("Source").select_option(stored.holder)
+        ui.dialog.get_by_label("Destination").select_option(stored.other)
+        ui.confirm("Migrate")
+        ui.expect_cells(stored.other, 8)
+        ui.expect_cells(stored.holder, 8)
+
+
 def test_pin_unpin_and_evict(ui, cluster):
     stored = cluster.store("pin", 5)
     ui.search(stored.prompt)

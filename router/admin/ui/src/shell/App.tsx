@@ -23,6 +23,7 @@ function CurrentView() {
   const view = VIEWS.find((each) => each.name === name);
   useEffect(() => {
     document.title = `${view?.title ?? "Not found"} · kvferry`;
+    scrollTo({ top: 0 });
   }, [view]);
   return view ? <view.Component /> : <Empty title="This view does not exist">Choose one from the bar above.</Empty>;
 }

@@ -47,14 +47,14 @@ function Totals({ instances }: { instances: Instance[] }) {
 
 export function PlacementView() {
   const { instances } = useOverview();
-  const { prefix: key, request: requestId } = useParams();
+  const { prefix: key, request: requestId, instance } = useParams();
   // Keys and request IDs go into the URL. A prompt stays in memory, out of the browser's history.
   const [prompt, setPrompt] = useState<Search>();
   const search = (key && { key }) || (requestId && { requestId }) || prompt;
   const query = useQuery("LocatePrefix", search && { prefix: search });
   useEffect(() => {
-    if (key || requestId) scrollTo({ top: 0 });
-  }, [key, requestId]);
+    if (key || requestId || instance) scrollTo({ top: 0 });
+  }, [key, requestId, instance]);
 
   function select(next?: Search) {
     setPrompt(next?.key || next?.requestId ? undefined : next);
