@@ -13,7 +13,7 @@ from tests.integration.daemons import eventually
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.device_pair import device_pair
 
-BLOCK_TOKENS = 16
+BLOCK_TOKENS = 32  # the smallest that vLLM's CPU kernel supports
 
 
 async def measure(args, folder):

@@ -55,7 +55,8 @@ def _time(hook):
         result = hook(*args, **kwargs)
         wall, cpu = time.perf_counter() - wall, time.thread_time() - cpu
         _step["depth"] -= 1
-        if not _step["depth"]:
+        is_idle_poll = hook.__name__ == "has_pending_push_work" and not result  # No step follows, and a server would sleep.
+        if not (_step["depth"] or is_idle_poll):
             _step["wall"] += wall
             _cpu[hook.__name__] += cpu
         return result
