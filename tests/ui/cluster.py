@@ -5,7 +5,7 @@ import os
 import signal
 from dataclasses import dataclass
 
-from tests.e2e.cluster_process import ClusterProcess
+from tests.e2e.cluster_process import ClusterProcess, wait_until
 
 BLOCK_TOKENS = 16
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -28,10 +28,15 @@ def make_prompt(topic, num_blocks):
 class Cluster(ClusterProcess):
     def store(self, topic, num_blocks, **fields):
         prompt = make_prompt(topic, num_blocks)
-        response = self.complete(prompt=prompt, max_tokens=2, **fields).raise_for_status()
+        request_id = self.complete(prompt=prompt, max_tokens=2, **fields).raise_for_status().json()["id"]
+
+        def find_sources():
+            return [each["source"] for each in self.state()["handoffs"] if each["request"].startswith(request_id)]
+
+        wait_until(find_sources, 60, "the router's cached state includes the hand-off")
         self.wait_quiet()
-        holder = self.state()["handoffs"][0]["source"].partition("@")[0]
-        return Stored(prompt, response.json()["id"], holder, *(PREFILLS - {holder}))
+        holder = find_sources()[0].partition("@")[0]
+        return Stored(prompt, request_id, holder, *(PREFILLS - {holder}))
 
 
 @contextlib.contextmanager

@@ -21,6 +21,7 @@ def test_killed_worker_is_flagged_until_it_is_back(ui, cluster):
         os.kill(cluster.pid("prefill-1-worker"), signal.SIGKILL)
         expect(ui.card("prefill-1")).to_contain_text("no engine")
         expect(ui.page.get_by_label("Cluster errors")).to_contain_text("prefill-1")
+        expect(ui.page.get_by_role("definition").first).to_contain_text(re.compile("of (1,536 blocks|18 MiB)"))
         ui.check_accessibility()
         ui.show("Cluster")
         expect(ui.panel("Instances").get_by_role("row").nth(1)).to_contain_text(re.compile(r"prefill-1no engine \w+"))

@@ -70,7 +70,8 @@ export function InstanceMap({
   const facts = [
     instance.role,
     instance.model,
-    blockTokens && `${blockTokens} tokens and ${formatBytes(Number(blockBytes))} per block`,
+    blockTokens && `${blockTokens} tokens per block`,
+    Number(blockBytes) && `${formatBytes(Number(blockBytes))} each`,
   ];
   return (
     <>

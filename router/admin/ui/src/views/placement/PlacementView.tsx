@@ -4,7 +4,7 @@ import { useQuery } from "../../api/queries";
 import type { BlockCounts, Instance } from "../../api/schema";
 import { Stat } from "../../components/basics";
 import { sum } from "../../lib/collections";
-import { formatBytes, formatCount, formatPercent } from "../../lib/format";
+import { formatBytes, formatCount, formatPercent, pluralize } from "../../lib/format";
 import { linkWith, navigate, useParams } from "../../lib/route";
 import { NoInstances } from "../NoInstances";
 import { MapPanel } from "./MapPanel";
@@ -14,16 +14,19 @@ import { Selection } from "./Selection";
 import { hasBlocks, type Search } from "./search";
 
 function TierTotal({ tier, instances }: { tier: string; instances: Instance[] }) {
-  const sumBytes = (count: (counts: BlockCounts) => number) =>
+  // An instance without a store or an engine does not report its block size.
+  const hasSizes = instances.every((each) => !getCounts(each, tier) || Number(each.blockBytes) > 0);
+  const format = hasSizes ? formatBytes : (count: number) => pluralize(count, "block");
+  const sumTier = (count: (counts: BlockCounts) => number) =>
     sum(instances, (instance) => {
       const counts = getCounts(instance, tier);
-      return counts ? count(counts) * Number(instance.blockBytes) : 0;
+      return counts ? count(counts) * (hasSizes ? Number(instance.blockBytes) : 1) : 0;
     });
-  const [used, total] = [sumBytes(countUsed), sumBytes((counts) => counts.total)];
-  const detail = total > 0 ? `of ${formatBytes(total)} (${formatPercent(used / total)})` : tier === "object" && "uploaded";
+  const [used, total] = [sumTier(countUsed), sumTier((counts) => counts.total)];
+  const detail = total > 0 ? `of ${format(total)} (${formatPercent(used / total)})` : tier === "object" && "uploaded";
   return (
     <Stat label={formatTier(tier)} detail={detail}>
-      {formatBytes(used)}
+      {(hasSizes ? formatBytes : formatCount)(used)}
     </Stat>
   );
 }

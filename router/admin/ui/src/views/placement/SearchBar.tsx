@@ -15,6 +15,7 @@ export function SearchBar({ onSearch }: { onSearch: (search?: Search) => void })
     const fields = new FormData(form.current ?? undefined);
     const read = (name: string) => String(fields.get(name) ?? "");
     const text = input.current?.value ?? "";
+    input.current?.scrollTo({ top: 0 });
     onSearch(undefined);
     if (!text.trim()) return;
     const scope = { model: read("model"), tenant: read("tenant"), cacheSalt: read("salt") };
