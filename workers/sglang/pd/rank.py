@@ -5,9 +5,8 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
-import threading
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import Any, ClassVar, NoReturn, TypeVar
+from typing import Any, ClassVar, NoReturn
 
 from sglang.srt.disaggregation.base.conn import BaseKVManager, KVPoll
 from sglang.srt.disaggregation.common.conn import KVTransferError
@@ -21,20 +20,17 @@ from kvferry.types import Role
 from kvferry.workers.client import Client, Engine, KVSpec
 from kvferry.workers.client.jobs import Job
 from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.pd.idle import IdleWaiter, count_requests
 from kvferry.workers.sglang.pd.pools import view_layers
 
 __all__ = ["PADDING_PAGE", "Manager", "Transfer"]
 
 log = logging.getLogger(__name__)
 
-J = TypeVar("J", bound=Job[Any])
-
 PADDING_PAGE = (0,)
 """Carries the first token if the decode side has cached the whole prompt. SGLang never allocates this page."""
 
 _ATTACH_SECONDS = 120.0
-# The longest that a new request goes unnoticed while the scheduler has nothing to do but wait for hand-offs.
-_IDLE_SECONDS = 0.002
 _MAX_HTTP_CALLS = 16
 
 
@@ -66,16 +62,14 @@ class Manager(BaseKVManager):
             get_serving().served_model_name,
             str(self.identity.model_dir),
             scheduler.model_config.context_len,
-            lambda: sum(map(len, scheduler.request_lists().values())),
+            lambda: count_requests(scheduler),
         )
         socket_dir = os.environ.get("KVFERRY_SOCKET_DIR") or DEFAULT_SOCKET_DIR
         staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES") or "1GiB"
         log.info("attaching to the kvferry sidecar at %s", socket_dir)
         client = Client(self.spec, socket_dir, local_rank=_get_local_rank())
         self.cache = client.register(layers, staging_bytes=staging_bytes, engine=engine, timeout=_ATTACH_SECONDS)
-        self._pending: set[Job[Any]] = set()
-        self._progressed = threading.Event()
-        self._on_idle, scheduler.on_idle = scheduler.on_idle, self._wait_while_idle
+        self.watch = IdleWaiter(scheduler).watch
         self._start()
 
     def register_to_bootstrap(self) -> None:
@@ -86,26 +80,8 @@ class Manager(BaseKVManager):
         rows = zip(self.kv_args.aux_data_ptrs, self.kv_args.aux_item_lens, strict=True)
         return [memoryview((ctypes.c_ubyte * size).from_address(start + index * size)).cast("B") for start, size in rows if size]
 
-    def watch(self, job: J) -> J:
-        """Let an idle scheduler sleep until ``job`` is done."""
-
-        def wake(_: object) -> None:
-            self._pending.discard(job)
-            self._progressed.set()
-
-        self._pending.add(job)
-        job.future.add_done_callback(wake)
-        return job
-
     def _start(self) -> None:
         raise NotImplementedError
-
-    def _wait_while_idle(self) -> None:
-        """SGLang busy-polls pending transfers, which would take a core and the GIL from the threads that move them."""
-        self._on_idle()
-        if self._pending:
-            self._progressed.wait(_IDLE_SECONDS)
-        self._progressed.clear()
 
 
 class Transfer:
