@@ -54,7 +54,7 @@ def vllm_processes(
         events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"ipc://{run_dir}/{node}.events"}
         publishing = [f"--kv-events-config={json.dumps(events)}"] if config is options else []
         specs.append(ProcessSpec(f"{node}-daemon", ("daemon", *to_arguments(sidecar))))
-        specs.append(replace(server, arguments=(*server.arguments, *parallel, *publishing, *shlex.split(options.vllm_args))))
+        specs.append(replace(server, arguments=(*server.arguments, *publishing, *parallel, *shlex.split(options.vllm_args))))
     return specs
 
 

@@ -71,7 +71,8 @@ def list_http_warnings(config: RouterConfig) -> list[str]:
 
 def get_engine_headers(request: web.Request) -> Mapping[str, str]:
     """Return a request's headers with the router's key removed, and the engine's key added if the router has it."""
-    return request.get(_ENGINE_HEADERS, request.headers)
+    headers = request.get(_ENGINE_HEADERS)
+    return request.headers if headers is None else headers
 
 
 class EngineKey:

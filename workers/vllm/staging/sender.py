@@ -56,7 +56,9 @@ class _Prefill:
 class StagedSender(Sender):
     """A sender whose blocks are in ``cache``. It needs no layer hooks, which full CUDA graphs skip."""
 
-    def __init__(self, runtime: Runtime, settings: Settings, cache: DeviceCache, shards: HeadShards, groups: Sequence[int]) -> None:
+    def __init__(
+        self, runtime: Runtime, settings: Settings, cache: DeviceCache, shards: HeadShards, groups: Sequence[int]
+    ) -> None:
         super().__init__(runtime, settings, cache.pool_layout, shards, groups)
         self._cache = cache
         self._prefills: dict[RequestId, _Prefill] = {}
@@ -131,7 +133,9 @@ class StagedSender(Sender):
             self._cache.pool.release(prefetch.lease)
         prefill.released.set_result(None)
 
-    def _start_push(self, attachment: Attachment, request: RequestId, opening: PushOpen, seconds: float) -> Awaitable[HandoffReport]:
+    def _start_push(
+        self, attachment: Attachment, request: RequestId, opening: PushOpen, seconds: float
+    ) -> Awaitable[HandoffReport]:
         prefill = self._prefills[request]
         prefill.sends.append(asyncio.create_task(self._fill_grant(attachment, prefill, opening, seconds)))
         return prefill.sends[-1]
@@ -178,7 +182,9 @@ class StagedSender(Sender):
     async def _push(self, attachment: Attachment, opening: PushOpen, seconds: float) -> HandoffReport:
         """Push pages that are complete. On failure, raise only after the sidecar has stopped reading them."""
         push, grant = attachment.new_push(), opening.ticket.grant
-        attachment.doorbell.ring(push, 0, self._layout.layers, grant.cached_tokens, grant.tokens - grant.cached_tokens, Kind.PAGES)
+        attachment.doorbell.ring(
+            push, 0, self._layout.layers, grant.cached_tokens, grant.tokens - grant.cached_tokens, Kind.PAGES
+        )
         attachment.doorbell.ring(push, 0, 0, 0, 0, Kind.LAST)
         try:
             return await attachment.push(replace(opening, push=push), seconds)
