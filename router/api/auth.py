@@ -49,9 +49,9 @@ _ENGINE_HEADERS = web.RequestKey[Mapping[str, str]]("engine_headers")
 
 def get_principal(request: web.Request) -> Principal:
     """Return the caller of a request. Raises AccessError on a public route that was requested without the required key."""
-    if (principal := request.get(_PRINCIPAL)) is None:
+    if _PRINCIPAL not in request:
         raise AccessError(401, "this request needs an API key")
-    return principal
+    return request[_PRINCIPAL]
 
 
 def has_role(request: web.Request, role: KeyRole) -> bool:
