@@ -140,7 +140,7 @@ class RouterApi:
         except (ValueError, KeyError, TypeError):
             why = "the server is not a compatible kvferry router"
         if status in (401, 403):
-            raise UnauthenticatedError(f"the router at {self._url} refused the call", why=why, hint="Set --admin-key-file.")
+            raise UnauthenticatedError(f"the router at {self._url} refused the call", why=why, hint="Check --admin-key-file.")
         raise ProtocolError(f"{self._url}{path} failed", why=why)
 
 

@@ -62,7 +62,9 @@ def ask_nodes(
     if status == 404 and router.endswith("/admin"):  # The dashboard URL that `kvferry up` prints.
         status, body = get(f"{router}/state.json", headers=headers, tls=tls)
     if status in (401, 403):
-        raise ConfigError(f"the router at {router} needs a valid key", why=f"HTTP status {status}", hint="Set --admin-key-file.")
+        raise ConfigError(
+            f"the router at {router} needs a valid key", why=f"HTTP status {status}", hint="Check --admin-key-file."
+        )
     hint = "Set --router URL, or address each daemon by the HOST:PORT of its control API."
     if status is None and router.startswith("https:"):
         hint = f"If a private CA signed its certificate, set --http-ca-file. {hint}"

@@ -122,7 +122,7 @@ class Authenticator:
             return await handler(request)
         except AccessError as error:
             self._refusals.labels(str(error.status)).inc()
-            log.debug("refused a request from %s: %s", request.remote, error)
+            log.info("refused a request from %s: %s", request.remote, error)
             return access_error_response(error)
 
     def _authorize(self, request: web.Request) -> None:

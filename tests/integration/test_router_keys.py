@@ -72,6 +72,11 @@ async def test_roles(router, caplog):
     assert responses[0].json()["error"]["code"] == "invalid_api_key"
     assert await router.counted('refused_http_requests_total{status="403"}') == 2
     assert "caller=acme" in caplog.text
+    assert (
+        "kvferry.router.api.auth",
+        logging.INFO,
+        "refused a request from 127.0.0.1: the API key is not valid",
+    ) in caplog.record_tuples
     assert "secret-" not in caplog.text
 
 
