@@ -20,12 +20,6 @@ from kvferry.launch.vllm_cluster import vllm_processes
 
 __all__ = ["run"]
 
-_BUILDERS: dict[Engine, Callable[[UpConfig, Path, Path, int], list[ProcessSpec]]] = {
-    Engine.REFERENCE: processes,
-    Engine.VLLM: vllm_processes,
-    Engine.SGLANG: build_sglang_processes,
-}
-
 
 def run(config: UpCommandConfig) -> int:
     """Serve until SIGINT, SIGTERM or SIGHUP. Raises a UserError if the cluster cannot run as configured."""
@@ -37,9 +31,14 @@ def run(config: UpCommandConfig) -> int:
 
     key, address = config.admin_key or secrets.token_urlsafe(24), _reserve(config.admin_listen)
     details: dict[str, str] = {}
+    builders: dict[Engine, Callable[[UpConfig, Path, Path, int], list[ProcessSpec]]] = {
+        Engine.REFERENCE: processes,
+        Engine.VLLM: vllm_processes,
+        Engine.SGLANG: build_sglang_processes,
+    }
 
     def build_specs(cluster: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
-        router, *others = _BUILDERS[config.engine](cluster, run_dir, model_dir, port)
+        router, *others = builders[config.engine](cluster, run_dir, model_dir, port)
         details.update(_list_engine_urls(others), logs=str(run_dir / "logs"))
         environment = (*router.environment, ("KVFERRY_ADMIN_KEY", key))  # ps would show a flag.
         return [replace(router, arguments=(*router.arguments, f"--admin-listen={address}"), environment=environment), *others]

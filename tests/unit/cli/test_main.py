@@ -26,7 +26,7 @@ def test_help_lists_every_command(arguments, status, capsys):
     ("arguments", "fragments"),
     [
         ("up --help", ["usage: kvferry up [options]", "model: --model MODEL", "--request-timeout DURATION", "(default: 1GiB)"]),
-        ("help demo", ["--engine {reference,vllm}", "(default: reference)"]),
+        ("help demo", ["--engine {reference,vllm,sglang}", "(default: reference)"]),
         ("worker -h", ["usage: kvferry worker --role {prefill,decode,both} --socket-dir DIR", "(required)"]),
         ("router --help", ["--split-prefill", "--share-prompts {idle,never}", "env: KVFERRY_PREFILL_URLS"]),
     ],

@@ -6,7 +6,19 @@ import subprocess
 
 import pytest
 
-STAGES = ("setup", "test", "test-slow", "test-rdma", "lint", "setup-vllm", "test-fallback", "sanitize", "test-vllm")
+STAGES = (
+    "setup",
+    "test",
+    "test-slow",
+    "test-rdma",
+    "lint",
+    "setup-vllm",
+    "test-fallback",
+    "sanitize",
+    "test-ui",
+    "test-wheel",
+    "test-vllm",
+)
 
 
 @pytest.mark.parametrize("failing", [None, *STAGES[1:]])
