@@ -40,6 +40,7 @@ from kvferry.node import NodeInfo, Port, Refusal
 from kvferry.proto.codec import api
 from kvferry.proto.codec.errors import from_rpc_error
 from kvferry.proto.codec.rpc import Rpc
+from kvferry.stored import LocateBlocks, MapBlocks
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Pin, RequestId, decode_owner
 from tests.integration.daemons import all_free, eventually, worker_info
 from tests.integration.test_draining import store
@@ -74,6 +75,8 @@ def right(world: Scene, ticket: Ticket) -> dict[Rpc[Any, Any], Any]:
         api.GET_LOOKUPS: RequestId("opened"),
         api.FIND_BLOCKS: FindBlocks(tuple(READ)),
         api.LIST_PROMPTS: ListPrompts("", 10),
+        api.LOCATE_BLOCKS: world.random.choice([LocateBlocks(tuple(READ)), LocateBlocks(key=READ[-1].hex())]),
+        api.MAP_BLOCKS: MapBlocks("host", 1, 8, 4, with_keys=True),
         api.PIN_PROMPT: PinPrompt(COPIED[-1].hex(), world.random.choice([None, *Pin])),
         api.EVICT_PROMPT: FETCHED[-1].hex(),
         api.DRAIN: Drain(world.random.choice([-1.0, math.nan, -math.inf])),
