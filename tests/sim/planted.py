@@ -25,7 +25,8 @@ from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.pool import BlockPool
 from kvferry.router import instances
 from kvferry.router.lifecycle import Attempts
-from kvferry.transfer import grants, plan
+from kvferry.transfer import arrivals, grants, plan
+from kvferry.transfer.arrivals import Arrivals
 from kvferry.transfer.coverage import Coverage
 from kvferry.transfer.credit import Credit
 from kvferry.transfer.grants import GrantState, GrantTable
@@ -101,24 +102,25 @@ def _credit_not_asked_for() -> Iterator[Patch]:
 
 def _completion_counted_twice() -> Iterator[Patch]:
     """Pages whose arrival is told twice count twice, in place of others that are still missing."""
-    arrived, claim = GrantTable.arrived, GrantTable._claim
+    arrived, claim = GrantTable.arrived, Arrivals.add_pages
 
-    def claimed(self: GrantTable, entry: grants._Entry, span: PagesReady, nbytes: int) -> None:
+    def claimed(self: Arrivals, span: PagesReady, nbytes: int, source: Any) -> None:
+        writer = self._get_writer(source)
         try:
-            claim(self, entry, span, nbytes)
+            claim(self, span, nbytes, source)
         except ProtocolError:
-            entry.arrived.cells += span.layers * span.tokens
-        entry.arrived.cells = min(entry.arrived.cells, self._count_expected_cells(entry))
+            writer.pages.cells += span.layers * span.tokens
+        writer.pages.cells = min(writer.pages.cells, len(writer.shard.layers) * self._num_tokens)
 
     def told(self: GrantTable, grant: GrantId, epoch: Epoch, *arguments: Any) -> tuple[grants.Command, ...]:
         """Once all seem to be in, what comes is not looked at."""
         entry = self._entries.get(grant)
         return arrived(self, grant, epoch, *arguments) if entry is None or entry.state is GrantState.GRANTED else ()
 
-    yield GrantTable, "_claim", claimed
+    yield Arrivals, "add_pages", claimed
     yield GrantTable, "arrived", told
     yield Coverage, "check_invariants", lambda self: None  # which would say so at once
-    yield grants, "checked_blocks", lambda layout, grant: range(0)  # as with --verify=off: they differ where pages are missing
+    yield arrivals, "checked_blocks", lambda layout, grant: range(0)  # as with --verify=off: they differ where pages are missing
 
 
 def _fifo_expiry() -> Iterator[Patch]:
@@ -152,7 +154,7 @@ def _lease_not_renewed() -> Iterator[Patch]:
 def _fingerprint_not_checked() -> Iterator[Patch]:
     """Workers of two models serve together."""
     for module in (instances, plan):
-        yield module, "fingerprint_differences", lambda ours, theirs: []
+        yield module, "find_handoff_differences", lambda ours, theirs: []
 
 
 def _layout_not_checked() -> Iterator[Patch]:
@@ -168,7 +170,7 @@ def _decoded_before_complete() -> Iterator[Patch]:
 
     def adopt(self: Store, grant: GrantId, epoch: Epoch) -> tuple[BlockId, ...] | None:
         entry = self._grants._entries.get(grant)
-        if entry is not None and entry.state is GrantState.GRANTED and entry.arrived.cells:
+        if entry is not None and entry.state is GrantState.GRANTED and entry.arrivals.has_pages:
             return self._pool.blocks_of(entry.owner)  # whose release takes the grant back
         return plain(self, grant, epoch)
 
@@ -203,7 +205,7 @@ def _grant_not_taken_back() -> Iterator[Patch]:
 
 def _checksums_not_compared() -> Iterator[Patch]:
     """Pages count as those that were sent, whatever they have become on the way."""
-    yield grants, "differing", lambda ours, theirs: []
+    yield arrivals, "differing", lambda ours, theirs: []
 
 
 def _blocks_for_who_let_go() -> Iterator[Patch]:
