@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry import values
+from kvferry.config.admission import AdmissionOptions
 from kvferry.config.choices import Engine, Placement, SharePrompts
 from kvferry.config.common import (
     NO_TIMEOUT_SECONDS,
@@ -20,7 +21,6 @@ from kvferry.config.common import (
     request_timeout_option,
     routing_option,
 )
-from kvferry.config.mtls import MtlsOptions
 from kvferry.options import option
 from kvferry.values import parse_duration, parse_size
 
@@ -38,7 +38,7 @@ def _parse_router_directory(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class RouterConfig(MtlsOptions):
+class RouterConfig(AdmissionOptions):
     """Serve the OpenAI-compatible API and route each request to a prefill and a decode instance."""
 
     host: str = host_option()
@@ -64,12 +64,6 @@ class RouterConfig(MtlsOptions):
         default_text="--request-timeout if set, else 120s",
     )
     max_body_bytes: int = http_option(8 << 20, "Maximum size of a request body.", parse_size, positive=True)
-    max_requests: int | None = http_option(
-        None,
-        "Maximum number of concurrent requests. Further requests get HTTP 429.",
-        positive=True,
-        default_text="256 per decode instance",
-    )
     stop_seconds: float = http_option(
         25, "Grace period for requests in flight after SIGTERM. A second signal aborts them.", parse_duration
     )

@@ -1,0 +1,55 @@
+"""The router's admission options."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import partial
+
+from kvferry import values
+from kvferry.config.choices import Bandwidth
+from kvferry.config.mtls import MtlsOptions
+from kvferry.options import option
+
+_admission_option = partial(option, group="admission")
+
+
+def _parse_optional_duration(text: str) -> float:
+    seconds = values.parse_duration(text, allow_infinite=True)
+    return 0.0 if seconds == math.inf else seconds
+
+
+_duration_option = partial(_admission_option, parser=_parse_optional_duration, metavar="DURATION")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class AdmissionOptions(MtlsOptions):
+    """Options that decide whether a request runs, waits or gets HTTP 429. Durations are in seconds, and 0 turns them off."""
+
+    max_requests: int | None = _admission_option(
+        None,
+        "Maximum number of concurrent requests. Further requests get HTTP 429, unless --max-queue lets them wait.",
+        positive=True,
+        default_text="256 per decode instance",
+    )
+    max_queue: int = _admission_option(0, "Number of requests beyond --max-requests that may wait in the router.")
+    max_backlog: float = _duration_option(
+        2.0,
+        "Requests wait in the router's fair queue while every prefill instance has this much work ahead of it. "
+        "0 or none sends them on at once.",
+    )
+    ttft_objective: float = _duration_option(
+        0.0, "Respond with HTTP 429 if load would delay a request's first token beyond this time.", default_text="none"
+    )
+    ttft_objective_tokens: int = _admission_option(
+        4096, "Prompt length beyond which --ttft-objective grows in proportion to the prompt.", positive=True
+    )
+    tpot_objective: float = _duration_option(
+        0.0, "Hold back requests that would raise the time per output token above this value.", default_text="none"
+    )
+    tenant_weight: tuple[Bandwidth, ...] = _admission_option(
+        (),
+        "Relative weight of a namespace (acme=3) in the router's queue. Other namespaces have weight 1.",
+        lambda text: tuple(map(Bandwidth.parse, values.name_list(text))),
+        metavar="NAME=WEIGHT",
+    )
