@@ -285,18 +285,20 @@ def serve(
 
     async def unary(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
         try:
-            caller = guard.authorize(rpc.path, context) if guard else ""
+            peer = str(context.peer())
+            caller = guard.authorize(rpc.path, context, peer) if guard else ""
             value = await request(context)
-            with continue_trace(rpc.service, rpc.method, context), places.taken(str(context.peer())):
+            with continue_trace(rpc.service, rpc.method, context), places.taken(peer):
                 return rpc.response.write(await handler(value, Call(context, caller)))
         except Exception as error:  # noqa: BLE001 - converted to the call's status
             await _abort(context, rpc, error, refused)
 
     async def streaming(_: object, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
         try:
-            caller = guard.authorize(rpc.path, context) if guard else ""
+            peer = str(context.peer())
+            caller = guard.authorize(rpc.path, context, peer) if guard else ""
             value = await request(context)
-            with continue_trace(rpc.service, rpc.method, context), places.taken(str(context.peer())):
+            with continue_trace(rpc.service, rpc.method, context), places.taken(peer):
                 async with aclosing(handler(value, Call(context, caller))) as responses:
                     async for response in responses:
                         yield rpc.response.write(response)

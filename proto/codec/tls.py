@@ -46,13 +46,13 @@ class Guard:
         self._is_secure = True
         return server.add_secure_port(address, dynamic)
 
-    def authorize(self, path: str, context: grpc.aio.ServicerContext[Any, Any]) -> str:
+    def authorize(self, path: str, context: grpc.aio.ServicerContext[Any, Any], peer: str) -> str:
         """Return the caller's name, or "" without mTLS. Raises PermissionDeniedError if it may not call ``path``."""
         if not self._is_secure:
             return ""
         properties = context.auth_context()
         common_names, dns_names = tuple(properties.get("x509_common_name", ())), tuple(properties.get("peer_dns", ()))
-        return _authorize(path, common_names, dns_names, context.peer().startswith(_LOCALHOST))
+        return _authorize(path, common_names, dns_names, peer.startswith(_LOCALHOST))
 
 
 @lru_cache(maxsize=1024)
