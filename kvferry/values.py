@@ -35,6 +35,7 @@ __all__ = [
     "parse_number",
     "parse_pair",
     "parse_port",
+    "parse_rate",
     "parse_size",
     "parse_target",
     "parse_url",
@@ -47,6 +48,7 @@ E = TypeVar("E", bound=Enum)
 _DIGITS = r"\d+(?:_\d+)*"
 _NUMBER = rf"\+?(?:{_DIGITS}(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d{{1,3}})?"
 _MAX_QUANTITY = 2**63 - 1
+_MIN_BYTES_PER_SECOND = 125_000  # A lower rate is almost certainly a missing unit.
 
 _POWERS = {"k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 _SIZE_UNITS = {"": 1, "b": 1} | {
@@ -117,6 +119,24 @@ def parse_size(text: str) -> int:
     if _SIZE_UNITS[unit] == 1 and number.denominator != 1:
         raise ValueError("a fractional size needs a unit, as in 1.5GiB")
     return int(_bounded(number * _SIZE_UNITS[unit]))
+
+
+def parse_rate(text: str) -> int:
+    """Parse a data rate into bytes per second, or 0 for no limit.
+
+    ``100Gbit``, ``100Gbps`` and ``100Gb/s`` are bits. ``10GB/s``, ``10GiB`` and a bare number are bytes. ``100G`` is ambiguous.
+    """
+    if _fold(text) in ("", "off", "none", "unlimited", "false"):
+        return 0
+    expected = "expected a rate in bits or bytes, such as 100Gbit or 10GB/s"
+    number, unit = _split_quantity(re.sub(r"(?i)(/ ?s(ec(ond)?)?|ps)$", "", text.strip()), expected)
+    if not (match := re.fullmatch(r"(?i)(?:([kmgt])(i?))?(b|bits?|bytes?)", unit or "B")):
+        raise ValueError(expected)
+    scale = (1024 if match[2] else 1000) ** _POWERS[match[1].lower()] if match[1] else 1
+    rate = number * scale / (8 if match[3] == "b" or match[3].lower().startswith("bit") else 1)
+    if 0 < rate < _MIN_BYTES_PER_SECOND:
+        raise ValueError("the rate must be at least 1Mbit; a number without a unit is in bytes per second")
+    return int(_bounded(rate))
 
 
 def format_size(nbytes: int) -> str:

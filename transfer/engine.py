@@ -36,6 +36,7 @@ from kvferry.transfer.credit import Credit
 from kvferry.transfer.link import Handoff, Link
 from kvferry.transfer.peer_links import Chance, LinkState, PeerLinks
 from kvferry.transfer.plan import Plans
+from kvferry.transfer.rate_limit import RateLimiter
 from kvferry.transfer.transport import TrafficClass, Transport, TransportLink
 from kvferry.types import BlockId, NodeAddress, Path
 
@@ -66,6 +67,7 @@ class Engine:
         run: Arranges repeated calls to a new link's ``turn``. By default it starts a thread.
         checks: Computes checksums, and is required if a target requests them. The engine closes it.
         weights: Fair-queueing weights of namespaces that share a link. The default weight is 1.
+        limiter: Caps the send rate on network paths. Several engines can share it.
     """
 
     def __init__(
@@ -80,6 +82,7 @@ class Engine:
         run: Callable[[Link], None] = Link.start,
         checks: Checks | None = None,
         weights: Mapping[Namespace, float] = MappingProxyType({}),
+        limiter: RateLimiter | None = None,
     ) -> None:
         self._address = address
         self._layout = layout
@@ -91,6 +94,7 @@ class Engine:
         self._run = run
         self._checks = checks
         self._weights = weights
+        self._limiter = limiter
         self._credit = Credit(_MAX_BYTES_IN_FLIGHT)
         self._lock = threading.Lock()
         self._peers = PeerLinks()
@@ -253,6 +257,7 @@ class Engine:
             self._unregister_link,
             self._weights,
             failures,
+            self._limiter,
         )
         log.info("link up %s", shown(peer=target, path=path.value, slowed_by=link.detail or None))
         self._run(link)

@@ -32,6 +32,7 @@ from kvferry.transfer.connect import placed
 from kvferry.transfer.credit import Credit
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans
+from kvferry.transfer.rate_limit import Pacer, RateLimiter
 from kvferry.transfer.scheduler import TrafficScheduler, frame_bytes
 from kvferry.transfer.session import Session, SessionState
 from kvferry.transfer.transport import Batch, Completion, Op, Scope, TrafficClass, TransportLink, error_of
@@ -154,6 +155,7 @@ class Link:
         told: Called with the link after it has closed.
         weights: Fair-queueing weights by namespace. The default weight is 1.
         missed: The reason why a faster path was not used, if any.
+        limiter: Rate cap, shared with other links. Shared memory is exempt.
     """
 
     def __init__(
@@ -168,6 +170,7 @@ class Link:
         told: Callable[[Link], None],
         weights: Mapping[Namespace, float] = MappingProxyType({}),
         missed: str = "",
+        limiter: RateLimiter | None = None,
     ) -> None:
         self.target = target
         self.path = path
@@ -176,6 +179,8 @@ class Link:
         self._layout = layout
         self._clock = clock
         self._credit = credit
+        self._pacer = Pacer(limiter) if limiter and path is not Path.SHM else None
+        self._throttled_until = math.inf  # when to retry a frame that the rate cap delayed
         self._on_closed = told
         self._fallback_reason = missed
         self._lock = threading.Condition()
@@ -235,7 +240,8 @@ class Link:
 
         ``summing`` computes the source checksums and is required if the ticket requests any.
         """
-        session = Session(self._layout, ticket, self._source, self.path, self.detail, frame_bytes(traffic))
+        max_bytes = min(frame_bytes(traffic), self._pacer.limiter.max_frame_bytes) if self._pacer else frame_bytes(traffic)
+        session = Session(self._layout, ticket, self._source, self.path, self.detail, max_bytes)
         handoff = Handoff(self, session, ticket, plans, self._clock.now(), deadline, traffic, namespace, summing)
         if self.carrier.ended:
             self._handle_disconnect()
@@ -394,6 +400,7 @@ class Link:
 
     def _send(self) -> None:
         """Submit control messages, then frames in scheduler order, while there is capacity. The caller must hold the lock."""
+        self._throttled_until = math.inf
         while self._control_messages and self.carrier.note(self._control_messages[0]):
             self._control_messages.popleft()
         if self._deferred is not None:
@@ -403,8 +410,12 @@ class Link:
         dequeued = False
         while self._deferred is None and (handoff := self._scheduler.next()) is not None:
             nbytes = handoff.session.next_bytes
+            if self._pacer and self._throttle(self._pacer, nbytes):
+                break
             if not self._credit.take(nbytes, self.carrier.wake, first=not self._in_flight):
                 break
+            if self._pacer:
+                self._pacer.consume(nbytes)
             batch = self._dequeue_batch(handoff, nbytes)
             dequeued = True
             if handoff.session.has_frames:
@@ -414,6 +425,17 @@ class Link:
                 self._deferred = batch
         if dequeued:
             self._lock.notify_all()  # Wake callers of wait_for_room().
+
+    def _throttle(self, pacer: Pacer, nbytes: int) -> bool:
+        """Return whether the rate cap delays the next frame, and if so, have the polling thread retry it."""
+        now = self._clock.now()
+        is_background = all(each.traffic is TrafficClass.BACKGROUND for each in self._handoffs if each.session.has_frames)
+        if (start := pacer.schedule(nbytes, now, is_background=is_background)) <= now:
+            return False
+        self._throttled_until = start
+        if start < self._sleeps_until:
+            self.carrier.wake()
+        return True
 
     def _dequeue_batch(self, handoff: Handoff, nbytes: int) -> Batch:
         """Dequeue a hand-off's next frame, mark it as in flight and return its batch."""
@@ -451,5 +473,5 @@ class Link:
             now = self._clock.now()
             deadlines = [handoff.deadline for handoff in self._handoffs if not handoff.failing]
             max_wait = _RETRY_SECONDS if self._control_messages or self._deferred is not None else _IDLE_POLL_SECONDS
-            self._sleeps_until = max(now, min([now + max_wait, *deadlines]))
+            self._sleeps_until = max(now, min([now + max_wait, self._throttled_until, *deadlines]))
             return self._sleeps_until - now

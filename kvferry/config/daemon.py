@@ -119,6 +119,12 @@ class DaemonConfig(MtlsOptions):
     )
     quota: tuple[Quota, ...] = quota_option()
     bandwidth: tuple[Bandwidth, ...] = bandwidth_option()
+    max_send_rate: int = transfer_option(
+        0,
+        "Cap on the total rate at which all ranks send over RDMA and TCP, such as 100Gbit or 10GB/s. 0 disables it.",
+        values.parse_rate,
+        metavar="RATE",
+    )
     streams: int = transfer_option(2, "Number of TCP connections or RDMA queue pairs to each peer.", positive=True)
     verify: Verify = verify_option()
     data_from: str = transfer_option(
@@ -140,6 +146,6 @@ class DaemonConfig(MtlsOptions):
         elif not self.ttl:
             yield "--ttl 0 expires cached blocks immediately; use --ttl never to disable expiry"
         if self.path == PathPolicy.SHM:
-            yield from self._ignored("with --path shm", "streams", "data_from")
+            yield from self._ignored("with --path shm", "streams", "data_from", "max_send_rate")
         if self.listen.startswith("unix:"):
             yield from self._ignored("when --listen is a Unix socket", "advertise")

@@ -29,6 +29,7 @@ from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
 from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.monitoring.exporter import Exporter
+from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
 from kvferry.kvstore.daemon.pool import Handlers, Pool, SharedResources
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.daemon.pools.node import Node
@@ -42,6 +43,7 @@ from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.framed import serve_framed
+from kvferry.transfer.rate_limit import RateLimiter
 from kvferry.types import Eviction, Incarnation
 
 __all__ = ["Sidecar"]
@@ -79,7 +81,10 @@ class Sidecar:
         self._shared = SharedResources(Incarnation(secrets.token_hex(8)), self._data_port.advertised, directory, channels)
         self._connector = ConnectorService(channels)
         stack.push_async_callback(self._connector.close)
+        limiter = RateLimiter(config.max_send_rate) if config.max_send_rate else None
+        self._fabric = FabricMonitor(self._data_port.bound_host, limiter)
         self._exporter = Exporter()
+        self._exporter.add_fabric(self._fabric)
         self._drain: Drain
 
     @contextlib.asynccontextmanager
@@ -103,6 +108,7 @@ class Sidecar:
             async with self._group:
                 self._spawn(primary.run())
                 self._spawn(self._drain.run())
+                self._spawn(self._fabric.run())
                 self._spawn(self._data_port.run(lambda: [pool.node for pool in self._pools.values()]))
                 yield node
                 for task in self._tasks:
@@ -181,7 +187,7 @@ class Sidecar:
     async def _create_pool(self, name: str, config: DaemonConfig) -> Pool:
         async with contextlib.AsyncExitStack() as stack:
             sockets = stack.enter_context(contextlib.closing(SocketDir(resolve_socket_dir(config.socket_dir) / name)))
-            allocation = in_own_thread(lambda: PoolMemory(config, config.pool_bytes))
+            allocation = in_own_thread(lambda: PoolMemory(config, config.pool_bytes, self._fabric))
             try:
                 memory = stack.enter_context(contextlib.closing(await asyncio.shield(allocation)))
             except asyncio.CancelledError:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import secrets
+import socket
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvferry.clock import Clock
@@ -28,10 +30,12 @@ class TcpOptions:
     Attributes:
         streams: Number of connections per peer.
         sources: Local addresses, one per NIC, assigned to streams round-robin. If empty, the kernel chooses.
+        on_connect: Called with the peer's node name and the socket of each new stream.
     """
 
     streams: int = 2
     sources: tuple[str, ...] = ()
+    on_connect: Callable[[str, socket.socket], None] | None = None
 
     def __post_init__(self) -> None:
         """Raise ConfigError if the stream count is out of range."""
@@ -65,6 +69,8 @@ class TcpTransport(NativeTransport):
                 close_all(unexpected_fds)
                 resolved[source] = reached(endpoint, sock)
                 native_link.add_stream(sock.fileno())
+                if self._options.on_connect:
+                    self._options.on_connect(target.node, sock)
 
         link = ReconnectingLink(native_link, target, Path.TCP, connect_stream, self._clock)
         link.connect(self._options.streams, seconds)

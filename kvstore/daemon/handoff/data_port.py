@@ -42,7 +42,7 @@ class DataPort:
         except OSError as error:
             self._socket.close()
             raise ConfigError(f"cannot listen on {listen}", why=error.strerror or str(error), hint=_HINT) from error
-        port = self._socket.getsockname()[1]
+        self.bound_host, port = self._socket.getsockname()[:2]
         self.listen = f"{listen.rpartition(':')[0]}:{port}"
         name, _, wanted = (advertise or listen).rpartition(":")
         self.advertised = f"{name}:{port if wanted == '0' else wanted}"

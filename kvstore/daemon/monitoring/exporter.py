@@ -13,6 +13,8 @@ from prometheus_client import CONTENT_TYPE_LATEST, ProcessCollector, generate_la
 from kvferry import __version__, logs
 from kvferry.errors import KvferryError, Reason
 from kvferry.handoff import HandoffReport
+from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
+from kvferry.kvstore.daemon.monitoring.fabric_metrics import FabricMetrics
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
@@ -47,6 +49,10 @@ class Exporter:
         self._nodes.append(node)
         node.pushes.on_end = self._count_sent
         node.incoming.on_end = self._count_received
+
+    def add_fabric(self, fabric: FabricMonitor) -> None:
+        fabric.on_sample = FabricMetrics(self._metrics).add
+        self._metrics.gauge("max_send_bytes_per_second").set(fabric.limiter.bytes_per_second if fabric.limiter else 0)
 
     @contextlib.asynccontextmanager
     async def serving(self, address: str) -> AsyncIterator[None]:

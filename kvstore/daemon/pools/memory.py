@@ -14,6 +14,7 @@ from kvferry.config import DaemonConfig, PathPolicy
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.arena import Arena, create_arena
+from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
 from kvferry.kvstore.daemon.pools.generation import PoolGeneration
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
@@ -41,8 +42,9 @@ _REGION = 0  # The arena is the only region.
 class PoolMemory:
     """Owns one arena. Construction and :meth:`grow` zero and pin all of it, so call them off the event loop."""
 
-    def __init__(self, config: DaemonConfig, nbytes: int) -> None:
+    def __init__(self, config: DaemonConfig, nbytes: int, fabric: FabricMonitor) -> None:
         self._config = config
+        self._fabric = fabric
         self._numbers = GrantNumbers(SystemRandom())
         self.arena, self._regions = self._allocate(nbytes)
 
@@ -92,7 +94,8 @@ class PoolMemory:
     ) -> Engine:
         config, clock = self._config, SystemClock()
         sources = tuple(source.strip() for source in config.data_from.split(",") if source.strip())
-        paths = transports(identity, regions, clock, TcpOptions(config.streams, sources))
+        self._fabric.watch_ports(regions.adapters.ports)
+        paths = transports(identity, regions, clock, TcpOptions(config.streams, sources, self._fabric.watch_connection))
         weights = {each.namespace: each.weight for each in config.bandwidth}
         return Engine(
             node.address,
@@ -104,6 +107,7 @@ class PoolMemory:
             SystemRandom(),
             checks=checks,
             weights=weights,
+            limiter=self._fabric.limiter,
         )
 
     def _allocate(self, nbytes: int) -> tuple[Arena, Regions]:

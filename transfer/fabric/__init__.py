@@ -1,0 +1,1 @@
+"""Reads and interprets the counters and settings of NICs and TCP connections."""

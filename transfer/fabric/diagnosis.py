@@ -1,0 +1,112 @@
+"""Classifies counter deltas as congestion, loss or flapping. Pure module.
+
+The result explains a link that is known to be slow. It does not detect one: a healthy link at line rate is congested too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum
+
+__all__ = ["Cause", "Counts", "Diagnosis", "Signal", "classify"]
+
+
+class Signal(Enum):
+    """A driver-independent counter. The values are metric labels."""
+
+    SENT_PACKETS = "sent_packets"
+    RECEIVED_PACKETS = "received_packets"
+    CNP_RECEIVED = "cnp_received"
+    CNP_SENT = "cnp_sent"
+    CNP_IGNORED = "cnp_ignored"
+    ECN_MARKED = "ecn_marked"
+    XMIT_WAIT = "xmit_wait"
+    QUEUED_PACKETS = "queued_packets"
+    """TCP segments that were sent while the round-trip time was far above its minimum."""
+    SEQUENCE_ERRORS = "sequence_errors"
+    OUT_OF_SEQUENCE = "out_of_sequence"
+    ACK_TIMEOUTS = "ack_timeouts"
+    RETRANSMITS = "retransmits"
+    RETRIES_EXCEEDED = "retries_exceeded"
+    DISCARDS = "discards"
+    PHYSICAL_ERRORS = "physical_errors"
+    RNR_NAKS = "rnr_naks"
+    OUT_OF_BUFFER = "out_of_buffer"
+    LINK_DOWNED = "link_downed"
+    LINK_RECOVERIES = "link_recoveries"
+    CARRIER_CHANGES = "carrier_changes"
+    BUSY_MICROSECONDS = "busy_microseconds"
+    RECEIVER_LIMITED_MICROSECONDS = "receiver_limited_microseconds"
+    THROTTLED_MICROSECONDS = "throttled_microseconds"
+
+
+Counts = Mapping[Signal, int]
+
+
+class Cause(Enum):
+    CONGESTION = "congestion"
+    LOSS = "loss"
+    FLAPPING = "flapping"
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """``cause`` is None if the counters show no fault. ``is_capped`` means that --max-send-rate delayed the sender."""
+
+    cause: Cause | None
+    evidence: tuple[str, ...]
+    is_capped: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _Rule:
+    """Matches from ``min_count`` events, if they are also at least ``min_ratio`` of the packet counter ``per``."""
+
+    cause: Cause | None
+    signal: Signal
+    text: str
+    min_ratio: float = 0.0
+    per: Signal = Signal.SENT_PACKETS
+    min_count: int = 3
+
+
+# The first match decides. A link that goes down also loses packets, and so does a full queue, but neither corrupts them.
+# RDMA's loss threshold is lower than TCP's, because go-back-N resends a whole window for each lost packet.
+_RULES = (
+    _Rule(Cause.FLAPPING, Signal.LINK_DOWNED, "link-down events", min_count=1),
+    _Rule(Cause.FLAPPING, Signal.CARRIER_CHANGES, "carrier changes", min_count=1),
+    _Rule(Cause.FLAPPING, Signal.LINK_RECOVERIES, "link retrainings", min_count=1),
+    _Rule(Cause.LOSS, Signal.PHYSICAL_ERRORS, "symbol or CRC errors", 1e-6, Signal.RECEIVED_PACKETS),
+    _Rule(Cause.CONGESTION, Signal.CNP_RECEIVED, "CNPs received", 1e-3),
+    _Rule(Cause.CONGESTION, Signal.CNP_IGNORED, "CNPs ignored", 1e-3),
+    _Rule(Cause.CONGESTION, Signal.CNP_SENT, "CNPs sent", 1e-3, Signal.RECEIVED_PACKETS),
+    _Rule(Cause.CONGESTION, Signal.ECN_MARKED, "ECN marks", 1e-2, Signal.RECEIVED_PACKETS),
+    _Rule(Cause.CONGESTION, Signal.XMIT_WAIT, "port_xmit_wait ticks", 10.0, min_count=1000),
+    _Rule(Cause.CONGESTION, Signal.QUEUED_PACKETS, "segments with queueing delay", 0.5, min_count=100),
+    _Rule(Cause.LOSS, Signal.RETRIES_EXCEEDED, "requests out of retries", min_count=1),
+    _Rule(Cause.LOSS, Signal.ACK_TIMEOUTS, "ACK timeouts"),
+    _Rule(Cause.LOSS, Signal.SEQUENCE_ERRORS, "sequence error NAKs", 1e-5),
+    _Rule(Cause.LOSS, Signal.OUT_OF_SEQUENCE, "packets out of sequence", 1e-5, Signal.RECEIVED_PACKETS),
+    _Rule(Cause.LOSS, Signal.DISCARDS, "discarded packets", 1e-5),
+    _Rule(Cause.LOSS, Signal.RETRANSMITS, "retransmissions", 2e-3),
+    _Rule(None, Signal.RNR_NAKS, "RNR NAKs from a slow receiver"),
+    _Rule(None, Signal.OUT_OF_BUFFER, "packets without a receive buffer", per=Signal.RECEIVED_PACKETS),
+)
+
+
+def classify(counts: Counts) -> Diagnosis:
+    """Diagnose the counter increases of one interval. The counts of both ends of a link may be added up."""
+    causes, evidence = [], []
+    for rule in _RULES:
+        # A TCP sender learns of ECN marks from ACKs, and counts no received packets.
+        count, num_packets = counts.get(rule.signal, 0), counts.get(rule.per) or counts.get(Signal.SENT_PACKETS, 0)
+        if count >= max(rule.min_count, rule.min_ratio * num_packets):
+            causes.append(rule.cause)
+            evidence.append(f"{rule.text}: {count:,}" + (f" in {num_packets:,} packets" if rule.min_ratio * num_packets else ""))
+    busy, limited = counts.get(Signal.BUSY_MICROSECONDS, 0), counts.get(Signal.RECEIVER_LIMITED_MICROSECONDS, 0)
+    if 2 * limited > busy > 0:
+        evidence.append(f"the receiver's TCP window was full for {limited / busy:.0%} of the sending time")
+    if throttled := counts.get(Signal.THROTTLED_MICROSECONDS, 0):
+        evidence.append(f"--max-send-rate delayed the sender for {throttled / 1e6:.3g} s")
+    return Diagnosis(causes[0] if causes else None, tuple(evidence), is_capped=throttled > 0)
