@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Coroutine
+from random import Random
 from typing import Any, TypeVar
 
 from kvferry.clock import Clock
@@ -19,8 +20,10 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.redact import redact
 from kvferry.router.backends.base import Backend
 from kvferry.router.instances import Pair
-from kvferry.router.registry import PairState, Record, Registry
-from kvferry.router.scheduling.policy import Demand, Failures, choose_pair
+from kvferry.router.links.health import LinkHealth
+from kvferry.router.registry import PairState, Registry
+from kvferry.router.scheduling.policy import Demand, Failures, Flight
+from kvferry.router.scheduling.scheduler import Scheduler
 
 __all__ = ["Cluster"]
 
@@ -46,6 +49,7 @@ class Cluster:
 
     def __init__(self, directory: Directory, channels: Channels, clock: Clock, metrics: Metrics) -> None:
         self.registry = Registry()
+        self.scheduler = Scheduler(self.registry)
         self.directory = directory
         self.directory_error: KvferryError | None = None
         self.channels = channels
@@ -58,7 +62,7 @@ class Cluster:
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._logged_mismatches: set[str] = set()
-        self._num_chosen = 0
+        self.rng = Random()
 
     async def run(self, backend: Backend) -> None:
         """Poll and probe until cancelled. A slow directory does not delay probes."""
@@ -77,6 +81,8 @@ class Cluster:
         registry.set_nodes(listing)
         instances = backend.discover(registry.nodes())
         registry.set_instances(instances, self.clock.now())
+        if instances:  # A restarted directory is empty at first.
+            self.scheduler.prune()
         self.num_decode_instances = sum(instance.role.decodes for instance in instances)
         for node in registry.nodes():
             if (known := before.pop(node.address.node, None)) is not node and known != node:
@@ -87,15 +93,15 @@ class Cluster:
             log.info("node left: %s", shown(node=node.address))
         self._notify()
 
-    async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> tuple[Record, Record]:
-        """Choose a prefill and a decode instance, waiting for restarting ones. The caller must decrement the load of both.
+    async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> Flight:
+        """Choose a prefill and a decode instance, waiting for restarting ones. The caller must finish the flight.
 
         Raises:
             ContextLengthError: The prompt exceeds the capacity of every current and recent pair.
             NoWorkersError: No instances became available in time.
         """
         deadline = min(deadline, self.clock.now() + _ABSENCE_SECONDS)
-        while (pair := choose_pair(self.registry, demand, failures, self.clock.now())) is None:
+        while (flight := self.scheduler.place(demand, failures, self.clock.now(), self.rng)) is None:
             max_tokens = self.registry.max_tokens(demand.model)
             if max_tokens is not None and demand.num_tokens > max_tokens and any(self.registry.find_ready(demand.model)):
                 raise ContextLengthError(
@@ -109,12 +115,7 @@ class Cluster:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(deadline - self.clock.now(), 0.001)):
                     await self._changed.wait()
-        records = self.registry.records[pair.prefill.name], self.registry.records[pair.decode.name]
-        for record in records:
-            self._num_chosen += 1
-            record.load += 1
-            record.last_chosen = self._num_chosen
-        return records
+        return flight
 
     def report_failure(self, pair: Pair, error: KvferryError) -> None:
         """Take the instance that the error names out of service, or the pair if it names neither."""
@@ -124,6 +125,10 @@ class Cluster:
         else:
             log.warning("pair is suspect: %s", shown(pair=pair, error=error))
             self.registry.pair_failed(pair, error, self.clock.now())
+
+    def set_link_health(self, health: LinkHealth) -> None:
+        """Make degraded paths more costly for placement."""
+        self.scheduler.network.get_health = health.get_factor
 
     def report_stall(self, name: str, error: KvferryError) -> None:
         """Let the requests that are waiting for a hung instance move elsewhere."""

@@ -19,9 +19,9 @@ from kvferry.logs import shown
 from kvferry.router import steps
 from kvferry.router.backends.base import Attempt, Request
 from kvferry.router.cluster import Cluster
+from kvferry.router.feedback import Feedback
 from kvferry.router.instances import Pair
 from kvferry.router.lifecycle import Attempts, Rules
-from kvferry.router.registry import Record
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.router.steps import Part
 from kvferry.router.timeline import Timeline
@@ -79,7 +79,7 @@ class Run(Generic[T]):
         self._tasks: dict[Part, asyncio.Task[None]] = {}
         self._outputs: deque[T] = deque()
         self._readable, self._drained = asyncio.Event(), asyncio.Event()
-        self._loaded: dict[Part, Record] = {}  # The instances that count this attempt as load.
+        self.feedback = Feedback(None, self._now)
         self._failures = Failures()
         self._has_left_stalled = False
         self._end: steps.End | None = None
@@ -140,6 +140,7 @@ class Run(Generic[T]):
         """
         task = asyncio.current_task()
         if task in self._tasks.values():
+            self.feedback.note_event(event, output, self.cached_tokens, self.report)
             if output is not None:
                 self.last_token_at = self._now()
                 if self.first_token_at is None:
@@ -161,6 +162,7 @@ class Run(Generic[T]):
         if self._readable.is_set() or self._end is not None or not send(output):
             return False
         self.last_token_at = self._now()
+        self.feedback.num_outputs += 1
         return True
 
     def _handle(self, event: steps.Event, output: T | None = None) -> None:
@@ -227,12 +229,9 @@ class Run(Generic[T]):
             lookup = self.timeline.begin("lookup", self._now())
             self._demand = await self._request.prepare()
             lookup.end = self._now()
-            prefill, decode = await self._cluster.acquire(self._demand, self._failures, self._expires_at())
-            self._loaded = {Part.PREFILL: prefill, Part.DECODE: decode}
-            self.timeline.note_choice(self._cluster.registry, self._demand, (prefill, decode))
-            pair = Pair(prefill.instance, decode.instance)
-        if pair.is_aggregated:
-            self._unload(Part.PREFILL)
+            flight = await self._cluster.acquire(self._demand, self._failures, self._expires_at())
+            self.feedback, pair = Feedback(flight, self._now), flight.pair
+            self.timeline.note_choice(self._cluster.registry, flight)
         self._attempt, self.pair = self._request.start(pair), pair
         await self.emit(steps.Chosen(pair.is_aggregated))
 
@@ -252,7 +251,7 @@ class Run(Generic[T]):
 
     def _leave_stalled(self, name: str, error: KvferryError) -> None:
         """Retry elsewhere if possible, but only once, because the request itself may be what stalls engines."""
-        part = next((part for part, record in self._loaded.items() if record.instance.name == name), None)
+        part = self.feedback.find_part(name)
         if part is None or self._has_left_stalled or self._demand.only or self.first_token_at is not None:
             return
         excluded = {name, *self._failures.decodes}
@@ -271,8 +270,6 @@ class Run(Generic[T]):
         return type(error)(error.what, where=where, why=error.why, hint=error.hint, field=error.field)
 
     def _account(self, event: steps.Event) -> None:
-        if isinstance(event, steps.Reported) or (isinstance(event, (steps.Closed, steps.Failed)) and event.part is Part.PREFILL):
-            self._unload(Part.PREFILL)
         if isinstance(event, steps.Reported) and self.report:
             self._cluster.count_handoff(self.report)
         if isinstance(event, steps.Failed) and event.error.where.stage is Stage.HANDOFF:
@@ -300,11 +297,6 @@ class Run(Generic[T]):
         for task in self._tasks.values():
             task.cancel()
         self._tasks.clear()
-        self._unload(Part.PREFILL)
-        self._unload(Part.DECODE)
+        self.feedback.finish(is_complete=self._end is not None and self._end.error is None)
         if self.pair is not None:
             self._attempt.abort("the attempt ended")
-
-    def _unload(self, part: Part) -> None:
-        if part in self._loaded:
-            self._loaded.pop(part).load -= 1

@@ -56,6 +56,7 @@ class Instance:
         standalone: It has its own API server, and is health-checked on its own instead of in pairs.
         max_tokens: Capacity of its KV pool.
         node: Its daemon's announcement, if it was discovered through the directory.
+        rack: Its topology label, if any. Transfers between racks share the uplinks of both.
     """
 
     name: str
@@ -65,6 +66,7 @@ class Instance:
     standalone: bool = False
     max_tokens: float = math.inf
     node: NodeInfo | None = None
+    rack: str = ""
 
     @staticmethod
     def from_announcement(node: NodeInfo) -> Instance:

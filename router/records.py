@@ -9,6 +9,7 @@ from enum import Enum
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.router.scheduling.estimates.engines import Backlog
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "RecordIndex"]
 
@@ -60,6 +61,7 @@ class Record:
     cooldown_seconds: float = 0.0
     cooldown_until: float = -math.inf
     pairs: tuple[dict[str, PairStatus], dict[str, PairStatus]] = field(default_factory=lambda: ({}, {}))
+    backlog: Backlog = field(default_factory=Backlog)
 
     @property
     def is_paused(self) -> bool:

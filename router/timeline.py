@@ -7,9 +7,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from kvferry.router.records import Record
 from kvferry.router.registry import Registry
-from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight
 
 __all__ = ["Candidate", "Span", "Timeline"]
 
@@ -44,8 +43,9 @@ class Timeline:
         self.spans.append(span := Span(name, now))
         return span
 
-    def note_choice(self, registry: Registry, demand: Demand, chosen: tuple[Record, Record]) -> None:
+    def note_choice(self, registry: Registry, flight: Flight) -> None:
         """Record the chosen pair, whose load already includes this request, some other instances, and the best cache hits."""
+        demand, chosen = flight.demand, (flight.prefill, flight.decode)
         hits, self.candidates = demand.hit_ratios, []
         ready = next(registry.find_ready(demand.model, demand.engine), ((), ()))
         best = sorted(hits, key=hits.__getitem__)[-_MAX_ALTERNATIVES:]
@@ -55,7 +55,7 @@ class Timeline:
             sides = [("decode", chosen[1], [], ready[1], demand.hit_weight)]
         for role, winner, preferred, others, weight in sides:
             for record in dict.fromkeys((winner, *preferred, *islice(others, _MAX_ALTERNATIVES))):
-                load, hit = record.load - chosen.count(record), hits.get(record.instance.name, 0.0)
+                load, hit = record.load - chosen[not flight.holds_prefill :].count(record), hits.get(record.instance.name, 0.0)
                 cost = load - weight * hit * (hit >= MIN_HIT_RATIO)
                 self.candidates.append(Candidate(record.instance.label, role, load, hit, cost, record is winner))
 

@@ -25,9 +25,8 @@ from kvferry.layout import DType, Layout
 from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
 from kvferry.router.app import Router
 from kvferry.router.backends.vllm.request import Call, VllmRequest
-from kvferry.router.instances import VLLM, Pair
-from kvferry.router.registry import Record
-from kvferry.router.scheduling.policy import Failures
+from kvferry.router.instances import VLLM
+from kvferry.router.scheduling.policy import Failures, Flight
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
 __all__ = ["FleetResult"]
@@ -104,18 +103,17 @@ async def _measure_idle(router: Router, num_instances: int) -> float:
 
 async def _time_decisions(router: Router, num_decisions: int) -> list[float]:
     cluster, seconds = router.cluster, []
-    in_flight: deque[tuple[Record, Record]] = deque()
+    in_flight: deque[Flight] = deque()
     for turn in islice(chain.from_iterable(generate_chats(0)), num_decisions):
         call = Call("/v1/chat/completions", {}, turn.to_body(), 0)
         before = time.process_time()
         request = VllmRequest("bench", call, router.backend.vllm, 0.0, math.inf, math.inf)
-        prefill, decode = await cluster.acquire(await request.prepare(), Failures(), math.inf)
-        request.start(Pair(prefill.instance, decode.instance))
+        flight = await cluster.acquire(await request.prepare(), Failures(), math.inf)
+        request.start(flight.pair)
         seconds.append(time.process_time() - before)
-        in_flight.append((prefill, decode))
+        in_flight.append(flight)
         if len(in_flight) > _REQUESTS_PER_INSTANCE * len(cluster.registry.records):
-            for record in in_flight.popleft():
-                record.load -= 1
+            in_flight.popleft().finish(cluster.clock.now())
     return seconds
 
 

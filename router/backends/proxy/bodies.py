@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -9,9 +10,12 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["read", "serialize_prompt"]
+__all__ = ["measure_prompt", "read", "serialize_prompt"]
 
 _PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids", "text", "input_ids")
+_INLINE_MEDIA = re.compile(rb'"data(?::[\w/+.-]{1,64};base64,|":")[^"]*')
+# The size of an image or a sound says little about its tokens, so each counts as this much text at most.
+_MEDIA_BYTES = 4096
 
 
 def read(raw: bytes) -> dict[str, Any]:
@@ -23,6 +27,15 @@ def read(raw: bytes) -> dict[str, Any]:
     if not isinstance(body, dict):
         raise InvalidRequestError("the body must be a JSON object")
     return body
+
+
+def measure_prompt(body: Mapping[str, Any]) -> tuple[int, int]:
+    """Return (tokens, 0) for a prompt of token IDs, and otherwise (0, bytes of text)."""
+    for name in ("prompt", "token_ids", "input_ids"):
+        if isinstance(tokens := body.get(name), list) and tokens and isinstance(tokens[0], int):
+            return len(tokens), 0
+    text = serialize_prompt(body)
+    return 0, len(text) - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
 
 
 def serialize_prompt(body: Mapping[str, Any]) -> bytes:

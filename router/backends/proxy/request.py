@@ -18,6 +18,7 @@ from kvferry.errors import InvalidRequestError
 from kvferry.handoff import HandoffReport
 from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.bodies import measure_prompt
 from kvferry.router.backends.proxy.client import filter_headers
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.stream import read_events
@@ -107,7 +108,18 @@ class ProxyRequest(ABC, Generic[B]):
 
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
         engine, owner = self._backend.engine, self.call.owner
-        return Demand(self._model, hit_ratios=hits, hit_weight=_HIT_WEIGHT, aggregated=aggregated, engine=engine, only=owner)
+        num_tokens, num_bytes = measure_prompt(self.call.body)
+        return Demand(
+            self._model,
+            hit_ratios=hits,
+            hit_weight=_HIT_WEIGHT,
+            aggregated=aggregated,
+            engine=engine,
+            only=owner,
+            prompt_tokens=num_tokens,
+            prompt_bytes=num_bytes,
+            streams=bool(self.call.body.get("stream")),
+        )
 
 
 class ProxyAttempt(ABC, Generic[M]):
@@ -116,6 +128,7 @@ class ProxyAttempt(ABC, Generic[M]):
     def __init__(self, request: ProxyRequest[Any], backend: ProxyBackend[M], pair: Pair) -> None:
         self._request, self._call, self._run = request, request.call, request.run
         self._prefill, self._decode = pair.key
+        self._feedback = request.run.feedback
         self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._is_decoding = False
         self._report: asyncio.Future[HandoffReport | None] | None = None

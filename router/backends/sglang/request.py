@@ -69,7 +69,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         try:
             with _attribute_to_pair():
                 async with self._open(self._prefill, body) as response:
-                    self._prefilled.set_result(await response.read())
+                    self._prefilled.set_result(self._feedback.note_prefill(await response.read()))
         except PeerUnavailableError as error:
             if error.where.stage is Stage.HANDOFF:
                 await asyncio.sleep(_DECODE_ERROR_SECONDS)
@@ -92,6 +92,7 @@ class _Attempt(ProxyAttempt[Monitor]):
             source = self._monitors[self._prefill]
             if (sidecar := source.instance.node) and not bodies.is_batch(self._call.body):
                 self._report = self._backend.request_report(source, RequestId(str(self._room)), sidecar.control)
+                self._feedback.expect_report(self._report)
         await self._collect_report(output, last=last)
         await self._run.emit(steps.Decoded(last), output)
 

@@ -12,7 +12,7 @@ from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.backends.proxy.client import filter_headers
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.instances import VLLM, Pair
+from kvferry.router.instances import VLLM
 from kvferry.router.scheduling.policy import Demand, Failures
 
 __all__ = ["PATH", "relay"]
@@ -32,9 +32,8 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
     model, failures = backend.resolve_model(exchange.request.query.get("model", "")), Failures()
     await backend.refresh_models(model, headers)
     while True:
-        record = (await backend.cluster.acquire(Demand(model, aggregated=True, engine=VLLM), failures, exchange.deadline))[1]
-        record.load -= 1  # It was counted for both phases.
-        name = exchange.log_fields["decode"] = record.instance.name
+        flight = await backend.cluster.acquire(Demand(model, aggregated=True, engine=VLLM), failures, exchange.deadline)
+        name = exchange.log_fields["decode"] = flight.pair.decode.name
         try:
             async with await backend.monitors[name].client.open_websocket(PATH, headers) as engine:
                 client = await exchange.start_websocket()
@@ -44,10 +43,10 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
             exchange.respond(plain_error_response(refusal.status, "vLLM refused the session", "http_error"), "refused")
             return
         except PeerUnavailableError as error:
-            backend.cluster.report_failure(Pair(record.instance, record.instance), error)
+            backend.cluster.report_failure(flight.pair, error)
             failures.decodes[name] = error
         finally:
-            record.load -= 1
+            flight.finish(backend.cluster.clock.now())
 
 
 async def _copy(source: _Socket, target: _Socket) -> None:

@@ -117,7 +117,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         started = now()
         try:
             async with self._open(self._prefill, bodies.for_prefill(self._call.body, predicted)) as response:
-                params = self._held = bodies.params_in(await response.read()) or {}
+                params = self._held = bodies.params_in(self._feedback.note_prefill(await response.read())) or {}
         except (PeerUnavailableError, EngineCrashedError):
             predictor.failed(self._prefill)
             raise
@@ -132,6 +132,7 @@ class _Attempt(ProxyAttempt[Monitor]):
     async def _emit(self, output: bytes, *, last: bool) -> None:
         if self._run.first_token_at is None and self._params:
             self._report = self._backend.fetch_report(self._monitors[self._prefill], self._params)
+            self._feedback.expect_report(self._report)
             if self._report:
                 self._report.add_done_callback(self._note_handoff)
             else:

@@ -20,7 +20,8 @@ from kvferry.router.cluster import Cluster
 from kvferry.router.instances import Instance, Pair
 from kvferry.router.registry import PairState, Registry
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
-from kvferry.router.scheduling.policy import Demand, Failures, choose_pair
+from kvferry.router.scheduling.policy import Demand, Failures
+from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import NodeAddress, Path, Role
 
 ERROR = PeerUnavailableError("gone")
@@ -45,6 +46,12 @@ def many(count):
 
 def label(pair):
     return pair and f"{pair.prefill.label}-{pair.decode.label}"
+
+
+def choose_pair(registry, demand, failures, now):
+    if flight := Scheduler(registry).place(demand, failures, now, random.Random(0)):
+        flight.finish(now)
+    return flight and flight.pair
 
 
 class Fleet:
@@ -272,9 +279,9 @@ def test_the_policy_matches_a_search_over_all_pairs(data):
 async def test_equally_loaded_instances_take_turns():
     fleet, used = Fleet(*many(3), node("d3", block_tokens=8)), []
     for _ in range(12):
-        for record in await fleet.cluster.acquire(Demand("m"), Failures(), 1):
-            record.load -= 1
-            used.append(record.instance.label)
+        flight = await fleet.cluster.acquire(Demand("m"), Failures(), 1)
+        flight.finish(0)
+        used += label(flight.pair).split("-")
     assert (used[::2], used[1::2]) == (["p0", "p1", "p2"] * 4, ["d0", "d1", "d2", "d3"] * 3)
 
 

@@ -1,0 +1,86 @@
+"""Translates what a live attempt observes into reports to the scheduler."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+
+from kvferry.handoff import HandoffReport
+from kvferry.router import steps
+from kvferry.router.scheduling.policy import Flight, Progress
+
+__all__ = ["Feedback"]
+
+# Quotes inside JSON strings are escaped, so generated text cannot match.
+_PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})')
+_CACHED_TOKENS = re.compile(rb'"(?:remote_prefill_)?cached_tokens": ?(\d{1,9})')
+_OUTPUT_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})')
+
+
+class Feedback:
+    """The feedback of one attempt. Without a flight, as for a probe, it does nothing.
+
+    Attributes:
+        num_outputs: Output tokens so far. Each event of a stream counts as one, until the engine reports its usage.
+    """
+
+    def __init__(self, flight: Flight | None, now: Callable[[], float]) -> None:
+        self.flight = flight
+        self.num_outputs = 0
+        self._now = now
+
+    @property
+    def may_fetch(self) -> bool:
+        return self.flight is None or self.flight.fetch
+
+    def find_part(self, name: str) -> steps.Part | None:
+        """Return the step for which the attempt still needs an instance, if any."""
+        if (flight := self.flight) is None or Progress.FINISHED in flight.times:
+            return None
+        if flight.holds_prefill and name == flight.pair.prefill.name:
+            return steps.Part.PREFILL
+        return steps.Part.DECODE if name == flight.pair.decode.name else None
+
+    def note_event(self, event: steps.Event, output: object, cached_tokens: int | None, report: HandoffReport | None) -> None:
+        if (flight := self.flight) is None:
+            return
+        match event:
+            case steps.Decoded():
+                if not self.num_outputs and flight.demand.streams:
+                    flight.first_token(self._now())
+                if isinstance(output, bytes):
+                    self.num_outputs = _find_count(_OUTPUT_TOKENS, output) or self.num_outputs + output.count(b"data: {")
+                else:
+                    self.num_outputs += 1
+            case steps.FirstToken():
+                self.num_outputs = 1
+                flight.prefill_done(self._now(), cached_tokens=cached_tokens, is_sending=True)
+                flight.first_token(self._now())
+            case steps.Reported() | steps.Closed(steps.Part.PREFILL) | steps.Failed(steps.Part.PREFILL):
+                self._note_report(report)
+                flight.release_prefill(self._now())
+
+    def note_prefill(self, response: bytes) -> bytes:
+        """Report the body of a proxied prefill response, and return it."""
+        if self.flight:
+            self.flight.prefill_done(
+                self._now(), _find_count(_PROMPT_TOKENS, response) or 0, _find_count(_CACHED_TOKENS, response)
+            )
+        return response
+
+    def expect_report(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
+        if report:
+            report.add_done_callback(lambda done: None if done.cancelled() else self._note_report(done.result()))
+
+    def finish(self, *, is_complete: bool) -> None:
+        if self.flight:
+            self.flight.finish(self._now(), self.num_outputs if is_complete else 0)
+
+    def _note_report(self, report: HandoffReport | None) -> None:
+        if self.flight and report:
+            self.flight.transfer_done(self._now(), report.tokens, report.bytes, report.transfer_seconds, report.tail_seconds)
+
+
+def _find_count(pattern: re.Pattern[bytes], body: bytes) -> int | None:
+    return int(found[-1]) if (found := pattern.findall(body)) else None

@@ -1,0 +1,91 @@
+"""Decides which instances a policy may choose from: compatibility, capacity, cooldowns and earlier failures. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from kvferry.router.instances import Pair
+from kvferry.router.registry import Record, Registry
+from kvferry.router.scheduling.demand import Demand, Failures
+
+__all__ = ["Candidates", "find_candidates"]
+
+# Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
+_MAX_FAILURES = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Candidates:
+    """Usable instances with compatible KV formats.
+
+    Attributes:
+        prefills: Empty if a decode instance must serve the request alone.
+        decodes: Never empty.
+        allows_local: Whether each decode instance can run the prefill itself.
+    """
+
+    prefills: Sequence[Record]
+    decodes: Sequence[Record]
+    allows_local: bool
+    _registry: Registry | None = None
+    _num_tokens: int = 0
+    _avoided: Collection[tuple[str, str]] = ()
+
+    def allows(self, prefill: Record, decode: Record) -> bool:
+        """Return whether two of these instances may serve together. A pair can fail although both instances work."""
+        if prefill is decode and not (self.allows_local or prefill.instance.role.prefills):
+            return False
+        if self._registry is None:
+            return True
+        pair = Pair(prefill.instance, decode.instance)
+        return self._num_tokens <= pair.max_tokens and pair.key not in self._avoided and not self._registry.is_blocked(pair)
+
+
+def find_candidates(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
+    """Yield the candidates of each compatibility class, first the preferred ones and then ever less desirable ones."""
+    if len(failures.decodes) >= _MAX_FAILURES:
+        return
+    if demand.only:
+        if not failures.decodes and (record := registry.records.get(demand.only)):
+            yield [Candidates((), [record], allows_local=True)]
+        return
+    if not demand.aggregated and len(failures.prefills) < _MAX_FAILURES:
+        yield from _find_pairs(registry, demand, failures, now)
+    if not demand.needs_handoff:
+        standalone = registry.find_standalone(demand.model, demand.engine)
+        # An unhealthy instance may have recovered since its last check, so it is better than none.
+        for records in ([each for each in standalone if each.is_ready], standalone):
+            if decodes := _prefer_available(records, demand.num_tokens, {*failures.decodes, *failures.excluded}, now):
+                yield [Candidates((), decodes, allows_local=True)]
+
+
+def _find_pairs(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
+    classes, num_tokens = list(registry.find_ready(demand.model, demand.engine)), demand.num_tokens
+    for avoided in (failures.pairs, ()) if failures.pairs else ((),):
+        for max_cooldown in (now, math.inf):
+            yield [
+                Candidates(
+                    prefills, decodes, decodes[0].instance.standalone and not demand.needs_handoff, registry, num_tokens, avoided
+                )
+                for senders, receivers in classes
+                if (prefills := _select(senders, num_tokens - 1, {*failures.prefills, *failures.excluded}, now))
+                and (decodes := _select(receivers, num_tokens, {*failures.decodes, *failures.excluded}, max_cooldown))
+            ]
+    if demand.needs_handoff:  # Even a suspect pair is better than none.
+        yield [
+            Candidates(prefills, decodes, allows_local=False)
+            for senders, receivers in classes
+            if (prefills := _prefer_available(senders, 0, {*failures.prefills, *failures.excluded}, now))
+            and (decodes := _prefer_available(receivers, 0, {*failures.decodes, *failures.excluded}, now))
+        ]
+
+
+def _prefer_available(records: Iterable[Record], num_tokens: int, excluded: Collection[str], now: float) -> list[Record]:
+    return _select(records, num_tokens, excluded, now) or _select(records, num_tokens, excluded, math.inf)
+
+
+def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[str], max_cooldown: float) -> list[Record]:
+    found = [each for each in records if each.cooldown_until <= max_cooldown and num_tokens <= each.instance.max_tokens]
+    return [each for each in found if each.instance.name not in excluded] if excluded else found

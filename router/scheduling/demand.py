@@ -1,0 +1,58 @@
+"""What the scheduler knows about a request. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
+
+from kvferry.errors import KvferryError
+from kvferry.router.instances import REFERENCE
+
+__all__ = ["Demand", "Failures"]
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """What a request needs from the instances that serve it.
+
+    Attributes:
+        num_tokens: Tokens that must fit into the KV pools, or 0 if the engine checks that itself.
+        hit_ratios: The fraction of the prompt that each instance caches, by instance name.
+        hit_weight: The number of in-flight requests that a full hit on the prefill instance outweighs.
+        aggregated: The request cannot be split.
+        only: The one instance that can serve the request, if it depends on state there.
+        needs_handoff: The decode instances cannot prefill, so a pair that recently failed is the last resort.
+        prompt_tokens: The prompt's length, or 0 if the router has not tokenized it.
+        prompt_bytes: The size of its text, from which an unknown length is estimated.
+        stored_ratios: The fraction of the prompt that others can fetch from each instance's KV store.
+        fetchers: The instances that can fetch from those stores, or None for all.
+        streams: The router sees when the first token is generated.
+    """
+
+    model: str
+    num_tokens: int = 0
+    hit_ratios: Mapping[str, float] = field(default_factory=dict)
+    hit_weight: float = 1.0
+    aggregated: bool = False
+    engine: str = REFERENCE
+    only: str | None = None
+    needs_handoff: bool = False
+    prompt_tokens: int = 0
+    prompt_bytes: int = 0
+    stored_ratios: Mapping[str, float] = field(default_factory=dict)
+    fetchers: Container[str] | None = None
+    streams: bool = True
+
+
+@dataclass(slots=True)
+class Failures:
+    """Where a request has failed. It uses ``pairs`` again only as a last resort, and the named standalone instances never.
+
+    Attributes:
+        excluded: Instances that it must not use although they have not failed.
+    """
+
+    pairs: set[tuple[str, str]] = field(default_factory=set)
+    prefills: dict[str, KvferryError] = field(default_factory=dict)
+    decodes: dict[str, KvferryError] = field(default_factory=dict)
+    excluded: set[str] = field(default_factory=set)

@@ -1,0 +1,1 @@
+"""Online estimates of prefill, decode and transfer times. Pure."""

@@ -1,0 +1,122 @@
+"""The speed of a model's engines, and the work that each instance has. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+from kvferry.router.scheduling.estimates.fits import LinearFit, Ratio
+
+__all__ = ["Backlog", "Profile", "prefill_features"]
+
+# Engines batch prefills, so only the total time of consecutive ones is meaningful.
+_MAX_PREFILLS_PER_SAMPLE = 6
+# An instance that is avoided for being slow yields no samples, so its slowdown fades.
+_SLOWDOWN_SECONDS = 60.0
+_SLOWDOWN_GAIN = 0.1
+
+
+def prefill_features(num_tokens: float, num_uncached: float) -> tuple[float, float, float]:
+    """Return the factors of the fixed cost, the cost per token and the cost per attended pair of tokens."""
+    return 1.0, num_uncached, num_uncached * (num_tokens - num_uncached / 2)
+
+
+class Profile:
+    """What has been learnt about one model on one kind of engine. Times are in seconds.
+
+    Attributes:
+        prefill: Prefill time by :func:`prefill_features`.
+        step: Time of a decode step by (1, requests in the batch, their prompt tokens).
+        handoff: Time from the end of prefill to the first token that no hand-off report explains, by (1, tokens sent).
+        overlap: The fraction of the shorter of prefill and transfer that the other hides, on an idle and on a busy instance.
+    """
+
+    def __init__(self, kv_bytes_per_token: float = 0.0) -> None:
+        self.prefill = LinearFit(0.02, 6e-5, 2e-9)
+        self.step = LinearFit(0.015, 1e-4, 2e-8)
+        self.handoff = LinearFit(0.02, 1e-7)
+        self.overlap = Ratio(0.0), Ratio(0.0)
+        self.kv_bytes_per_token = Ratio(kv_bytes_per_token)
+        self.tokens_per_byte = Ratio(0.25)
+        self.prompt_tokens = Ratio(1024.0)
+        self.output_tokens = Ratio(256.0)
+        self.prefill_seconds = Ratio(0.1)
+
+
+@dataclass(slots=True)
+class Backlog:
+    """The unfinished work of one instance.
+
+    Attributes:
+        busy_until: When its prefill queue is expected to be empty.
+        num_prefills: This router's requests in that queue.
+        num_decodes: This router's requests that decode there, or will after their prefill.
+        decode_tokens: Their prompt tokens.
+        num_foreign: Requests from elsewhere, such as other routers, when the engine's metrics were last read.
+        capacity_tokens: The size of the engine's KV cache.
+        total_prefill_seconds: The predicted time of all prefills that were ever sent there.
+    """
+
+    busy_until: float = -math.inf
+    num_prefills: int = 0
+    num_decodes: int = 0
+    decode_tokens: int = 0
+    num_foreign: int = 0
+    capacity_tokens: float = math.inf
+    total_prefill_seconds: float = 0.0
+    _queued_seconds: float = 0.0
+    _foreign_until: float = -math.inf
+    _recent_seconds: float = 0.0
+    _recent_at: float = -math.inf
+    _log_slowdown: float = 0.0
+    _slowdown_at: float = -math.inf
+    _sample_since: float = 0.0
+    _sample: list[tuple[float, float, float] | None] = field(default_factory=list)
+
+    def get_slowdown(self, now: float) -> float:
+        """Return its prefill time relative to the other instances of the model."""
+        return math.exp(self._log_slowdown * math.exp((self._slowdown_at - now) / _SLOWDOWN_SECONDS))
+
+    def get_recent_prefill_seconds(self, window: float, now: float) -> float:
+        """Return the prefill time that it received within about the last ``window`` seconds."""
+        return self._recent_seconds * math.exp((self._recent_at - now) / window)
+
+    def add_prefill(self, seconds: float, window: float, now: float) -> None:
+        if not self.num_prefills:
+            self._sample_since, self._queued_seconds = now, 0.0
+        self.num_prefills += 1
+        self._queued_seconds += seconds
+        self.total_prefill_seconds += seconds
+        self.busy_until = max(self.busy_until, now) + seconds
+        self._recent_seconds, self._recent_at = self.get_recent_prefill_seconds(window, now) + seconds, now
+
+    def remove_prefill(self, seconds: float, now: float, *, is_complete: bool) -> None:
+        """Remove a prefill that was predicted to take ``seconds``. A completion shows that the next one starts now."""
+        self.num_prefills -= 1
+        self._queued_seconds -= seconds
+        restarted = max(now, self._foreign_until) + self._queued_seconds
+        self.busy_until = restarted if is_complete else min(self.busy_until, restarted)
+
+    def detach_prefill(self, seconds: float, now: float) -> None:
+        """Let a prefill whose end will not be reported leave the queue at its predicted time."""
+        self.num_prefills -= 1
+        self._queued_seconds -= seconds
+        self._foreign_until = max(now, self._foreign_until) + seconds
+
+    def set_foreign_prefills(self, seconds: float, now: float) -> None:
+        """Replace the prefill time that requests from elsewhere add to the queue."""
+        self.busy_until = max(now, self.busy_until - max(0.0, self._foreign_until - now)) + seconds
+        self._foreign_until = now + seconds
+
+    def learn(self, fit: LinearFit, features: tuple[float, float, float] | None, now: float) -> None:
+        """Train ``fit`` with the prefill that was just removed. Pass None if its time says nothing about the engine's speed."""
+        self._sample.append(features)
+        if self.num_prefills and len(self._sample) < min(_MAX_PREFILLS_PER_SAMPLE, fit.num_samples):
+            return
+        if all(self._sample) and (seconds := now - self._sample_since) > 0:
+            total = [sum(column) for column in zip(*filter(None, self._sample), strict=True)]
+            fit.add(total, seconds)
+            error = max(-1.5, min(math.log(seconds / max(fit.predict(*total), 1e-6)), 1.5))
+            self._log_slowdown = (1 - _SLOWDOWN_GAIN) * math.log(self.get_slowdown(now)) + _SLOWDOWN_GAIN * error
+            self._slowdown_at = now
+        self._sample, self._sample_since = [], now

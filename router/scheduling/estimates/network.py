@@ -1,0 +1,142 @@
+"""Estimates the capacity and use of NICs and rack uplinks from hand-off reports. Pure.
+
+There is one link per direction of each instance and rack, and no state per pair.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from itertools import chain
+
+from kvferry.router.instances import Instance
+from kvferry.router.scheduling.estimates.fits import Ratio
+
+__all__ = ["Network", "Transfer"]
+
+_INITIAL_BYTES_PER_SECOND = 10e9
+_QUANTILE = 0.75
+_MIN_SAMPLES, _NUM_LINK_SAMPLES, _NUM_FLEET_SAMPLES = 2, 12, 64
+# A link that is avoided yields no samples, so after this time it is assumed to be typical again.
+_EXPIRY_SECONDS = 60.0
+# A link explains a transfer's rate if the transfer reached this fraction of its share of that link.
+_EXPLAINED = 0.7
+# Latency dominates transfers below this fraction of the mean size.
+_MIN_RELATIVE_SIZE = 0.25
+
+
+@dataclass(slots=True, eq=False)
+class Transfer:
+    """A transfer and the time during which it is expected to run, or did run."""
+
+    links: tuple[_Link, ...]
+    health: float
+    start: float
+    end: float
+
+
+class _Capacity:
+    """An upper quantile of rate times concurrency. Unseen traffic and other bottlenecks only ever lower a sample."""
+
+    __slots__ = ("_samples", "expires_at", "value")
+
+    def __init__(self, num_samples: int) -> None:
+        self.value, self.expires_at = _INITIAL_BYTES_PER_SECOND, -math.inf
+        self._samples: deque[float] = deque(maxlen=num_samples)
+
+    def add(self, sample: float, now: float) -> None:
+        self._samples.append(sample)
+        self.value = sorted(self._samples)[int(_QUANTILE * len(self._samples))]
+        if now > self.expires_at:
+            self.value = max(self.value, sample)  # The link may have recovered.
+        if len(self._samples) >= _MIN_SAMPLES:
+            self.expires_at = now + _EXPIRY_SECONDS
+
+
+class _Link:
+    __slots__ = ("finished", "open", "own", "typical")
+
+    def __init__(self, typical: _Capacity) -> None:
+        self.own, self.typical = _Capacity(_NUM_LINK_SAMPLES), typical
+        self.open: dict[Transfer, None] = {}
+        self.finished: deque[Transfer] = deque(maxlen=16)
+
+    def get_capacity(self, now: float) -> float:
+        return self.own.value if now < self.own.expires_at else self.typical.value
+
+    def measure_concurrency(self, start: float, end: float) -> float:
+        """Return the mean number of transfers in a past period, plus one."""
+        others = (each for each in chain(self.open, self.finished) if each.start < end and each.end > start)
+        return 1 + sum(min(end, each.end) - max(start, each.start) for each in others) / (end - start)
+
+
+class Network:
+    """The links between instances.
+
+    Attributes:
+        get_health: Returns the health in (0, 1] of the path between the labels of a sender and a receiver.
+    """
+
+    def __init__(self) -> None:
+        self.get_health: Callable[[str, str], float] = lambda _sender, _receiver: 1.0
+        self._nics: dict[str, tuple[_Link, _Link]] = {}
+        self._uplinks: dict[str, tuple[_Link, _Link]] = {}
+        self._typical_nic, self._typical_uplink = _Capacity(_NUM_FLEET_SAMPLES), _Capacity(_NUM_FLEET_SAMPLES)
+        self._mean_bytes = Ratio(0.0)
+
+    def predict_seconds(self, sender: Instance, receiver: Instance, num_bytes: float, start: float, now: float) -> float:
+        """Return how long a transfer that begins at ``start`` takes at its share of the tightest link."""
+        seconds = 0.0
+        for link in self._find_route(sender, receiver):
+            alone = num_bytes / link.get_capacity(now)
+            shared, end = alone, start + alone
+            for other in link.open:
+                if other.start < end and other.end > start:
+                    shared += min(alone, other.end - max(start, other.start))
+            seconds = max(seconds, shared)
+        return seconds / self.get_health(sender.label, receiver.label)
+
+    def open(self, sender: Instance, receiver: Instance, start: float, end: float) -> Transfer:
+        """Count a planned transfer on its links until :meth:`close`."""
+        transfer = Transfer(self._find_route(sender, receiver), self.get_health(sender.label, receiver.label), start, end)
+        for link in transfer.links:
+            link.open[transfer] = None
+        return transfer
+
+    def close(self, transfer: Transfer) -> None:
+        for link in transfer.links:
+            link.open.pop(transfer, None)
+
+    def learn(self, transfer: Transfer, num_bytes: int, seconds: float, end: float) -> None:
+        """Update the capacities of a closed transfer's links. A link is not blamed for a rate that another one explains."""
+        transfer.start, transfer.end = end - seconds, end
+        self._mean_bytes.add(num_bytes)
+        if transfer.start < end and num_bytes > _MIN_RELATIVE_SIZE * self._mean_bytes.value:
+            rate = num_bytes / seconds / transfer.health
+            samples = {link: rate * link.measure_concurrency(transfer.start, end) for link in transfer.links}
+            saturated = [link for link, sample in samples.items() if sample >= _EXPLAINED * link.get_capacity(end)]
+            for link in saturated or transfer.links:
+                link.own.add(samples[link], end)
+                link.typical.add(samples[link], end)
+        for link in transfer.links:
+            link.finished.append(transfer)
+
+    def retain(self, instances: Collection[Instance]) -> None:
+        """Forget the links of all other instances and racks."""
+        self._nics = {each.name: self._nics[each.name] for each in instances if each.name in self._nics}
+        self._uplinks = {each.rack: self._uplinks[each.rack] for each in instances if each.rack in self._uplinks}
+
+    def _find_route(self, sender: Instance, receiver: Instance) -> tuple[_Link, ...]:
+        route = _find_links(self._nics, sender.name, receiver.name, self._typical_nic)
+        if sender.rack != receiver.rack and sender.rack and receiver.rack:
+            return route + _find_links(self._uplinks, sender.rack, receiver.rack, self._typical_uplink)
+        return route
+
+
+def _find_links(links: dict[str, tuple[_Link, _Link]], source: str, target: str, typical: _Capacity) -> tuple[_Link, _Link]:
+    for name in (source, target):
+        if name not in links:
+            links[name] = _Link(typical), _Link(typical)
+    return links[source][0], links[target][1]

@@ -1,0 +1,171 @@
+"""Accounts for a dispatched request on its instances and links, and trains the estimates with its timings. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum
+
+from kvferry.router.instances import Pair
+from kvferry.router.scheduling.estimates.engines import prefill_features
+from kvferry.router.scheduling.estimates.network import Transfer
+from kvferry.router.scheduling.forecast import Forecast, Prediction
+
+__all__ = ["Flight", "Progress"]
+
+_MIN_TPOT_TOKENS = 4
+
+
+class Progress(Enum):
+    DISPATCHED = "dispatched"
+    PREFILL_DONE = "prefill_done"
+    TRANSFER_DONE = "transfer_done"
+    FIRST_TOKEN = "first_token"  # noqa: S105
+    FINISHED = "finished"
+
+
+class Flight:
+    """One attempt of a request. Only :meth:`finish` must be called; the other reports may be missing, repeated or reordered.
+
+    Attributes:
+        fetch: Whether the prefill may read a prefix from another instance's store.
+        times: When each kind of progress was reported.
+        holds_prefill: Whether it counts as load on the prefill side.
+    """
+
+    def __init__(
+        self,
+        forecast: Forecast,
+        prediction: Prediction,
+        runners_up: Sequence[Prediction],
+        observe: Callable[[Progress, Flight, float], None],
+        *,
+        fetch: bool,
+    ) -> None:
+        self.demand, self.prediction, self.runners_up, self.fetch = forecast.demand, prediction, runners_up, fetch
+        self.prefill, self.decode = prediction.plan.record, prediction.decode
+        self.pair = Pair(self.prefill.instance, self.decode.instance)
+        self.num_tokens = forecast.num_tokens
+        self.times: dict[Progress, float] = {}
+        self.holds_prefill = not self.pair.is_aggregated
+        self._profile, self._network, self._observe = forecast.profile, forecast.network, observe
+        self._num_sent = forecast.count_missing(self.decode)
+        self._is_queued = True
+        self._transfer: Transfer | None = None
+        self._fetch: Transfer | None = None
+        self._tail_seconds = 0.0
+        self._batch_at_start = self._measure_batch()
+
+    def start(self, now: float) -> None:
+        """Add the request to its instances and links. The scheduler calls this."""
+        prediction, plan = self.prediction, self.prediction.plan
+        self.prefill.load += self.holds_prefill
+        self.decode.load += 1
+        self.decode.backlog.num_decodes += 1
+        self.decode.backlog.decode_tokens += self.num_tokens
+        self.prefill.backlog.add_prefill(plan.compute, prediction.tpot * self._profile.output_tokens.value, now)
+        if self.pair.is_aggregated and (self.demand.aggregated or not self.demand.streams):
+            self.prefill.backlog.detach_prefill(plan.compute, now)
+            self._is_queued = False
+        self._profile.prompt_tokens.add(self.num_tokens)
+        self._profile.prefill_seconds.add(plan.compute)
+        if plan.source:
+            self._fetch = self._network.open(plan.source.instance, self.pair.prefill, now, now + plan.queue + plan.fetch)
+        if self.prefill is not self.decode:
+            end = now + plan.seconds + prediction.transfer
+            self._transfer = self._network.open(self.pair.prefill, self.pair.decode, end - prediction.wire, end)
+        self._note(Progress.DISPATCHED, now)
+
+    def prefill_done(
+        self, now: float, prompt_tokens: int = 0, cached_tokens: int | None = None, *, is_sending: bool = False
+    ) -> None:
+        """Report the end of prefill, with the engine's token counts if known. ``cached_tokens`` includes fetched ones.
+
+        With ``is_sending``, the request remains load on the prefill instance until :meth:`release_prefill`.
+        """
+        if self._is_queued and self._note(Progress.PREFILL_DONE, now):
+            plan, num_tokens = self.prediction.plan, prompt_tokens or self.num_tokens
+            if prompt_tokens:
+                self._profile.tokens_per_byte.add(prompt_tokens, self.demand.prompt_bytes)
+            expected = plan.uncached_tokens * num_tokens / self.num_tokens
+            features = prefill_features(num_tokens, expected if cached_tokens is None else max(1, num_tokens - cached_tokens))
+            self._dequeue(None if plan.fetch > 0.1 * plan.compute else features, now)
+            self._batch_at_start = self._measure_batch()
+            if self._transfer and Progress.TRANSFER_DONE not in self.times:
+                self._transfer.end = now + self.prediction.transfer
+                self._transfer.start = self._transfer.end - self.prediction.wire
+        if not is_sending:
+            self.release_prefill(now)
+
+    def release_prefill(self, now: float) -> None:
+        """Report that the prefill instance no longer works on the request, whether or not it succeeded."""
+        self.prefill.load -= self.holds_prefill
+        self.holds_prefill = False
+        if self._is_queued:
+            self._dequeue(None, now)
+
+    def transfer_done(self, now: float, num_tokens: int, num_bytes: int, seconds: float, tail_seconds: float) -> None:
+        """Report a hand-off that sent data for ``seconds``, and ended ``tail_seconds`` after prefill. The report may be late."""
+        if self._transfer is None or not self._note(Progress.TRANSFER_DONE, now):
+            return
+        plan, self._tail_seconds = self.prediction.plan, tail_seconds
+        self._network.close(self._transfer)
+        if num_bytes and seconds > 0:
+            end = min(now, self.times.get(Progress.PREFILL_DONE, now) + tail_seconds)
+            self._network.learn(self._transfer, num_bytes, seconds, end)
+            self._profile.kv_bytes_per_token.add(num_bytes, num_tokens)
+            hideable = min(seconds, plan.compute)
+            self._profile.overlap[plan.queue > 0].add(min(max(0.0, seconds - tail_seconds), hideable), hideable)
+
+    def first_token(self, now: float) -> None:
+        """Report the first token of a stream. It implies the end of a local prefill."""
+        if self.pair.is_aggregated:
+            self.prefill_done(now)
+        if self._note(Progress.FIRST_TOKEN, now):
+            self._batch_at_start = self._measure_batch()
+
+    def finish(self, now: float, output_tokens: int = 0) -> None:
+        """Release everything. Pass ``output_tokens`` only for a complete response."""
+        if not self._note(Progress.FINISHED, now):
+            return
+        self.release_prefill(now)
+        if self._transfer:
+            self._network.close(self._transfer)
+        if output_tokens > 0 and not self.demand.aggregated:
+            self._learn_decode(now, output_tokens)
+        self.decode.load -= 1
+        self.decode.backlog.num_decodes -= 1
+        self.decode.backlog.decode_tokens -= self.num_tokens
+
+    def _note(self, progress: Progress, now: float) -> bool:
+        if progress in self.times or Progress.FINISHED in self.times:
+            return False
+        self.times[progress] = now
+        self._observe(progress, self, now)
+        return True
+
+    def _dequeue(self, features: tuple[float, float, float] | None, now: float) -> None:
+        self._is_queued = False
+        self.prefill.backlog.remove_prefill(self.prediction.plan.compute, now, is_complete=Progress.PREFILL_DONE in self.times)
+        self.prefill.backlog.learn(self._profile.prefill, features, now)
+        if self._fetch:
+            self._network.close(self._fetch)
+
+    def _measure_batch(self) -> tuple[int, float, float]:
+        backlog = self.decode.backlog
+        num_tokens = backlog.decode_tokens + backlog.num_foreign * self._profile.prompt_tokens.value
+        return backlog.num_decodes + backlog.num_foreign, num_tokens, backlog.total_prefill_seconds
+
+    def _learn_decode(self, now: float, output_tokens: int) -> None:
+        profile, prefilled, first = self._profile, self.times.get(Progress.PREFILL_DONE), self.times.get(Progress.FIRST_TOKEN)
+        profile.output_tokens.add(output_tokens)
+        if prefilled is None:
+            return
+        if first is None:
+            first = prefilled + self._tail_seconds
+        elif self._transfer:
+            profile.handoff.add((1.0, self._num_sent), first - prefilled - self._tail_seconds)
+        before, after = self._batch_at_start, self._measure_batch()
+        stalled = after[2] - before[2]
+        if output_tokens >= _MIN_TPOT_TOKENS and stalled < (now - first) / 2:
+            features = 1.0, (before[0] + after[0]) / 2, (before[1] + after[1]) / 2
+            profile.step.add(features, (now - first - stalled) / (output_tokens - 1))

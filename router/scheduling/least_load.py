@@ -1,0 +1,70 @@
+"""The ``prefix`` and ``load`` placements, which differ only in whether the router looks up cached prefixes. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from heapq import merge
+from itertools import tee
+from operator import attrgetter, itemgetter
+
+from kvferry.router.records import Record
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
+
+__all__ = ["LeastLoad"]
+
+# A path at half of its usual speed costs this many requests in flight. Excluding it instead could overload the others.
+_DEGRADED_COST = 8.0
+# Bounds the search if the whole fabric is degraded.
+_MAX_DEGRADED_PER_PREFILL, _MAX_DEGRADED = 32, 512
+_RANK, _LAST_CHOSEN = itemgetter(0, 1, 2), attrgetter("last_chosen")
+
+
+class LeastLoad(PlacementPolicy):
+    """A pair costs its requests in flight, minus the weighted prefill hit ratio, plus a penalty for a degraded path.
+
+    Ties go to the decode instance with the larger hit, which needs a smaller transfer, and then to the least recently chosen.
+    """
+
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
+        hits = {name: ratio for name, ratio in demand.hit_ratios.items() if ratio >= MIN_HIT_RATIO}
+        if not candidates.prefills:
+            record = next(_rank(candidates.decodes, hits, demand.hit_weight))[-1]
+            return Choice(record, record)
+        best, best_rank, num_degraded = None, (math.inf, 0.0, 0, 0), 0
+        ranked, decodes = tee(_rank(candidates.decodes, hits, 0))
+        first = next(decodes)
+        for prefill_cost, _, turn, prefill in _rank(candidates.prefills, hits, demand.hit_weight):
+            if (prefill_cost + first[0], first[1], turn, first[2]) >= best_rank or num_degraded >= _MAX_DEGRADED:
+                break
+            ranked, decodes = tee(ranked)
+            limit = num_degraded + _MAX_DEGRADED_PER_PREFILL
+            for decode_cost, miss, decode_turn, decode in decodes:
+                if (prefill_cost + decode_cost, miss, turn, decode_turn) >= best_rank or num_degraded >= limit:
+                    break
+                if candidates.allows(prefill, decode):
+                    health = (
+                        1.0 if prefill is decode else forecast.network.get_health(prefill.instance.label, decode.instance.label)
+                    )
+                    num_degraded += health < 1
+                    cost = prefill_cost + decode_cost + _DEGRADED_COST * (1 / health - 1)
+                    if (rank := (cost, miss, turn, decode_turn)) < best_rank:
+                        best, best_rank = Choice(prefill, decode, cost=cost), rank
+        return best
+
+
+def _rank(records: Iterable[Record], hits: Mapping[str, float], weight: float) -> Iterator[tuple[float, float, int, Record]]:
+    """Yield (cost, negated hit ratio, last chosen, record) for each instance, best first.
+
+    Callers rarely need more than the first few. So instances whose cost is just their load are sorted one load level at a time.
+    """
+    adjusted, by_load = [], defaultdict(list)
+    for record in records:
+        if record.instance.name in hits:
+            hit = hits[record.instance.name]
+            adjusted.append((record.load - weight * hit, -hit, record.last_chosen, record))
+        else:
+            by_load[record.load].append(record)
+    plain = ((load, 0.0, each.last_chosen, each) for load in sorted(by_load) for each in sorted(by_load[load], key=_LAST_CHOSEN))
+    yield from merge(sorted(adjusted, key=_RANK), plain, key=_RANK)

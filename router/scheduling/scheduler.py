@@ -1,0 +1,126 @@
+"""Places requests with a policy, and keeps the estimates that policies and admission control share. Pure."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvferry.router.instances import Instance
+from kvferry.router.registry import Registry
+from kvferry.router.scheduling.candidates import find_candidates
+from kvferry.router.scheduling.estimates.engines import Profile
+from kvferry.router.scheduling.estimates.network import Network
+from kvferry.router.scheduling.forecast import Prediction
+from kvferry.router.scheduling.joint import Joint
+from kvferry.router.scheduling.least_load import LeastLoad
+from kvferry.router.scheduling.policy import (
+    MIN_HIT_RATIO,
+    Candidates,
+    Choice,
+    Demand,
+    Failures,
+    Flight,
+    Forecast,
+    PlacementPolicy,
+    Rng,
+)
+
+__all__ = ["Scheduler"]
+
+_DEFAULT = LeastLoad()
+
+
+class Scheduler:
+    """The placement state of one router."""
+
+    def __init__(self, registry: Registry, policy: PlacementPolicy = _DEFAULT) -> None:
+        self.registry, self.policy = registry, policy
+        self.network = Network()
+        self._profiles: dict[tuple[str, str], Profile] = {}
+        self._num_chosen = 0
+
+    def place(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> Flight | None:
+        """Choose instances and count the request on them, or return None if none can serve it. Finish the flight afterwards."""
+        for classes in find_candidates(self.registry, demand, failures, now):
+            choices = []
+            for candidates in classes:
+                forecast = self._create_forecast(demand, candidates, now)
+                arguments = demand, candidates, forecast, now, rng
+                if choice := self.policy.choose(*arguments) or _DEFAULT.choose(*arguments):
+                    choices.append((choice, forecast))
+            if choices:
+                return self._dispatch(*min(choices, key=lambda each: _rank(each[0], demand)), now)
+        return None
+
+    def estimate(self, demand: Demand, now: float) -> Prediction | None:
+        """Predict the best option for a request without placing it. Only ``joint`` is credited with optional local prefills."""
+        joint = self.policy if isinstance(self.policy, Joint) else Joint()
+        for classes in find_candidates(self.registry, demand, Failures(), now):
+            options: list[Prediction] = []
+            for candidates in classes:
+                forecast = self._create_forecast(demand, candidates, now)
+                takes_any = joint is self.policy or not candidates.prefills
+                found = joint.list_options(candidates, forecast, now)
+                options += (each for each in found if takes_any or each.plan.record.instance.role.prefills)
+            if options:
+                return min(options, key=partial(joint.compute_cost, forecast=forecast))
+        return None
+
+    def get_profile(self, instance: Instance) -> Profile:
+        """Return the estimates for an instance's base model."""
+        if (key := _get_pool(instance)) not in self._profiles:
+            self._profiles[key] = Profile()
+        return self._profiles[key]
+
+    def sum_queued_seconds(self, now: float) -> dict[tuple[str, str], float]:
+        """Return the predicted prefill time that is outstanding on all instances, by engine and base model."""
+        totals: dict[tuple[str, str], float] = {}
+        for record in self.registry.records.values():
+            key = _get_pool(record.instance)
+            totals[key] = totals.get(key, 0.0) + max(0.0, record.backlog.busy_until - now)
+        return totals
+
+    def report_engine_load(self, name: str, num_requests: int, now: float, capacity_tokens: int = 0) -> None:
+        """Apply an engine's own count of running and waiting requests, which includes those of other routers."""
+        if record := self.registry.records.get(name):
+            backlog = record.backlog
+            backlog.num_foreign = max(0, num_requests - record.load)
+            backlog.capacity_tokens = capacity_tokens or backlog.capacity_tokens
+            if not record.instance.role.decodes:
+                backlog.set_foreign_prefills(backlog.num_foreign * self.get_profile(record.instance).prefill_seconds.value, now)
+
+    def prune(self) -> None:
+        """Forget the links and models of instances that have left."""
+        instances = [record.instance for record in self.registry.records.values()]
+        self.network.retain(instances)
+        self._profiles = {key: self._profiles[key] for key in map(_get_pool, instances) if key in self._profiles}
+
+    def _create_forecast(self, demand: Demand, candidates: Candidates, now: float) -> Forecast:
+        stored, records = demand.stored_ratios, self.registry.records
+        sources = [records[name] for name in sorted(stored, key=stored.__getitem__, reverse=True)[:4] if name in records]
+        return Forecast(demand, self.get_profile(candidates.decodes[0].instance), self.network, sources, now)
+
+    def _dispatch(self, choice: Choice, forecast: Forecast, now: float) -> Flight:
+        for record in (choice.prefill, choice.decode):
+            self._num_chosen += 1
+            record.last_chosen = self._num_chosen
+        plan = forecast.plan_prefill(choice.prefill)
+        if choice.fetch:
+            plan = forecast.plan_fetch(plan) or plan
+        flight = Flight(
+            forecast, forecast.predict(plan, choice.decode), choice.runners_up, self.policy.observe, fetch=choice.fetch
+        )
+        flight.start(now)
+        return flight
+
+
+def _get_pool(instance: Instance) -> tuple[str, str]:
+    return instance.kv_format.engine, instance.models[0]
+
+
+def _rank(choice: Choice, demand: Demand) -> tuple[float, float, int, int]:
+    prefill, decode = choice.prefill, choice.decode
+    cost, hit = (
+        prefill.load + decode.load if choice.cost is None else choice.cost,
+        demand.hit_ratios.get(decode.instance.name, 0.0),
+    )
+    return cost, -hit * (hit >= MIN_HIT_RATIO), prefill.last_chosen, decode.last_chosen
