@@ -43,6 +43,12 @@ class VerbsLink(Link, metaclass=ABCMeta):
     def gone_rails(self) -> list[tuple[int, int]]: ...
     # Returns the bytes transferred per rail since the previous call. A retired rail transfers no more.
     def carried(self) -> dict[int, int]: ...
+    # Likewise returns how long each rail had requests posted.
+    def busy_seconds(self) -> dict[int, float]: ...
+    # Sets the bytes in flight per rail, and the work requests per doorbell (0 for a whole slice).
+    def set_limits(self, max_bytes: int, max_chain: int, /) -> None: ...
+    # Retires a rail once its slices in flight have completed.
+    def drain_rail(self, rail: int, /) -> None: ...
     @property
     def rails(self) -> int: ...
 
@@ -54,9 +60,19 @@ def register_iova(endpoint: Endpoint, iova: int, size: int) -> int: ...
 # Adds a rail to the inbound `link`, or to a new link if that is 0, and returns (link ID, rail ID). `regions` holds the
 # local pyverbs MRs by region ID, and `mailbox` consists of 128-byte slots. They and the queue pair must stay valid
 # while served_rails() lists the rail. Raises ValueError if the link has ended.
+# `key_policy` holds the fields of KeyPolicy in verbs.hpp.
 def serve_verbs(
-    endpoint: Endpoint, link: int, sock_fd: int, pair: object, regions: list[object], mailbox: _Bytes
+    endpoint: Endpoint,
+    link: int,
+    sock_fd: int,
+    pair: object,
+    regions: list[object],
+    mailbox: _Bytes,
+    key_policy: tuple[bool, int, int] = ...,
 ) -> tuple[int, int]: ...
+
+# Returns the (offset, length) of each memory window that a target would bind for these extents.
+def plan_key_ranges(offsets: _Words, lengths: _Words, max_count: int, /) -> list[tuple[int, int]]: ...
 
 # Probes a connected, unused queue pair by writing `page` (address, length, lkey) to `place` (address, rkey). Returns
 # the ibv_wc_status, or raises OSError on timeout.

@@ -82,9 +82,9 @@ uint64_t Endpoint::serve_tcp(uint64_t link, Fd sock) {
 
 #if KVFERRY_VERBS
 uint32_t Endpoint::serve_verbs(uint64_t& link, Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox,
-                               uint32_t slots) {
+                               uint32_t slots, KeyPolicy policy) {
     auto target = find_or_create_target<VerbsTarget>(link);
-    return target ? target->add(std::move(sock), qp, std::move(regions), mailbox, slots) : 0;
+    return target ? target->add(std::move(sock), qp, std::move(regions), mailbox, slots, policy) : 0;
 }
 
 std::vector<uint32_t> Endpoint::served_rails(uint64_t link) {

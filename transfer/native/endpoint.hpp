@@ -43,7 +43,8 @@ public:
     uint64_t serve_tcp(uint64_t link, Fd sock);
 #if KVFERRY_VERBS
     // Adds a rail; see VerbsTarget::add. If `link` is 0, creates a link and stores its ID there.
-    uint32_t serve_verbs(uint64_t& link, Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots);
+    uint32_t serve_verbs(uint64_t& link, Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots,
+                         KeyPolicy policy);
     // Returns the IDs of the link's active rails. The result is empty once its link_ended event has been delivered.
     std::vector<uint32_t> served_rails(uint64_t link);
     std::shared_ptr<VerbsLink> connect_verbs();

@@ -7,11 +7,12 @@
 //
 // RDMA: the NICs move the payload. A WRITE ends by writing its Command into a slot of the target's mailbox, with the
 // slot index as immediate data. The handshake socket carries the control messages:
-//   SCOPE command  requests the rkeys of a window (op, window, epoch, region).
+//   SCOPE command  requests the rkeys of a window (op, window, epoch, region). `count` may raise the limit of kMaxKeys.
 //   SCOPE reply    carries a status and the writable RemoteRanges.
 //   LANDED reply   replaces the SCOPE reply if batch `op` had fully arrived before an earlier connection failed.
-//   CLOSED reply   is unsolicited and revokes the rkeys.
+//   CLOSED reply   is unsolicited and revokes the rkeys. With the status busy, it asks for a RELEASE.
 // In these three replies, `op` holds the window and `slice` holds the epoch.
+//   RELEASE command  promises that no write to the window follows the first `op` mailbox commands of the rail.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -30,10 +31,11 @@ constexpr uint32_t kMaxNoteBytes = 64 << 10;
 constexpr uint32_t kMaxSlices = 1 << 22;
 // Size of one slot in an RDMA target's mailbox.
 constexpr uint32_t kSlotBytes = 128;
-// Maximum rkeys per window; beyond it, nearby runs of blocks share an rkey. A NIC has on the order of 10^5 in total.
+// The rkeys per window that every initiator accepts, and the most that fit in a reply. Nearby runs can share an rkey.
 constexpr size_t kMaxKeys = 256;
+constexpr size_t kMaxExtendedKeys = 2048;
 
-enum class Kind : uint8_t { write = 1, read = 2, note = 3, bye = 4, pad = 5, scope = 6 };
+enum class Kind : uint8_t { write = 1, read = 2, note = 3, bye = 4, pad = 5, scope = 6, release = 7 };
 enum class ReplyKind : uint8_t { ack = 1, data = 2, scope = 3, closed = 4, landed = 5 };
 
 struct Tag {

@@ -16,6 +16,7 @@
 #include "copying.hpp"
 #include "doorbell.hpp"
 #include "endpoint.hpp"
+#include "key_ranges.hpp"
 #include "baselines.hpp"
 #if KVFERRY_VERBS
 #include "verbs_dry_run.hpp"
@@ -294,6 +295,14 @@ void bind_verbs(nb::module_& m) {
                  for (auto& [rail, nbytes] : self.rails().take_byte_counts()) out[nb::int_(rail)] = nbytes;
                  return out;
              })
+        .def("busy_seconds",
+             [](const PyVerbsLink& self) {
+                 nb::dict out;
+                 for (auto& [rail, seconds] : self.rails().take_busy_seconds()) out[nb::int_(rail)] = seconds;
+                 return out;
+             })
+        .def("set_limits", [](const PyVerbsLink& self, uint64_t nbytes, uint32_t chain) { self.rails().set_limits(nbytes, chain); })
+        .def("drain_rail", [](const PyVerbsLink& self, uint32_t rail) { self.rails().drain_rail(rail); })
         .def_prop_ro("rails", [](const PyVerbsLink& self) { return self.rails().rails(); });
     m.def(
         "connect_verbs", [](PyEndpoint& self) { return PyVerbsLink{{self.endpoint.connect_verbs()}}; }, nb::keep_alive<0, 1>(),
@@ -304,16 +313,26 @@ void bind_verbs(nb::module_& m) {
         "endpoint"_a, "iova"_a, "size"_a);
     m.def(
         "serve_verbs",
-        [](PyEndpoint& self, uint64_t link, int sock, nb::handle qp, nb::list regions, Bytes mailbox) {
+        [](PyEndpoint& self, uint64_t link, int sock, nb::handle qp, nb::list regions, Bytes mailbox,
+           std::tuple<bool, uint32_t, uint32_t> keys) {
+            KeyPolicy policy{std::get<0>(keys), std::get<1>(keys), std::get<2>(keys)};
             std::vector<ibv_mr*> found;
             for (nb::handle region : regions) found.push_back(unwrap_mr(region));
             ibv_qp* raw = unwrap_qp(qp);
             uint32_t rail = self.endpoint.serve_verbs(link, Fd::copy_of(sock), raw, std::move(found), mailbox.data(),
-                                                      static_cast<uint32_t>(mailbox.size() / kSlotBytes));
+                                                      static_cast<uint32_t>(mailbox.size() / kSlotBytes), policy);
             require(rail != 0, "the link has ended");
             return nb::make_tuple(link, rail);
         },
-        "endpoint"_a, "link"_a, "sock_fd"_a, "pair"_a, "regions"_a, "mailbox"_a.noconvert());
+        "endpoint"_a, "link"_a, "sock_fd"_a, "pair"_a, "regions"_a, "mailbox"_a.noconvert(),
+        "key_policy"_a = nb::make_tuple(false, 0, 0));
+    m.def("plan_key_ranges", [](Words offsets, Words lengths, size_t max_count) {
+        require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
+        ByteSet bytes(offsets.data(), lengths.data(), lengths.size());
+        nb::list out;
+        for (auto& [offset, length] : plan_key_ranges(bytes.runs(SIZE_MAX), max_count)) out.append(nb::make_tuple(offset, length));
+        return out;
+    });
     m.def(
         "try_pair",
         [](nb::handle qp, double seconds, std::tuple<uint64_t, uint32_t, uint32_t> page, std::tuple<uint64_t, uint32_t> place) {

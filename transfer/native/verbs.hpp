@@ -19,6 +19,13 @@ struct RemoteRange {
     uint32_t readable;
 };
 
+// How the target of a rail provides rkeys.
+struct KeyPolicy {
+    bool region_keys;     // Use each region's own rkey instead of memory windows.
+    uint32_t min_spares;  // Memory windows to keep allocated ahead of use.
+    uint32_t max_keys;    // Memory windows per grant, if more than kMaxKeys.
+};
+
 // Posts a chain. Returns 0, or the errno of the first rejected request, in which case no later request was posted.
 inline int post_chain(ibv_qp* qp, ibv_send_wr* chain) {
     ibv_send_wr* bad = nullptr;
@@ -40,6 +47,20 @@ public:
     int channel() const { return qp_->send_cq->channel->fd; }
 
     int post(ibv_send_wr* chain) { return post_chain(qp_, chain); }
+    // Posts a chain with one doorbell per `max_length` requests, or with a single one if that is 0.
+    int post(ibv_send_wr* chain, uint32_t max_length) {
+        if (!max_length) return post(chain);
+        int error = 0;
+        while (chain && !error) {
+            ibv_send_wr* last = chain;
+            for (uint32_t length = 1; length < max_length && last->next; ++length) last = last->next;
+            ibv_send_wr* rest = last->next;
+            last->next = nullptr;
+            error = post(chain);
+            chain = last->next = rest;
+        }
+        return error;
+    }
     // Posts one empty receive, to be consumed by a WRITE_WITH_IMM.
     int post_receive() {
         ibv_recv_wr wr{}, *bad = nullptr;

@@ -9,8 +9,6 @@ namespace kvferry {
 
 namespace {
 
-// Per rail. Large enough to keep the NIC busy, while bounding how long a high-priority batch waits.
-constexpr uint64_t kMaxInFlightBytes = 8 << 20;
 // A smaller sample would measure round-trip latency instead of throughput.
 constexpr uint64_t kMinSampleBytes = 256 << 10;
 // Caps a rail's estimated slowdown relative to the fastest, so a slow rail still gets slices and its estimate can
@@ -76,6 +74,24 @@ std::map<uint32_t, uint64_t> VerbsLink::take_byte_counts() {
     return std::exchange(byte_counts_, {});
 }
 
+std::map<uint32_t, double> VerbsLink::take_busy_seconds() {
+    std::lock_guard lock(mutex_);
+    return std::exchange(busy_seconds_, {});
+}
+
+void VerbsLink::set_limits(uint64_t max_bytes, uint32_t max_chain) {
+    std::lock_guard lock(mutex_);
+    max_bytes_ = max_bytes;
+    max_chain_ = max_chain;
+}
+
+void VerbsLink::drain_rail(uint32_t number) {
+    std::lock_guard lock(mutex_);
+    for (auto& rail : rails_)
+        if (rail->number == number) rail->draining = true;
+    notify();
+}
+
 Status VerbsLink::submit(const Request& request, std::vector<Extent> extents) {
     if (ended_) return Status::peer_lost;
     std::shared_ptr<Batch> batch;
@@ -110,7 +126,8 @@ VerbsLink::Rail* VerbsLink::choose_rail() {
     if (best == INFINITY) best = 1;  // No measurements yet: choose the least loaded rail.
     Rail* found = nullptr;
     for (auto& rail : rails_) {
-        if (rail->failing || rail->bytes >= kMaxInFlightBytes || rail->requests + kSliceExtents + 2 > rail->queue.send_depth())
+        if (rail->failing || rail->draining || rail->bytes >= max_bytes_ ||
+            rail->requests + kSliceExtents + 2 > rail->queue.send_depth())
             continue;
         double seconds_per_byte = rail->seconds_per_byte > 0 ? std::min(rail->seconds_per_byte, kMaxSlowdown * best) : best;
         double finish_time = static_cast<double>(rail->bytes + kSliceBytes) * seconds_per_byte;
@@ -153,6 +170,7 @@ void VerbsLink::dispatch(Rail& rail, Job job) {
         command.op = scope.requested_op;
         command.magic_or_size = kMagic;
         command.kind = Kind::scope;
+        command.count = kMaxExtendedKeys;
         command.window = request.window;
         command.epoch = request.epoch;
         command.region = request.remote_region;
@@ -183,9 +201,9 @@ void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>&
         chain_.attach(reinterpret_cast<uint64_t>(&command), sizeof command, 0);
     }
     ++rail.next_id;
-    if (rail.posted.empty()) rail.measured_at = now(), rail.moved = 0;
+    if (rail.posted.empty()) rail.busy_since = rail.measured_at = now(), rail.moved = 0;
     rail.posted.push_back({job, id});
-    if (rail.queue.post(chain_.linked())) fail(rail);
+    if (rail.queue.post(chain_.linked(), max_chain_)) fail(rail);
 }
 
 // Records a slice's result. None of its work requests may still be on a NIC.
@@ -305,6 +323,7 @@ bool VerbsLink::progress() {
             for (const Posted& posted : rail.posted) rail.abort_deadline = std::min(rail.abort_deadline, posted.abort_deadline);
             if (time >= rail.abort_deadline) rail.abort_deadline = INFINITY, fail(rail);
         }
+        if (rail.draining && !rail.requests) fail(rail);
         if (rail.flushed) retire(i);
         else ++i;
     }
@@ -341,6 +360,12 @@ bool VerbsLink::handle_reply(Rail& rail, const Reply& reply, const std::string& 
     auto found = rail.scopes.find(id);
     if (reply.kind == ReplyKind::closed) {
         if (found != rail.scopes.end() && found->second.known) rail.scopes.erase(found);
+        if (static_cast<Status>(reply.status) != Status::busy) return true;
+        Command release{kMagic, Kind::release};
+        release.op = rail.commands;
+        release.window = id.first;
+        release.epoch = id.second;
+        if (!rail.control.enqueue(release) || !rail.control.flush()) fail(rail);
         return true;
     }
     if (reply.kind == ReplyKind::landed && found != rail.scopes.end() && !found->second.known && body.empty()) {
@@ -352,7 +377,7 @@ bool VerbsLink::handle_reply(Rail& rail, const Reply& reply, const std::string& 
         }
         return true;
     }
-    bool fits = body.size() % sizeof(RemoteRange) == 0 && body.size() <= kMaxKeys * sizeof(RemoteRange);
+    bool fits = body.size() % sizeof(RemoteRange) == 0 && body.size() <= kMaxExtendedKeys * sizeof(RemoteRange);
     if (reply.kind != ReplyKind::scope || !fits || found == rail.scopes.end() || found->second.known) return false;
     Status status = static_cast<Status>(reply.status);
     auto waiting = std::exchange(found->second.waiting, {});
@@ -394,6 +419,8 @@ bool VerbsLink::poll_completions(Rail& rail) {
     }
     if (moved) {
         byte_counts_[rail.number] += moved;
+        double time = now();
+        busy_seconds_[rail.number] += time - std::exchange(rail.busy_since, time);
         measure(rail, moved);
     }
     return any;

@@ -28,6 +28,10 @@ public:
     // Adds a rail and returns its ID. `sock` is the handshake socket, `local` holds the lkeys of the local regions and
     // `remote` describes the target's regions. The queue pair must stay open until take_retired() reports the rail.
     uint32_t add_rail(Fd sock, ibv_qp* qp, std::vector<uint32_t> local, Mailbox mailbox, std::vector<RemoteRange> remote);
+    // Sets the bytes in flight per rail, and the work requests per doorbell (0 for a whole slice).
+    void set_limits(uint64_t max_bytes, uint32_t max_chain);
+    // Stops assigning slices to a rail, and retires it once those in flight have completed.
+    void drain_rail(uint32_t number);
     struct RetiredRail {
         uint32_t number;
         ibv_wc_status reason;  // Status of the first failed request, or IBV_WC_SUCCESS.
@@ -36,6 +40,8 @@ public:
     size_t rails();
     // Returns the bytes transferred since the previous call by rail ID, including retired rails.
     std::map<uint32_t, uint64_t> take_byte_counts();
+    // Likewise returns how long each rail had requests posted, up to its latest completion.
+    std::map<uint32_t, double> take_busy_seconds();
 
     Status submit(const Request& request, std::vector<Extent> extents) override;
     void cancel(uint64_t batch) override;
@@ -79,6 +85,8 @@ private:
         double measured_at = 0;       // Start of the busy interval in which `moved` bytes completed.
         uint64_t moved = 0;
         double abort_deadline = INFINITY;  // A lower bound on the deadlines in `posted`.
+        double busy_since = 0;
+        bool draining = false;
         bool failing = false;
         bool flushed = false;
         uint64_t failed_id = 0;  // Posted::id of the first slice that failed.
@@ -109,6 +117,10 @@ private:
     std::vector<std::shared_ptr<Rail>> rails_;
     std::vector<RetiredRail> retired_;
     std::map<uint32_t, uint64_t> byte_counts_;
+    std::map<uint32_t, double> busy_seconds_;
+    // Per rail. Large enough to keep the NIC busy, while bounding how long a high-priority batch waits.
+    uint64_t max_bytes_ = 8 << 20;
+    uint32_t max_chain_ = 0;
     uint32_t next_rail_ = 1;
     Chain chain_{kSliceExtents + 1};  // One slice plus its command.
     std::atomic<bool> broken_{false};

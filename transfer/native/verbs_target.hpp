@@ -4,6 +4,9 @@
 // Each rkey belongs to a type 2 memory window. It is bound to a grant's bytes when the initiator requests it, works
 // only on that queue pair, and is invalidated when the grant's window closes. The window has quiesced once the
 // invalidation completes or the queue pair has failed and been flushed.
+//
+// With region keys, for devices without memory windows, an rkey cannot be revoked. A closed window has quiesced once
+// the initiator has released it and its earlier writes have arrived. Otherwise the queue pair is failed and flushed.
 #pragma once
 #include <map>
 #include <memory>
@@ -12,6 +15,7 @@
 
 #include "stream_target.hpp"
 #include "control_channel.hpp"
+#include "key_ranges.hpp"
 #include "verbs.hpp"
 
 namespace kvferry {
@@ -23,7 +27,7 @@ public:
     // Adds a rail. Returns its ID, or 0 if the link has ended or has too many rails. `regions` holds the MRs by region
     // ID, with null for regions not registered on this device. `mailbox` has `slots` entries of kSlotBytes, no more
     // than the receive queue depth. The MRs, the mailbox and the queue pair must stay valid until the link has ended.
-    uint32_t add(Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots);
+    uint32_t add(Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox, uint32_t slots, KeyPolicy policy);
 
 private:
     using ScopeId = std::pair<uint64_t, uint32_t>;  // window, epoch
@@ -31,15 +35,21 @@ private:
         RegionRef region;  // Keeps the region registered while its rkeys are valid.
         std::shared_ptr<Window> window;
         std::vector<ibv_mw*> keys;
+        // Region keys only. They are set when the window closes and when the initiator releases it.
+        double release_deadline = INFINITY;
+        uint64_t last_command = UINT64_MAX;
+
+        bool is_open() const { return release_deadline == INFINITY; }
     };
     struct Rail final : Stream, AccessHolder, std::enable_shared_from_this<Rail> {
         Rail(const std::shared_ptr<Context>& context, Fd sock, ibv_qp* qp, std::vector<ibv_mr*> regions, uint8_t* mailbox,
-             uint32_t slots)
+             uint32_t slots, KeyPolicy policy)
             : Stream(std::move(sock), context->events),
               context(context),
               regions(std::move(regions)),
               mailbox(mailbox),
               slots(slots),
+              policy(policy),
               control(this->sock.get()),
               queue(qp) {}
 
@@ -59,6 +69,7 @@ private:
         const std::vector<ibv_mr*> regions;
         uint8_t* const mailbox;
         const uint32_t slots;
+        const KeyPolicy policy;
 
         // Guards sending on the socket and on the queue pair, and the bound memory windows.
         std::mutex mutex;
@@ -66,6 +77,8 @@ private:
         VerbsQueue queue;
         std::map<ScopeId, Binding> held;
         std::vector<ibv_mw*> spare;
+        size_t num_wanted_spares = policy.min_spares;
+        uint64_t num_commands = 0;  // Received through the mailbox.
         SpinWait spinner{kCommandSpinSeconds};
         uint32_t num_posted_receives = 0;
         bool done = false;
@@ -79,9 +92,14 @@ private:
     static bool post_receive(Rail& rail);
     bool take_arrivals(Rail& rail);
     bool poll_control(Rail& rail);
+    void take_command(Rail& rail, const ibv_wc& completion);
     void record_arrival(Rail& rail, const Command& command);
     void handle_scope(Rail& rail, const Command& command);
-    Status bind(Rail& rail, const Window& window, Binding& held, std::vector<RemoteRange>& ranges);
+    static void handle_release(Rail& rail, const Command& command);
+    static bool fence_closed_windows(Rail& rail);
+    static bool allocate_spare(Rail& rail);
+    static ByteRuns choose_ranges(Rail& rail, const Window& window, size_t max_keys);
+    static Status bind(Rail& rail, size_t max_keys, Binding& held, std::vector<RemoteRange>& ranges);
     void quiesce(Rail& rail);
 };
 
