@@ -6,6 +6,7 @@ import importlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvferry.bench.collective.config import BenchCollectiveConfig
 from kvferry.bench.dashboard.config import BenchDashboardConfig
 from kvferry.bench.directory.config import BenchDirectoryConfig
 from kvferry.bench.disk.config import BenchDiskConfig
@@ -49,6 +50,11 @@ _BENCHES = {
     ),
     "weights": _Benchmark(
         "Weight distribution, compared with a gloo broadcast.", BenchWeightsConfig, ("--layers 64 --path shm",)
+    ),
+    "collective": _Benchmark(
+        "Collectives under torchrun, slow ranks, and interference from KV traffic.",
+        BenchCollectiveConfig,
+        ("--sizes 1K,1M,256M --plot collectives.svg", "--collectives moe-dispatch --with-kv-traffic --kv-rates off,100Gbit"),
     ),
     "dashboard": _Benchmark(
         "First paint, update size and router CPU of the dashboard.", BenchDashboardConfig, ("--nodes 8 --blocks 100k",)

@@ -13,8 +13,8 @@ __all__ = ["PortCounters"]
 # Alternative names from Linux's drivers/infiniband. The first that a port has is used, because some drivers count an event in
 # both folders. Names that are joined by "+" are added up.
 _NAMES = {
-    Signal.SENT_PACKETS: ("port_xmit_packets", "tx_pkts", "ip4OutPkts+ip6OutPkts", "hw_tx_packets_cnt", "sent_pkts"),
-    Signal.RECEIVED_PACKETS: ("port_rcv_packets", "rx_pkts", "ip4InPkts+ip6InPkts", "hw_rx_packets_cnt", "rcvd_pkts"),
+    Signal.SENT_PACKETS: ("port_xmit_packets", "tx_pkts", "ip4OutPkts+ip6OutPkts", "tx_packets_cnt", "sent_pkts"),
+    Signal.RECEIVED_PACKETS: ("port_rcv_packets", "rx_pkts", "ip4InPkts+ip6InPkts", "rx_packets_cnt", "rcvd_pkts"),
     Signal.CNP_RECEIVED: ("rp_cnp_handled", "rx_cnp_pkts", "cnpHandled", "rx_cnp_pkt"),
     Signal.CNP_SENT: ("np_cnp_sent", "tx_cnp_pkts", "cnpSent", "tx_cnp_pkt"),
     Signal.CNP_IGNORED: ("rp_cnp_ignored", "cnpIgnored"),

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from importlib.util import find_spec
 from itertools import cycle
 from pathlib import Path as FilePath
 from typing import TYPE_CHECKING
 
 from kvferry.bench.transfer.report import format_impl, size_text
 from kvferry.bench.transfer.results import Row
+from kvferry.bench.validation import check_plot_file
 from kvferry.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -21,18 +21,6 @@ _COLORS = {"kvferry": "#0b6bcb", "nixl": "#9ccb86", "nixl-tuned": "#3d7a2a", "mo
 _GRAYS = ("#444444", "#888888", "#bbbbbb")
 # Text stays text in an SVG, which keeps the file small, and element IDs are reproducible.
 _STYLE = {"svg.fonttype": "none", "svg.hashsalt": "kvferry", "font.size": 9}
-
-
-def check_plot_file(file: FilePath) -> None:
-    """Raise ConfigError if matplotlib is missing, or if ``file`` has an unsupported format or no parent directory."""
-    if find_spec("matplotlib") is None:
-        raise ConfigError("--plot needs matplotlib, which is not installed", hint="Install it: pip install 'kvferry[bench]'")
-    from matplotlib.backend_bases import FigureCanvasBase
-
-    if file.suffix and file.suffix[1:].lower() not in FigureCanvasBase.get_supported_filetypes():
-        raise ConfigError(f"--plot does not support the format {file.suffix}", hint="Use .png, .svg or .pdf.")
-    if not file.parent.is_dir():
-        raise ConfigError(f"cannot write the chart to {file}", why=f"the directory {file.parent} does not exist")
 
 
 def plot(file: FilePath, rows: Sequence[Row]) -> None:

@@ -16,6 +16,8 @@ class State(Enum):
     OK = "ok"
     SLOW = "slow"
     MISSING = "missing"
+    UNKNOWN = "unknown"
+    """The setting is not visible from here, as in many pods."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,1 @@
+"""``kvferry bench collective``: torch.distributed collectives, alone and next to KV traffic."""
