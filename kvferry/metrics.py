@@ -45,6 +45,11 @@ TABLE: tuple[Metric, ...] = (
     ),
     Metric("request_seconds", Kind.HISTOGRAM, ("endpoint", "outcome"), "End-to-end request latency.", _SECONDS),
     Metric("requests_running", Kind.GAUGE, (), "Requests in flight."),
+    Metric("queued_requests", Kind.GAUGE, ("model",), "Requests that wait in the router's queue."),
+    Metric("queued_tokens", Kind.GAUGE, ("model",), "Uncached prompt tokens of those requests."),
+    Metric("queue_seconds", Kind.HISTOGRAM, (), "Time in the router's queue, for requests that had to wait.", _SECONDS),
+    Metric("rejected_requests", Kind.COUNTER, ("why",), "Requests that admission control rejected: full, ttft, tpot or timeout."),
+    Metric("pool_pressure", Kind.GAUGE, ("model", "role"), "Load of a prefill or decode pool. At 1, requests start to wait."),
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
     Metric(

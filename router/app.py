@@ -133,6 +133,7 @@ class Router:
 
     async def _get_metrics(self, _: web.Request) -> web.Response:
         await self._watch.answers()
+        self.cluster.gate.update_gauges()
         views.count_nodes(self.cluster.registry, self.cluster.metrics)
         return web.Response(body=generate_latest(self.cluster.metrics.registry), headers={"content-type": CONTENT_TYPE_LATEST})
 

@@ -18,6 +18,7 @@ from kvferry.metrics import Metrics
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
 from kvferry.redact import redact
+from kvferry.router.admission.gate import Gate
 from kvferry.router.backends.base import Backend
 from kvferry.router.instances import Pair
 from kvferry.router.links.health import LinkHealth
@@ -55,7 +56,7 @@ class Cluster:
         self.channels = channels
         self.clock = clock
         self.metrics = metrics
-        self.num_decode_instances = 0
+        self.gate = Gate(self.scheduler, clock, metrics)
         self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
         self._listing: tuple[NodeInfo, ...] = ()
         self._listed_at = clock.now()
@@ -83,7 +84,7 @@ class Cluster:
         registry.set_instances(instances, self.clock.now())
         if instances:  # A restarted directory is empty at first.
             self.scheduler.prune()
-        self.num_decode_instances = sum(instance.role.decodes for instance in instances)
+        self.gate.controller.num_decode_instances = sum(instance.role.decodes for instance in instances)
         for node in registry.nodes():
             if (known := before.pop(node.address.node, None)) is not node and known != node:
                 worker = node.engine.worker if node.engine else node.worker

@@ -17,6 +17,7 @@ from kvferry.errors import InternalError, KvferryError, Stage
 from kvferry.handoff import HandoffReport
 from kvferry.logs import shown
 from kvferry.router import steps
+from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Request
 from kvferry.router.cluster import Cluster
 from kvferry.router.feedback import Feedback
@@ -68,6 +69,7 @@ class Run(Generic[T]):
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
         self.timeline = Timeline()
+        self.permit = Permit(cluster.gate, cluster.clock.now, arrived)
         self._request = request
         self._cluster = cluster
         self._now = cluster.clock.now
@@ -140,6 +142,7 @@ class Run(Generic[T]):
         """
         task = asyncio.current_task()
         if task in self._tasks.values():
+            self.permit.note_event(event)
             self.feedback.note_event(event, output, self.cached_tokens, self.report)
             if output is not None:
                 self.last_token_at = self._now()
@@ -197,6 +200,7 @@ class Run(Generic[T]):
                 case steps.End(error):
                     self._end = steps.End(error and self._locate(error, _PARTS.get(error.where.stage, Part.CHOICE)))
                     self._end_attempt()
+                    self.permit.release()
                     self._timer.cancel()
                     del self._cluster.stall_listeners[self]
                     self._readable.set()
@@ -229,6 +233,7 @@ class Run(Generic[T]):
             lookup = self.timeline.begin("lookup", self._now())
             self._demand = await self._request.prepare()
             lookup.end = self._now()
+            await self.permit.acquire(self._demand, self.seconds_left())
             flight = await self._cluster.acquire(self._demand, self._failures, self._expires_at())
             self.feedback, pair = Feedback(flight, self._now), flight.pair
             self.timeline.note_choice(self._cluster.registry, flight)

@@ -93,11 +93,11 @@ def json_response(body: object, status: int = 200, headers: dict[str, str] | Non
     return web.Response(body=to_json(body), status=status, headers=headers, content_type="application/json")
 
 
-def error_response(error: KvferryError) -> web.Response:
+def error_response(error: KvferryError, retry_after: int | None = None) -> web.Response:
     shape = HTTP[error.reason]
     headers = {"x-should-retry": str(shape.again).lower()}
     if shape.retry_after is not None:
-        headers["Retry-After"] = str(shape.retry_after)
+        headers["Retry-After"] = str(retry_after or shape.retry_after)
     return json_response(error_body(error), shape.status, headers)
 
 

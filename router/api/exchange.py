@@ -22,7 +22,6 @@ from kvferry.errors import (
     InvalidRequestError,
     KvferryError,
     NoWorkersError,
-    OverloadedError,
     Reason,
     Stage,
     Where,
@@ -41,7 +40,6 @@ log = logging.getLogger(__name__)
 
 DONE = b"data: [DONE]\n\n"
 _DEFAULT_IDLE_SECONDS = 120.0
-_DEFAULT_REQUESTS_PER_DECODE = 256
 # Extra time after the deadline, so that the state machine's more specific timeout error reaches the client.
 _GRACE_SECONDS = 2.0
 _ERROR_WRITE_SECONDS = 0.5
@@ -79,7 +77,7 @@ class Admission:
         self.max_body_bytes = config.max_body_bytes
         self.total_seconds = config.request_timeout or math.inf
         self.idle_seconds = get_idle_seconds(config)
-        self._max_requests = config.max_requests
+        cluster.gate.configure(config)
         cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
 
     async def serve(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
@@ -89,14 +87,12 @@ class Admission:
 
     async def _admit(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
         exchange = Exchange(self, endpoint, request)
-        limit = self._max_requests or _DEFAULT_REQUESTS_PER_DECODE * max(1, self.cluster.num_decode_instances)
         try:
-            if len(self.running) < limit:
+            if rejection := self.cluster.gate.reject_if_full(len(self.running)):
+                await exchange.fail(*rejection)
+            else:
                 self.running.add(exchange)
                 await exchange.serve()
-            else:
-                what = f"the limit of {limit} concurrent requests is reached"
-                await exchange.fail(OverloadedError(what, where=_ADMISSION, hint="Retry later, or raise --max-requests."))
         finally:
             self.running.discard(exchange)
             exchange.record()
@@ -148,6 +144,8 @@ class Exchange:
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
         self.run = run
+        # A key's tenant comes first, so that its holder cannot gain a larger share of the queue by varying the salt.
+        run.permit.tenant = self.tenant if self.principal.tenant is None else self.principal.tenant
         self._end_idle_timeout()
 
     def _end_idle_timeout(self) -> None:
@@ -176,7 +174,7 @@ class Exchange:
         except web.RequestPayloadError:
             await self.fail(InvalidRequestError("the request body does not match its transfer or content encoding"))
         except KvferryError as error:
-            await self.fail(error)
+            await self.fail(error, self.run.permit.retry_after if self.run else None)
         except TimeoutError:
             stopping = NoWorkersError("the router is stopping", hint="Retry on another router.")
             await self.fail(stopping if self._is_aborted else DeadlineExceededError("the request timed out", where=_ADMISSION))
@@ -213,11 +211,11 @@ class Exchange:
     async def send_event(self, value: dict[str, Any]) -> None:
         await self.response.write(b"data: %b\n\n" % to_json(value))
 
-    async def fail(self, error: KvferryError) -> None:
+    async def fail(self, error: KvferryError, retry_after: int | None = None) -> None:
         """Respond with an error, or end the stream with an error event if it has started."""
         self._is_serving, self.outcome = False, error.reason.value
         if not self.response.prepared:
-            self.respond(error_response(error), self.outcome)
+            self.respond(error_response(error, retry_after), self.outcome)
             return
         with contextlib.suppress(ConnectionError, TimeoutError):
             async with asyncio.timeout(_ERROR_WRITE_SECONDS):

@@ -119,7 +119,7 @@ async def test_an_aborted_request_frees_its_slot_and_its_instances(backend, end)
 
 
 async def test_the_default_concurrency_limit_scales_with_decode_instances(monkeypatch):
-    monkeypatch.setattr("kvferry.router.api.exchange._DEFAULT_REQUESTS_PER_DECODE", 2)
+    monkeypatch.setattr("kvferry.router.admission.controller.REQUESTS_PER_DECODE", 2)
     hold = asyncio.Event()
     async with vllm_cluster([{"hold": hold}], [{}] * 3) as router:
         running = [asyncio.create_task(router.ask()) for _ in range(6)]

@@ -60,6 +60,10 @@ class Call:
     owner: str | None = None
     method: str = "POST"
 
+    @property
+    def needs_prefill(self) -> bool:
+        return self.method == "POST" and not self.path.endswith(("tokenize", "/count_tokens", "/cancel"))
+
 
 class ProxyRequest(ABC, Generic[B]):
     """A call and the state that its attempts share. The run's output is a whole body, or batches of whole SSE events.
@@ -108,7 +112,7 @@ class ProxyRequest(ABC, Generic[B]):
 
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
         engine, owner = self._backend.engine, self.call.owner
-        num_tokens, num_bytes = measure_prompt(self.call.body)
+        num_tokens, num_bytes = measure_prompt(self.call.body) if self.call.needs_prefill else (0, 0)
         return Demand(
             self._model,
             hit_ratios=hits,

@@ -1,0 +1,106 @@
+"""A request queue that shares prefill tokens between tenants by weight. Pure.
+
+This is start-time fair queueing: the tenant that has been served the fewest tokens goes next, whatever its next request costs.
+Each tenant's requests leave in arrival order, so small prompts cannot starve a large one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from kvferry.router.scheduling.demand import Demand
+
+__all__ = ["Entry", "TenantQueue"]
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """A request under admission control.
+
+    Attributes:
+        deadline: When it must stop waiting.
+        cost: Its uncached prompt tokens. This and ``prefill_seconds`` must not change while it is queued.
+    """
+
+    demand: Demand
+    tenant: str
+    arrived: float
+    deadline: float = math.inf
+    cost: int = 1
+    prefill_seconds: float = 0.0
+
+
+@dataclass(slots=True)
+class _Flow:
+    """One tenant's requests. ``served`` and ``queued`` are in tokens per unit of weight."""
+
+    weight: float
+    served: float
+    queued: float = 0.0
+    entries: dict[Entry, None] = field(default_factory=dict)
+
+
+class TenantQueue:
+    """The waiting requests of one pool. A tenant earns no credit while it is idle, and pays only for requests that are served."""
+
+    def __init__(self, weights: Mapping[str, float]) -> None:
+        self.num_tokens = 0
+        self.prefill_seconds = 0.0
+        self._weights = weights
+        self._flows: dict[str, _Flow] = {}
+        self._idle: dict[str, float] = {}  # The service of tenants that have no requests but may be ahead of their share.
+        self._virtual_time = 0.0
+        self._num_entries = 0
+
+    def __len__(self) -> int:
+        return self._num_entries
+
+    def add(self, entry: Entry) -> None:
+        if entry.tenant not in self._flows:
+            served = max(self._idle.pop(entry.tenant, 0.0), self._virtual_time)
+            self._flows[entry.tenant] = _Flow(self._weights.get(entry.tenant, 1.0), served)
+        self._flows[entry.tenant].entries[entry] = None
+        self._count(entry, 1)
+
+    def peek(self) -> Entry:
+        """Return the request to serve next. The queue must not be empty."""
+        return next(iter(min(self._flows.values(), key=lambda flow: flow.served).entries))
+
+    def remove(self, entry: Entry, *, is_served: bool = False) -> None:
+        flow = self._flows[entry.tenant]
+        if is_served:
+            # Virtual time always advances. Otherwise a stream of new tenants would stay ahead of an established one forever.
+            total_weight = sum(each.weight for each in self._flows.values())
+            self._virtual_time = max(self._virtual_time + entry.cost / total_weight, flow.served)
+            flow.served += entry.cost / flow.weight
+            self._idle = {tenant: served for tenant, served in self._idle.items() if served > self._virtual_time}
+        del flow.entries[entry]
+        self._count(entry, -1)
+        if not flow.entries:
+            del self._flows[entry.tenant]
+            if flow.served > self._virtual_time:
+                self._idle[entry.tenant] = flow.served
+
+    def find_excess(self) -> tuple[float, Entry]:
+        """Return the most requests per unit of weight that a tenant has, and that tenant's newest request."""
+        tails = ((len(flow.entries) / flow.weight, next(reversed(flow.entries))) for flow in reversed(self._flows.values()))
+        return max(tails, key=lambda tail: (tail[0], tail[1].arrived))
+
+    def predict_seconds_ahead(self, entry: Entry) -> float:
+        """Return the prefill time of the queued requests that precede ``entry``, which is its tenant's newest."""
+        own = self._flows[entry.tenant]
+        start = own.served + own.queued - entry.cost / own.weight
+        ahead = 0.0
+        for flow in self._flows.values():
+            if flow.served <= start and (head := next(iter(flow.entries))) is not entry:
+                ahead += max(head.cost, flow.weight * min(flow.queued, start - flow.served))
+        return ahead and ahead * (self.prefill_seconds - entry.prefill_seconds) / (self.num_tokens - entry.cost)
+
+    def _count(self, entry: Entry, sign: int) -> None:
+        flow = self._flows[entry.tenant]
+        flow.queued += sign * entry.cost / flow.weight
+        self.num_tokens += sign * entry.cost
+        self.prefill_seconds += sign * entry.prefill_seconds
+        self._num_entries += sign
