@@ -320,6 +320,7 @@ class Acquire:
         key_salt: The extra key that was hashed into them, if any. Operators need it to find a prefix by its text.
         engine_hashes: The last 8 bytes of each block's hash in the engine's KV events, if it publishes any.
         skip_restore: The worker already has all the blocks, so only a prefix in memory is reused, and no lookup is counted.
+        skip_peer_fetch: The router chose to recompute whatever this host does not store.
     """
 
     owner: OwnerId
@@ -329,6 +330,7 @@ class Acquire:
     key_salt: str = ""
     engine_hashes: tuple[bytes, ...] = ()
     skip_restore: bool = False
+    skip_peer_fetch: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,6 +476,7 @@ class PrefillWork:
     Attributes:
         ticket: Where to send the KV, or None if no decode follows.
         fingerprint: The model that the tokens are meant for. None accepts whichever model the worker serves.
+        skip_peer_fetch: The router chose to recompute whatever this host does not store.
     """
 
     request: RequestId
@@ -482,6 +485,7 @@ class PrefillWork:
     sampling: SamplingParams
     ticket: Ticket | None
     fingerprint: Fingerprint | None = None
+    skip_peer_fetch: bool = False
 
 
 @dataclass(frozen=True, slots=True)

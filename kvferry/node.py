@@ -95,6 +95,8 @@ class NodeInfo:
         engine: The engine that routers may send HTTP requests to. Set only on the primary pool, while rank 0 is attached.
         sidecar: Node name of the primary pool of the same sidecar. Empty for a primary pool, except on the further nodes of an
             engine that spans several.
+        rack: The sidecar's topology label, if any. Set only on the primary pool.
+        key_salt: The extra key in the block keys of the worker's latest request, which names its weights.
     """
 
     address: NodeAddress
@@ -104,6 +106,8 @@ class NodeInfo:
     draining: bool = False
     engine: EngineInfo | None = None
     sidecar: str = ""
+    rack: str = ""
+    key_salt: str = ""
 
     @property
     def state(self) -> NodeState:

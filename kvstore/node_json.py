@@ -17,6 +17,7 @@ from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 __all__ = ["node_from_json", "node_to_json"]
 
 _NODE: dict[str, type] = {"node": str, "incarnation": str, "control": str, "host": str, "unix": str, "tcp": str}
+_OPTIONAL: dict[str, type] = {"sidecar": str, "rack": str, "key_salt": str}
 _ENGINE: dict[str, type] = {"kind": str, "url": str, "tp_size": int, "worker": dict}
 _WORKER: dict[str, type] = {
     "role": str,
@@ -42,7 +43,7 @@ def node_to_json(node: NodeInfo) -> str:
             # Omitted when unset, because the oldest readers accept only the fields above.
             **({"draining": True} if node.draining else {}),
             **({"engine": _encode_engine(node.engine)} if node.engine else {}),
-            **({"sidecar": node.sidecar} if node.sidecar else {}),
+            **{name: value for name in _OPTIONAL if (value := getattr(node, name))},
         }
     )
 
@@ -53,7 +54,8 @@ def node_from_json(text: str | bytes) -> NodeInfo:
     worker, draining = (raw.pop("worker", None), raw.pop("draining", False)) if isinstance(raw, dict) else (None, False)
     _require_shape({"draining": draining}, {"draining": bool})
     _require_shape(raw, _NODE)
-    _require_shape({"sidecar": "", **raw}, {"sidecar": str})
+    optional = {name: raw.get(name, "") for name in _OPTIONAL}
+    _require_shape(optional, _OPTIONAL)
     return NodeInfo(
         address=NodeAddress(NodeId(raw["node"]), Incarnation(raw["incarnation"])),
         control=raw["control"],
@@ -61,7 +63,7 @@ def node_from_json(text: str | bytes) -> NodeInfo:
         worker=None if worker is None else _decode_worker(worker),
         draining=draining,
         engine=None if raw.get("engine") is None else _decode_engine(raw["engine"]),
-        sidecar=raw.get("sidecar", ""),
+        **optional,
     )
 
 

@@ -1223,24 +1223,93 @@ class Routing(_message.Message):
 
     REASON_FIELD_NUMBER: _builtins.int
     CANDIDATES_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    ACTUAL_TTFT_SECONDS_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
+    actual_ttft_seconds: _builtins.float
+    """From the decision to the first token, if the router saw that."""
     @_builtins.property
     def candidates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoutingCandidate]:
-        """The chosen instances and some alternatives, as they were at the time."""
+        """The chosen instances and some alternatives, as they were at the time. Only for the prefix and load placements."""
+
+    @_builtins.property
+    def options(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoutingOption]:
+        """The chosen option, followed by the runners-up of the joint placement."""
 
     def __init__(
         self,
         *,
         reason: _builtins.str = ...,
         candidates: _abc.Iterable[Global___RoutingCandidate] | None = ...,
+        options: _abc.Iterable[Global___RoutingOption] | None = ...,
+        actual_ttft_seconds: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_actual_ttft_seconds", b"_actual_ttft_seconds", "actual_ttft_seconds", b"actual_ttft_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_actual_ttft_seconds", b"_actual_ttft_seconds", "actual_ttft_seconds", b"actual_ttft_seconds", "candidates", b"candidates", "options", b"options", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__actual_ttft_seconds: _TypeAlias = _typing.Literal["actual_ttft_seconds"]  # noqa: Y015
+    _WhichOneofArgType__actual_ttft_seconds: _TypeAlias = _typing.Literal["_actual_ttft_seconds", b"_actual_ttft_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__actual_ttft_seconds) -> _WhichOneofReturnType__actual_ttft_seconds | None: ...
+
+Global___Routing: _TypeAlias = Routing  # noqa: Y015
+
+@_typing.final
+class RoutingOption(_message.Message):
+    """A way to serve a request, with its predicted latency."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFILL_FIELD_NUMBER: _builtins.int
+    DECODE_FIELD_NUMBER: _builtins.int
+    FETCH_SOURCE_FIELD_NUMBER: _builtins.int
+    NUM_UNCACHED_TOKENS_FIELD_NUMBER: _builtins.int
+    QUEUE_SECONDS_FIELD_NUMBER: _builtins.int
+    FETCH_SECONDS_FIELD_NUMBER: _builtins.int
+    PREFILL_SECONDS_FIELD_NUMBER: _builtins.int
+    TRANSFER_SECONDS_FIELD_NUMBER: _builtins.int
+    FIRST_STEP_SECONDS_FIELD_NUMBER: _builtins.int
+    TTFT_SECONDS_FIELD_NUMBER: _builtins.int
+    TPOT_SECONDS_FIELD_NUMBER: _builtins.int
+    CHOSEN_FIELD_NUMBER: _builtins.int
+    prefill: _builtins.str
+    """The same as `decode` for a local prefill."""
+    decode: _builtins.str
+    fetch_source: _builtins.str
+    """The instance from whose store a prefix is read, if any."""
+    num_uncached_tokens: _builtins.int
+    queue_seconds: _builtins.float
+    """These five terms add up to `ttft_seconds`. Time that overlaps with an earlier term is left out."""
+    fetch_seconds: _builtins.float
+    prefill_seconds: _builtins.float
+    transfer_seconds: _builtins.float
+    first_step_seconds: _builtins.float
+    ttft_seconds: _builtins.float
+    tpot_seconds: _builtins.float
+    chosen: _builtins.bool
+    def __init__(
+        self,
+        *,
+        prefill: _builtins.str = ...,
+        decode: _builtins.str = ...,
+        fetch_source: _builtins.str = ...,
+        num_uncached_tokens: _builtins.int = ...,
+        queue_seconds: _builtins.float = ...,
+        fetch_seconds: _builtins.float = ...,
+        prefill_seconds: _builtins.float = ...,
+        transfer_seconds: _builtins.float = ...,
+        first_step_seconds: _builtins.float = ...,
+        ttft_seconds: _builtins.float = ...,
+        tpot_seconds: _builtins.float = ...,
+        chosen: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["candidates", b"candidates", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen", b"chosen", "decode", b"decode", "fetch_seconds", b"fetch_seconds", "fetch_source", b"fetch_source", "first_step_seconds", b"first_step_seconds", "num_uncached_tokens", b"num_uncached_tokens", "prefill", b"prefill", "prefill_seconds", b"prefill_seconds", "queue_seconds", b"queue_seconds", "tpot_seconds", b"tpot_seconds", "transfer_seconds", b"transfer_seconds", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Routing: _TypeAlias = Routing  # noqa: Y015
+Global___RoutingOption: _TypeAlias = RoutingOption  # noqa: Y015
 
 @_typing.final
 class RoutingCandidate(_message.Message):

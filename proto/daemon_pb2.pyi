@@ -1769,6 +1769,7 @@ class AcquireRequest(_message.Message):
     KEY_SALT_FIELD_NUMBER: _builtins.int
     ENGINE_HASHES_FIELD_NUMBER: _builtins.int
     SKIP_RESTORE_FIELD_NUMBER: _builtins.int
+    SKIP_PEER_FETCH_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     blocks: _builtins.int
     namespace: _builtins.str
@@ -1777,6 +1778,8 @@ class AcquireRequest(_message.Message):
     """The extra key that was hashed into the keys, such as the version of the weights."""
     skip_restore: _builtins.bool
     """The worker already has all the blocks, so reuse only a prefix in memory, and count no lookup."""
+    skip_peer_fetch: _builtins.bool
+    """The router chose to recompute whatever this host does not store."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -1793,10 +1796,11 @@ class AcquireRequest(_message.Message):
         key_salt: _builtins.str = ...,
         engine_hashes: _abc.Iterable[_builtins.bytes] | None = ...,
         skip_restore: _builtins.bool = ...,
+        skip_peer_fetch: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "engine_hashes", b"engine_hashes", "key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner", "skip_restore", b"skip_restore"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "engine_hashes", b"engine_hashes", "key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner", "skip_peer_fetch", b"skip_peer_fetch", "skip_restore", b"skip_restore"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -322,11 +322,17 @@ class NodeInfo(_message.Message):
     DRAINING_FIELD_NUMBER: _builtins.int
     ENGINE_FIELD_NUMBER: _builtins.int
     SIDECAR_FIELD_NUMBER: _builtins.int
+    RACK_FIELD_NUMBER: _builtins.int
+    KEY_SALT_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     draining: _builtins.bool
     """The node rejects new work, finishes the work in flight, and then exits."""
     sidecar: _builtins.str
     """Node name of the primary pool of the same sidecar. Empty for a primary pool."""
+    rack: _builtins.str
+    """The sidecar's topology label, if any. Set only on the primary pool."""
+    key_salt: _builtins.str
+    """The extra key in the block keys of the worker's latest request, which names its weights."""
     @_builtins.property
     def address(self) -> Global___NodeAddress: ...
     @_builtins.property
@@ -347,10 +353,12 @@ class NodeInfo(_message.Message):
         draining: _builtins.bool = ...,
         engine: Global___EngineInfo | None = ...,
         sidecar: _builtins.str = ...,
+        rack: _builtins.str = ...,
+        key_salt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "endpoint", b"endpoint", "engine", b"engine", "worker", b"worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "sidecar", b"sidecar", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "rack", b"rack", "sidecar", b"sidecar", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -548,8 +548,11 @@ class PrefillRequest(_message.Message):
     SAMPLING_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
+    SKIP_PEER_FETCH_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     namespace: _builtins.str
+    skip_peer_fetch: _builtins.bool
+    """The router chose to recompute whatever this host does not store."""
     @_builtins.property
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -571,10 +574,11 @@ class PrefillRequest(_message.Message):
         sampling: Global___Sampling | None = ...,
         ticket: _types_pb2.Ticket | None = ...,
         fingerprint: _types_pb2.Fingerprint | None = ...,
+        skip_peer_fetch: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "sampling", b"sampling", "ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "namespace", b"namespace", "request", b"request", "sampling", b"sampling", "ticket", b"ticket", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "namespace", b"namespace", "request", b"request", "sampling", b"sampling", "skip_peer_fetch", b"skip_peer_fetch", "ticket", b"ticket", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -75,7 +75,9 @@ class Instance:
         worker, layout = node.worker, node.worker.layout
         kv_format = KvFormat(worker.fingerprint, replace(layout, blocks=0))
         max_tokens = layout.blocks * layout.block_tokens or math.inf
-        return Instance(str(node.address), worker.role, (worker.model,), kv_format, max_tokens=max_tokens, node=node)
+        return Instance(
+            str(node.address), worker.role, (worker.model,), kv_format, max_tokens=max_tokens, node=node, rack=node.rack
+        )
 
     @property
     def worker(self) -> WorkerInfo:

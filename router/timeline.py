@@ -8,9 +8,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvferry.router.registry import Registry
-from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight
+from kvferry.router.scheduling.forecast import Prediction
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight, Progress
 
-__all__ = ["Candidate", "Span", "Timeline"]
+__all__ = ["Candidate", "Option", "Span", "Timeline"]
 
 # Per side. This keeps the cost of a request independent of the size of the fleet.
 _MAX_ALTERNATIVES = 4
@@ -32,12 +33,30 @@ class Candidate(NamedTuple):
     chosen: bool
 
 
+class Option(NamedTuple):
+    prefill: str
+    decode: str
+    fetch_source: str
+    num_uncached_tokens: int
+    queue_seconds: float
+    fetch_seconds: float
+    prefill_seconds: float
+    transfer_seconds: float
+    first_step_seconds: float
+    ttft_seconds: float
+    tpot_seconds: float
+    chosen: bool
+
+
 @dataclass(slots=True)
 class Timeline:
     """The stages of all attempts, and the candidates of the last one. It holds nothing of the prompt."""
 
     spans: list[Span] = field(default_factory=list)
     candidates: list[Candidate] = field(default_factory=list)
+    _predictions: tuple[Prediction, ...] = ()
+    _times: dict[Progress, float] = field(default_factory=dict)
+    _reason: str = ""
 
     def begin(self, name: str, now: float) -> Span:
         self.spans.append(span := Span(name, now))
@@ -47,6 +66,10 @@ class Timeline:
         """Record the chosen pair, whose load already includes this request, some other instances, and the best cache hits."""
         demand, chosen = flight.demand, (flight.prefill, flight.decode)
         hits, self.candidates = demand.hit_ratios, []
+        self._predictions, self._times, self._reason = (flight.prediction, *flight.runners_up), flight.times, flight.reason
+        if self._reason:
+            self._reason += "" if flight.fetch else " It recomputes prefixes that are in other instances' stores."
+            return
         ready = next(registry.find_ready(demand.model, demand.engine), ((), ()))
         best = sorted(hits, key=hits.__getitem__)[-_MAX_ALTERNATIVES:]
         warm = [each for each in map(registry.records.get, best) if each and each.is_ready and each.instance.role.prefills]
@@ -59,9 +82,24 @@ class Timeline:
                 cost = load - weight * hit * (hit >= MIN_HIT_RATIO)
                 self.candidates.append(Candidate(record.instance.label, role, load, hit, cost, record is winner))
 
+    def list_options(self) -> list[Option]:
+        """Return the predictions for the chosen option and the runners-up."""
+        options: list[Option] = []
+        for each in self._predictions:
+            plan = each.plan
+            names = plan.record.instance.label, each.decode.instance.label, plan.source.instance.label if plan.source else ""
+            terms = plan.queue, plan.fetch, plan.compute, each.transfer, each.first_step
+            options.append(Option(*names, plan.uncached_tokens, *terms, each.ttft, each.tpot, chosen=not options))
+        return options
+
+    def measure_ttft(self) -> float | None:
+        """Return the time from the last decision to its first token, if the router saw that."""
+        first = self._times.get(Progress.FIRST_TOKEN)
+        return None if first is None else first - self._times[Progress.DISPATCHED]
+
     def explain_choice(self) -> str:
         """Return one sentence for each chosen instance."""
-        return " ".join(f"{each.instance} {self._explain(each)}." for each in self.candidates if each.chosen)
+        return self._reason or " ".join(f"{each.instance} {self._explain(each)}." for each in self.candidates if each.chosen)
 
     def _explain(self, winner: Candidate) -> str:
         others = [each for each in self.candidates if each.role == winner.role and not each.chosen]

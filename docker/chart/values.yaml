@@ -63,6 +63,8 @@ sidecar:
   storeBytes: 0 # the KV store of each rank, such as 8Gi
   diskBytes: 0 # the store's disk tier for each rank, in an emptyDir
   objectUrl: "" # the store's object tier; pass credentials through envFrom or the service account
+  rack: "" # the rack that --placement joint assumes for these pods
+  rackLabel: "" # or the pod label that names it, such as topology.kubernetes.io/zone
   hugePages: 0 # an amount of 2 MiB huge pages that holds all arenas, such as 12Gi
   args: []
   env: []

@@ -111,6 +111,8 @@ class Placement(Enum):
     """Prefer the instance with the longest cached prefix, unless others are less loaded."""
     LOAD = "load"
     """Select the instance with the fewest requests in flight."""
+    JOINT = "joint"
+    """Select the pair or local prefill with the lowest predicted time to first token."""
 
 
 class SharePrompts(Enum):

@@ -71,7 +71,8 @@ request_timeout_option = partial(
 placement_option = partial(
     routing_option,
     Placement.PREFIX,
-    "How instances are selected. prefix: weigh cached prefixes against load. load: fewest requests in flight.",
+    "How instances are selected. prefix: weigh cached prefixes against load. load: fewest requests in flight. "
+    "joint: lowest predicted TTFT, given queues, caches and links.",
 )
 model_name_option = partial(
     model_option,

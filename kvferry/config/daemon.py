@@ -33,6 +33,12 @@ from kvferry.types import DiskWrite, Eviction, Role, Verify
 from kvferry.values import name_list, parse_duration, parse_size
 
 
+def _parse_rack(text: str) -> str:
+    if len(name := text.strip()) > 63 or not name.isprintable():
+        raise ValueError("expected at most 63 printable characters")
+    return name
+
+
 def _parse_engine_url(text: str) -> str:
     port = text.strip().removeprefix(":")
     return port if port.isdecimal() and values.parse_port(port) else values.parse_url(text)
@@ -72,6 +78,12 @@ class DaemonConfig(MtlsOptions):
         "",
         "URL at which routers reach the engine, or its port on the daemon's advertised host. With --role, the default is 8000.",
         _parse_engine_url,
+    )
+    rack: str = cluster_option(
+        "",
+        "Name of the rack, leaf switch or zone whose uplink this host shares with others. Used by --placement joint.",
+        _parse_rack,
+        metavar="NAME",
     )
     store_bytes: int = memory_option(
         0,

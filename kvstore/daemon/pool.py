@@ -125,7 +125,7 @@ class Pool:
         """Return the pool's AttachmentService."""
         peers = PeerReader(self.node, self._shared.directory, self._shared.channels, SystemClock(), SystemRandom())
         sources: list[Source] = [source for source in (self._disk, peers, self._objects) if source is not None]
-        restorer = Restorer(self.node, sources)
+        restorer = Restorer(self.node, sources, self._disk)
         return [
             *AttachmentService(self.node, restorer, EvictionFeed(self._get_contents)).handlers(),
             *ClientService(self.node, restorer, self._shared.channels).handlers(),

@@ -93,7 +93,7 @@ class Sidecar:
         config = self._config
         primary = await self._create_pool(_PRIMARY, _without_tiers(config) if config.store_bytes else config)
         node = primary.node
-        node.annotate = self._add_engine
+        node.annotate = lambda info: self._add_engine(replace(info, rack=self._config.rack))
         self._drain = Drain(node, primary.migration, SystemClock(), self._connector.count_requests)
         async with self._servers:
             routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(_PRIMARY, primary)]

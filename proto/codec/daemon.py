@@ -392,6 +392,7 @@ def write_acquire(value: Acquire) -> daemon_pb2.AcquireRequest:
         key_salt=value.key_salt,
         engine_hashes=value.engine_hashes,
         skip_restore=value.skip_restore,
+        skip_peer_fetch=value.skip_peer_fetch,
     )
 
 
@@ -404,6 +405,7 @@ def read_acquire(message: daemon_pb2.AcquireRequest) -> Acquire:
         message.key_salt,
         tuple(message.engine_hashes),
         message.skip_restore,
+        message.skip_peer_fetch,
     )
 
 

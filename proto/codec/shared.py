@@ -237,6 +237,8 @@ def write_node_info(value: NodeInfo) -> types_pb2.NodeInfo:
         draining=value.draining,
         engine=_write_engine(value.engine) if value.engine else None,
         sidecar=value.sidecar,
+        rack=value.rack,
+        key_salt=value.key_salt,
     )
 
 
@@ -251,6 +253,8 @@ def read_node_info(raw: bytes) -> NodeInfo:
         draining=message.draining,
         engine=_read_engine(message.engine) if message.HasField("engine") else None,
         sidecar=read_name(message.sidecar),
+        rack=read_name(message.rack),
+        key_salt=message.key_salt,
     )
 
 

@@ -108,6 +108,7 @@ def write_prefill(value: PrefillWork) -> worker_pb2.PrefillRequest:
         sampling=write_sampling(value.sampling),
         ticket=write_ticket(value.ticket) if value.ticket else None,
         fingerprint=write_fingerprint(value.fingerprint) if value.fingerprint else None,
+        skip_peer_fetch=value.skip_peer_fetch,
     )
 
 
@@ -121,6 +122,7 @@ def read_prefill(message: worker_pb2.PrefillRequest) -> PrefillWork:
         sampling=read_sampling(message.sampling),
         ticket=read_ticket(message.ticket) if message.HasField("ticket") else None,
         fingerprint=read_fingerprint(message.fingerprint) if message.HasField("fingerprint") else None,
+        skip_peer_fetch=message.skip_peer_fetch,
     )
 
 

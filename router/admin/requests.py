@@ -93,6 +93,9 @@ class RequestLog:
         if request.aggregation_reason:
             record.routing.reason += f" There was no hand-off ({request.aggregation_reason})."
         record.routing.candidates.extend(pb.RoutingCandidate(**each._asdict()) for each in timeline.candidates)
+        record.routing.options.extend(pb.RoutingOption(**each._asdict()) for each in timeline.list_options())
+        if (ttft := timeline.measure_ttft()) is not None:
+            record.routing.actual_ttft_seconds = ttft
         return record
 
 

@@ -49,7 +49,7 @@ def find_candidates(registry: Registry, demand: Demand, failures: Failures, now:
         return
     if demand.only:
         if not failures.decodes and (record := registry.records.get(demand.only)):
-            yield [Candidates((), [record], allows_local=True)]
+            yield [Candidates((), (record,), allows_local=True)]
         return
     if not demand.aggregated and len(failures.prefills) < _MAX_FAILURES:
         yield from _find_pairs(registry, demand, failures, now)
@@ -82,10 +82,10 @@ def _find_pairs(registry: Registry, demand: Demand, failures: Failures, now: flo
         ]
 
 
-def _prefer_available(records: Iterable[Record], num_tokens: int, excluded: Collection[str], now: float) -> list[Record]:
+def _prefer_available(records: Iterable[Record], num_tokens: int, excluded: Collection[str], now: float) -> Sequence[Record]:
     return _select(records, num_tokens, excluded, now) or _select(records, num_tokens, excluded, math.inf)
 
 
-def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[str], max_cooldown: float) -> list[Record]:
+def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[str], max_cooldown: float) -> Sequence[Record]:
     found = [each for each in records if each.cooldown_until <= max_cooldown and num_tokens <= each.instance.max_tokens]
-    return [each for each in found if each.instance.name not in excluded] if excluded else found
+    return tuple([each for each in found if each.instance.name not in excluded] if excluded else found)

@@ -40,10 +40,12 @@ class Flight:
         observe: Callable[[Progress, Flight, float], None],
         *,
         fetch: bool,
+        reason: str,
     ) -> None:
         self.demand, self.prediction, self.runners_up, self.fetch = forecast.demand, prediction, runners_up, fetch
         self.prefill, self.decode = prediction.plan.record, prediction.decode
         self.pair = Pair(self.prefill.instance, self.decode.instance)
+        self.reason = reason
         self.num_tokens = forecast.num_tokens
         self.times: dict[Progress, float] = {}
         self.holds_prefill = not self.pair.is_aggregated

@@ -63,11 +63,11 @@ class Forecast:
         num_tokens: The prompt's length, which is estimated if the router could not tokenize it.
     """
 
-    def __init__(self, demand: Demand, profile: Profile, network: Network, sources: list[Record], now: float) -> None:
+    def __init__(self, demand: Demand, profile: Profile, network: Network, source: Record | None, now: float) -> None:
         self.demand, self.profile, self.network = demand, profile, network
         estimate = demand.prompt_bytes * profile.tokens_per_byte.value
         self.num_tokens = demand.prompt_tokens or demand.num_tokens or max(1, round(estimate))
-        self._sources = sources
+        self._source = source
         self._now = now
         self._decodes: dict[Record, tuple[int, float, float, float]] = {}
 
@@ -77,7 +77,7 @@ class Forecast:
 
     def plan_prefill(self, record: Record) -> PrefillPlan:
         """Predict a prefill that recomputes whatever the instance does not cache."""
-        backlog, missing = record.backlog, self.count_missing(record)
+        backlog, missing = record.backlog, min(self.count_missing(record), self._count_unstored(record))
         queue = backlog.busy_until - self._now
         if queue < 0:  # The longer a prefill is overdue, the longer it is likely to go on.
             queue = -queue / 2 if backlog.num_prefills else 0.0
@@ -85,12 +85,11 @@ class Forecast:
 
     def plan_fetch(self, plan: PrefillPlan) -> PrefillPlan | None:
         """Return the variant of ``plan`` that reads the longest stored prefix from another instance, if there is one."""
-        record, demand, now = plan.record, self.demand, self._now
-        if not self._sources or (demand.fetchers is not None and record.instance.name not in demand.fetchers):
+        record, demand, source, now = plan.record, self.demand, self._source, self._now
+        if source is None or (demand.fetchers is not None and record.instance.name not in demand.fetchers):
             return None
-        source = self._sources[0]
-        missing = max(1, round(self.num_tokens * (1 - demand.stored_ratios[source.instance.name])))
-        if missing >= plan.uncached_tokens or source is record:
+        missing = self._count_unstored(source)
+        if missing >= plan.uncached_tokens:
             return None
         num_bytes = (plan.uncached_tokens - missing) * self.profile.kv_bytes_per_token.value
         seconds = self.network.predict_seconds(source.instance, record.instance, num_bytes, now, now)
@@ -117,6 +116,9 @@ class Forecast:
         return self.profile.step.predict(
             1.0, backlog.num_decodes + backlog.num_foreign + 1, self._count_held(record) + self.num_tokens
         )
+
+    def _count_unstored(self, record: Record) -> int:
+        return max(1, round(self.num_tokens * (1 - self.demand.stored_ratios.get(record.instance.name, 0.0))))
 
     def _count_held(self, record: Record) -> float:
         return record.backlog.decode_tokens + record.backlog.num_foreign * self.profile.prompt_tokens.value

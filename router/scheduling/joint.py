@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 from kvferry.router.records import Record
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
@@ -17,6 +17,8 @@ _NUM_IDLE, _NUM_WARM, _NUM_NEAR, _NUM_PLANS = 4, 2, 2, 5
 _NUM_RUNNERS_UP = 3
 # Until this many prefills have been timed, the harm that a local one does to decoding is unknown.
 _MIN_SAMPLES = 4
+# The cost of a path at half of its usual speed, besides the transfer time, which is unknown without hand-off reports.
+_DEGRADED_SECONDS = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +42,14 @@ class Joint(PlacementPolicy):
     jitter: float = 0.03
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
-        options = self.list_options(candidates, forecast, now, rng.random())
+        options = list(self.list_options(candidates, forecast, now, rng.random()))
         costs = [(self.compute_cost(each, forecast) + self.jitter * each.ttft * rng.random(), each) for each in options]
         if not costs:
             return None
         (cost, best), *others = sorted(costs, key=itemgetter(0))[: 1 + _NUM_RUNNERS_UP]
         # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
         fetch = best.plan.source is not None or forecast.plan_fetch(best.plan) is None
-        return Choice(best.plan.record, best.decode, fetch, cost, [each for _, each in others])
+        return Choice(best.plan.record, best.decode, fetch, cost, [each for _, each in others], self._explain(best, options))
 
     def list_options(self, candidates: Candidates, forecast: Forecast, now: float, offset: float = 0.0) -> Iterator[Prediction]:
         """Predict the promising options. ``offset``, in [0, 1), selects among equally loaded instances."""
@@ -74,9 +76,23 @@ class Joint(PlacementPolicy):
         cost += self.decode_weight * option.tpot * num_outputs
         if plan.record is option.decode:
             cost += self.decode_weight * plan.compute * (option.decode.backlog.num_decodes + option.decode.backlog.num_foreign)
+        else:
+            cost += _DEGRADED_SECONDS * (
+                1 / forecast.network.get_health(plan.record.instance.label, option.decode.instance.label) - 1
+            )
         if 0 < self.tpot_objective < option.tpot:
             cost += self.excess_weight * (option.tpot - self.tpot_objective) * num_outputs
         return cost
+
+    def _explain(self, best: Prediction, options: Sequence[Prediction]) -> str:
+        fastest = min(options, key=attrgetter("ttft"))
+        if len(options) == 1:
+            return "This was the only option."
+        if best.ttft <= (1 + self.jitter) * fastest.ttft:
+            return f"Of {len(options)} options, this one had the lowest predicted TTFT, or tied for it."
+        if 0 < self.tpot_objective < fastest.tpot and best.tpot < fastest.tpot:
+            return "The option with the lowest predicted TTFT would have exceeded the TPOT objective."
+        return "Options with a lower predicted TTFT would have slowed decoding or other requests, or used a degraded link."
 
     def _plan(self, record: Record, forecast: Forecast) -> PrefillPlan:
         plan = forecast.plan_prefill(record)

@@ -42,6 +42,7 @@ class Choice:
         fetch: Whether the prefill may read a prefix from another instance's store instead of recomputing it.
         cost: Ranks the choices from different compatibility classes. The default is the pair's requests in flight.
         runners_up: The next best options, for the dashboard.
+        reason: A sentence for the dashboard, unless requests in flight and hit ratios explain the choice.
     """
 
     prefill: Record
@@ -49,6 +50,7 @@ class Choice:
     fetch: bool = True
     cost: float | None = None
     runners_up: Sequence[Prediction] = ()
+    reason: str = ""
 
 
 class PlacementPolicy(Protocol):

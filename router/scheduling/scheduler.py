@@ -95,9 +95,9 @@ class Scheduler:
         self._profiles = {key: self._profiles[key] for key in map(_get_pool, instances) if key in self._profiles}
 
     def _create_forecast(self, demand: Demand, candidates: Candidates, now: float) -> Forecast:
-        stored, records = demand.stored_ratios, self.registry.records
-        sources = [records[name] for name in sorted(stored, key=stored.__getitem__, reverse=True)[:4] if name in records]
-        return Forecast(demand, self.get_profile(candidates.decodes[0].instance), self.network, sources, now)
+        stored = demand.stored_ratios
+        source = self.registry.records.get(max(stored, key=stored.__getitem__, default=""))
+        return Forecast(demand, self.get_profile(candidates.decodes[0].instance), self.network, source, now)
 
     def _dispatch(self, choice: Choice, forecast: Forecast, now: float) -> Flight:
         for record in (choice.prefill, choice.decode):
@@ -107,7 +107,12 @@ class Scheduler:
         if choice.fetch:
             plan = forecast.plan_fetch(plan) or plan
         flight = Flight(
-            forecast, forecast.predict(plan, choice.decode), choice.runners_up, self.policy.observe, fetch=choice.fetch
+            forecast,
+            forecast.predict(plan, choice.decode),
+            choice.runners_up,
+            self.policy.observe,
+            fetch=choice.fetch,
+            reason=choice.reason,
         )
         flight.start(now)
         return flight

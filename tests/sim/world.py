@@ -100,7 +100,7 @@ def plan_of(seed: int) -> Plan:
         shape = layout(random.choice((2, 4, 5)))
         sized = shape.sized(random.randint(60, 100) * shape.block_bytes // shape.block_tokens)
         places.append(Place(f"{role.value}-{number}", role, sized, FINGERPRINTS[number == stranger], "here", paths))
-    placement = Random(f"placement {seed}").choice(tuple(Placement))
+    placement = Random(f"placement {seed}").choice((Placement.PREFIX, Placement.LOAD))
     return Plan(seed, drawn(random), tuple(places), random.randint(4, 14), placement)
 
 

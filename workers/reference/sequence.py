@@ -90,6 +90,7 @@ class Sequence:
         cached_tokens: Number of tokens that hit the prefix cache at allocation.
         refused: Whether the last allocation failed because the pool was full.
         finished: Whether the listener has received the final token.
+        skip_peer_fetch: The router chose to recompute whatever this host does not store.
     """
 
     owner: OwnerId
@@ -106,6 +107,7 @@ class Sequence:
     refused: bool = False
     finished: bool = False
     state: State = State.WAITING
+    skip_peer_fetch: bool = False
 
     @property
     def pending(self) -> int:

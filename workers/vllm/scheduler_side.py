@@ -342,7 +342,8 @@ class SchedulerSide:
         elif self._has_store and has_plain_prompt(request) and not (request.kv_transfer_params or {}).get("do_remote_prefill"):
             self._requests[req_id] = request
             names = request.block_hashes if self._has_events else ()
-            self.store.is_new(req_id, Namespace(request.cache_salt or ""), request.prompt_token_ids, names, weights)
+            namespace, skips = Namespace(request.cache_salt or ""), (request.kv_transfer_params or {}).get("skip_peer_fetch")
+            self.store.is_new(req_id, namespace, request.prompt_token_ids, names, weights, skip_peer_fetch=skips is True)
 
     def _weight_salt(self, req_id: RequestId) -> str | None:
         return None if req_id in self._stale else self.weights.identity.salt

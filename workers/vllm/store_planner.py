@@ -30,6 +30,7 @@ class StoreLookup:
     names: tuple[bytes, ...] = ()
     weights: str = ""  # the salt of the weight identity; empty for checkpoint weights
     skip_restore: bool = False  # the engine has all the blocks, so none is read from other tiers or peers
+    skip_peer_fetch: bool = False  # the router chose to recompute whatever this host does not store
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,13 +99,16 @@ class StorePlanner:
         weights: str = "",
         *,
         skip_restore: bool = False,
+        skip_peer_fetch: bool = False,
     ) -> None:
         """Queue the lookup for a new request. ``names`` are vLLM's hashes of its full blocks."""
         full = len(token_ids) // self._block_tokens
         if full:
             self._prompts[request] = _Prompt(full)
             tokens = tuple(token_ids[: full * self._block_tokens])
-            self._lookups.append(StoreLookup(request, namespace, tokens, tuple(names[:full]), weights, skip_restore))
+            self._lookups.append(
+                StoreLookup(request, namespace, tokens, tuple(names[:full]), weights, skip_restore, skip_peer_fetch)
+            )
 
     def found(self, stored: Mapping[RequestId, Collection[int | None]]) -> None:
         """Apply the ranks' lookup results. None from any rank ends the request's use of the store."""

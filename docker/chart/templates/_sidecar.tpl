@@ -46,6 +46,11 @@ args:
 env:
   - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+  {{- if not (has (quote .sidecar.rack) (list "" (quote ""))) }}
+  - {name: KVFERRY_RACK, value: {{ quote .sidecar.rack }}}
+  {{- else if .sidecar.rackLabel }}
+  - {name: KVFERRY_RACK, valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ .sidecar.rackLabel }}']"}}}
+  {{- end }}
   {{- include "kvferry.memberEnv" .root | nindent 2 }}
   {{- include "kvferry.entries" .sidecar.env | nindent 2 }}
 envFrom: {{ toJson .sidecar.envFrom }}

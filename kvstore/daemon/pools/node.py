@@ -109,7 +109,8 @@ class Node:
         attached = self.worker_or_none
         # Routers treat ``worker`` as a gRPC worker, so engines with their own API are announced in ``engine`` instead.
         worker = attached if attached and not attached.gives_blocks else None
-        return self.annotate(NodeInfo(self.address, self.control, self.endpoint, worker, draining=not self.lifecycle.takes_work))
+        draining = not self.lifecycle.takes_work
+        return self.annotate(NodeInfo(self.address, self.control, self.endpoint, worker, draining, key_salt=self.links.salt))
 
     @property
     def worker_or_none(self) -> WorkerInfo | None:

@@ -39,11 +39,12 @@ class Source(Protocol):
 
 
 class Restorer:
-    """Serves Acquire, trying ``sources`` in order for missing blocks. Event loop only."""
+    """Serves Acquire, trying ``sources`` in order for missing blocks. ``local`` is the one on this host. Event loop only."""
 
-    def __init__(self, node: Node, sources: Sequence[Source]) -> None:
+    def __init__(self, node: Node, sources: Sequence[Source], local: Source | None = None) -> None:
         self._node = node
         self._sources = sources
+        self._local = local
         self._leases: dict[OwnerId, OwnerId] = {}  # for each waiting owner, the lease on its cached prefix
         self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # by lease
         self._in_flight: dict[BlockKey, asyncio.Future[None]] = {}  # by the first key being restored
@@ -100,19 +101,22 @@ class Restorer:
         while (stored := self._hold(lease, keys)) > before and self._has_room(request, stored):
             other = self._in_flight.get(keys[stored])
             if other is None:
-                await self._try_sources(lease, keys, stored, request.namespace)
+                await self._try_sources(lease, request, stored)
                 return
             await asyncio.wait({other})
             before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
 
-    async def _try_sources(self, lease: OwnerId, keys: Sequence[BlockKey], stored: int, namespace: Namespace) -> None:
-        first = keys[stored]
+    async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int) -> None:
+        keys, namespace, first = request.keys, request.namespace, request.keys[stored]
         done = self._in_flight[first] = asyncio.get_running_loop().create_future()
         try:
             for source in self._sources:
+                if request.skip_peer_fetch and source is not self._local:
+                    continue
                 if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
                     stored = self._hold(lease, keys)
-            done.set_result(None)
+            if not request.skip_peer_fetch:  # Otherwise waiting requests must still try the other sources.
+                done.set_result(None)
         finally:
             del self._in_flight[first]
             done.cancel()

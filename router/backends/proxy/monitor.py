@@ -45,7 +45,7 @@ class ProxyMonitor:
         if node != self.instance.node:
             kv_format = replace(self.instance.kv_format, fingerprint=worker.fingerprint, layout=replace(worker.layout, blocks=0))
             models = (worker.model,) if ANY_MODEL in self.instance.models else self.instance.models
-            self._update(node=node, role=role, kv_format=kv_format, models=models)
+            self._update(node=node, role=role, kv_format=kv_format, models=models, rack=node.rack)
 
     def close(self) -> None:
         """End any subscriptions to the instance."""

@@ -1,10 +1,9 @@
 import { useQuery } from "../../api/queries";
-import type { CacheLookup, LookupOutcome, RequestRecord, RoutingCandidate } from "../../api/schema";
+import type { CacheLookup, LookupOutcome, RequestRecord } from "../../api/schema";
 import { Badge, Fact, Name, Notice, Panel } from "../../components/basics";
 import { IconButton } from "../../components/controls";
 import { InstanceLink } from "../../components/links";
 import { Loaded, State } from "../../components/status";
-import { type Column, Table } from "../../components/Table";
 import { sum } from "../../lib/collections";
 import {
   formatAge,
@@ -12,34 +11,17 @@ import {
   formatCode,
   formatCount,
   formatDuration,
-  formatPercent,
   formatSentence,
   formatTenant,
   MISSING,
   pluralize,
 } from "../../lib/format";
 import { linkTo, setParams } from "../../lib/route";
+import { Routing } from "./Routing";
 import { Waterfall } from "./Waterfall";
 
 // A finished request does not change, and each call queries every sidecar.
 const REFRESH_SECONDS = 30;
-
-const CANDIDATES: Column<RoutingCandidate>[] = [
-  {
-    title: "Candidate",
-    kind: "text",
-    render: ({ instance, chosen }) => (
-      <span class="chips">
-        <InstanceLink name={instance} />
-        {chosen && <Badge tone="good">chosen</Badge>}
-      </span>
-    ),
-  },
-  { title: "Role", render: ({ role }) => role },
-  { title: "In flight", kind: "number", render: ({ numRequests }) => formatCount(numRequests) },
-  { title: "Cached", kind: "number", render: ({ hitRatio }) => formatPercent(hitRatio) },
-  { title: "Cost", kind: "number", render: ({ cost }) => cost.toFixed(2) },
-];
 
 const isHit = (part: LookupOutcome): boolean => part.outcome === "found";
 
@@ -102,15 +84,7 @@ function Summary({ request }: { request: RequestRecord }) {
         </Fact>
       </dl>
       <Waterfall request={request} />
-      {routing && (
-        <>
-          <div>
-            <h3>Why it was routed there</h3>
-            <p>{formatSentence(routing.reason)}</p>
-          </div>
-          <Table columns={CANDIDATES} rows={routing.candidates} getKey={({ role, instance }) => `${role} ${instance}`} />
-        </>
-      )}
+      {routing && <Routing routing={routing} />}
     </>
   );
 }

@@ -1,0 +1,75 @@
+import type { Routing as Decision, RoutingCandidate, RoutingOption } from "../../api/schema";
+import { Badge, Fact } from "../../components/basics";
+import { InstanceLink } from "../../components/links";
+import { type Column, Table } from "../../components/Table";
+import { formatCount, formatDuration, formatPercent, formatSentence, MISSING } from "../../lib/format";
+
+const CANDIDATES: Column<RoutingCandidate>[] = [
+  {
+    title: "Candidate",
+    kind: "text",
+    render: ({ instance, chosen }) => (
+      <span class="chips">
+        <InstanceLink name={instance} />
+        {chosen && <Badge tone="good">chosen</Badge>}
+      </span>
+    ),
+  },
+  { title: "Role", render: ({ role }) => role },
+  { title: "In flight", kind: "number", render: ({ numRequests }) => formatCount(numRequests) },
+  { title: "Cached", kind: "number", render: ({ hitRatio }) => formatPercent(hitRatio) },
+  { title: "Cost", kind: "number", render: ({ cost }) => cost.toFixed(2) },
+];
+
+function showTerm(title: string, getSeconds: (option: RoutingOption) => number): Column<RoutingOption> {
+  return { title, kind: "number", render: (option) => (getSeconds(option) ? formatDuration(getSeconds(option)) : MISSING) };
+}
+
+const OPTIONS: Column<RoutingOption>[] = [
+  {
+    title: "Option",
+    kind: "text",
+    render: ({ prefill, decode, fetchSource, chosen }) => (
+      <span class="chips">
+        <InstanceLink name={prefill} />
+        <span class="muted">{prefill === decode ? "local" : "→"}</span>
+        {prefill !== decode && <InstanceLink name={decode} />}
+        {fetchSource && <span class="muted">fetching from</span>}
+        {fetchSource && <InstanceLink name={fetchSource} />}
+        {chosen && <Badge tone="good">chosen</Badge>}
+      </span>
+    ),
+  },
+  showTerm("Queue", (option) => option.queueSeconds),
+  showTerm("Prefill", (option) => option.prefillSeconds),
+  showTerm("Transfer", (option) => option.fetchSeconds + option.transferSeconds),
+  showTerm("Decode", (option) => option.firstStepSeconds),
+  showTerm("TTFT", (option) => option.ttftSeconds),
+  showTerm("TPOT", (option) => option.tpotSeconds),
+];
+
+export function Routing({ routing: { reason, candidates, options, actualTtftSeconds } }: { routing: Decision }) {
+  const [chosen] = options;
+  return (
+    <>
+      <div>
+        <h3>Why it was routed there</h3>
+        <p>{formatSentence(reason)}</p>
+      </div>
+      {chosen && (
+        <dl class="facts">
+          <Fact label="Predicted TTFT">{formatDuration(chosen.ttftSeconds)}</Fact>
+          <Fact label="Actual, from dispatch">
+            {actualTtftSeconds === undefined ? MISSING : formatDuration(actualTtftSeconds)}
+          </Fact>
+          <Fact label="Tokens to compute">{formatCount(chosen.numUncachedTokens)}</Fact>
+        </dl>
+      )}
+      {candidates.length > 0 ? (
+        <Table columns={CANDIDATES} rows={candidates} getKey={({ role, instance }) => `${role} ${instance}`} />
+      ) : (
+        chosen && <Table columns={OPTIONS} rows={options} getKey={({ prefill, decode }) => `${prefill} ${decode}`} />
+      )}
+    </>
+  );
+}
