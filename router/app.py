@@ -26,6 +26,7 @@ from kvferry.router.api.exchange import Admission
 from kvferry.router.api.tls import create_server_context
 from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.cluster import Cluster
+from kvferry.router.scheduling.plugins import create_policy
 
 __all__ = ["Router"]
 
@@ -46,7 +47,8 @@ class Router:
         self.authenticator = Authenticator(config, metrics)
         self._tls = create_server_context(config.http_cert_file, config.http_key_file)
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
-        self.cluster = Cluster(directory, channels, clock, metrics)
+        policy = create_policy(config.placement, "", config.tpot_objective)
+        self.cluster = Cluster(directory, channels, clock, metrics, policy)
         self.backend = CombinedBackend(self.cluster, config)
         self._admission = Admission(config, self.cluster)
         self.admin = AdminService(config, self._admission, self.backend)

@@ -23,7 +23,7 @@ from kvferry.router.backends.base import Backend
 from kvferry.router.instances import Pair
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.registry import PairState, Registry
-from kvferry.router.scheduling.policy import Demand, Failures, Flight
+from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.scheduler import Scheduler
 
 __all__ = ["Cluster"]
@@ -48,9 +48,11 @@ class Cluster:
         stall_listeners: One callback per running request, called with the name of a hung instance and the error.
     """
 
-    def __init__(self, directory: Directory, channels: Channels, clock: Clock, metrics: Metrics) -> None:
+    def __init__(
+        self, directory: Directory, channels: Channels, clock: Clock, metrics: Metrics, policy: PlacementPolicy | None = None
+    ) -> None:
         self.registry = Registry()
-        self.scheduler = Scheduler(self.registry)
+        self.scheduler = Scheduler(self.registry, policy)
         self.directory = directory
         self.directory_error: KvferryError | None = None
         self.channels = channels

@@ -32,8 +32,8 @@ _DEFAULT = LeastLoad()
 class Scheduler:
     """The placement state of one router."""
 
-    def __init__(self, registry: Registry, policy: PlacementPolicy = _DEFAULT) -> None:
-        self.registry, self.policy = registry, policy
+    def __init__(self, registry: Registry, policy: PlacementPolicy | None = None) -> None:
+        self.registry, self.policy = registry, policy or _DEFAULT
         self.network = Network()
         self._profiles: dict[tuple[str, str], Profile] = {}
         self._num_chosen = 0
