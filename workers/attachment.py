@@ -72,6 +72,8 @@ class Attachment:
     _pushes: Iterator[int] = field(default_factory=lambda: count(1))
     framed: FramedChannel | None = None
     """If set, :meth:`ask` uses it instead of ``channel``."""
+    on_timeout: Callable[[], None] | None = None
+    """Called before :meth:`ask` ends the session, after which the daemon reuses the held blocks."""
 
     @property
     def daemon(self) -> str:
@@ -100,6 +102,8 @@ class Attachment:
                 return await self.framed.call(method, request, seconds, self.daemon)
             return await rpc.call(self.channel, method, request, seconds, self.daemon)
         except DeadlineExceededError as error:
+            if self.on_timeout is not None:
+                self.on_timeout()
             await self.channel.close()
             raise PeerUnavailableError(
                 f"{method.method} timed out after {seconds:g} s", where=error.where, why=error.why, hint="Retry."

@@ -10,8 +10,8 @@ from kvferry.control import ReadBlocks
 from kvferry.kvstore.daemon.rpc.yielding import with_low_priority
 from kvferry.proto.codec import api
 from kvferry.workers.client import manifest
-from kvferry.workers.client.session import Hold
 from kvferry.workers.client.weights import _Stream
+from kvferry.workers.sidecar.holds import Hold
 from tests.client.conftest import random_kv, wait_until
 
 

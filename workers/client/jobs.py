@@ -6,15 +6,15 @@ import asyncio
 import math
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
+from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future, wait
-from contextlib import suppress
 from functools import cache
 from typing import Any, Generic, TypeVar
 
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError, InvalidRequestError, KvferryError
+from kvferry.workers.sidecar.tasks import Tasks, settle
 
-__all__ = ["Job", "Jobs", "check_timeout", "gather_or_cancel", "run_blocking", "run_windowed", "settle"]
+__all__ = ["Job", "Jobs", "check_timeout"]
 
 T = TypeVar("T")
 
@@ -92,15 +92,13 @@ class Job(Generic[T]):
             self.future.set_result(task.result())
 
 
-class Jobs:
+class Jobs(Tasks):
     """The tasks of one client, and their default ``timeout``. All clients of a process share one ``loop``."""
 
     def __init__(self, timeout: float) -> None:
         self._timeout = check_timeout(timeout)
         self._pid = os.getpid()
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self._is_closed = False
-        self.loop = _start_loop(self._pid)
+        super().__init__(_start_loop(self._pid))
 
     @property
     def is_inherited(self) -> bool:
@@ -116,74 +114,11 @@ class Jobs:
         if self._is_closed:
             raise InvalidRequestError("the client is closed")
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task that :meth:`close` cancels. Its KvferryError need not be retrieved. Event loop only."""
-        task = self.loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._forget)
-        return task
-
-    async def close(self) -> None:
-        self._is_closed = True
-        while self._tasks:
-            await _cancel_all(list(self._tasks))
-            await asyncio.sleep(0)  # Let the done callbacks run.
-
-    def _forget(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        with suppress(asyncio.CancelledError, KvferryError):
-            task.result()
-
 
 def check_timeout(timeout: float) -> float:
     if not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
         raise InvalidRequestError(f"timeout must be a positive, finite number of seconds, got {timeout!r}", field="timeout")
     return timeout
-
-
-async def settle(futures: Iterable[asyncio.Future[Any]]) -> None:
-    """Wait for futures to end, ignoring their errors and any cancellation of this task."""
-    for future in futures:
-        while not future.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([future])
-        if not future.cancelled():
-            future.exception()
-
-
-async def run_blocking(work: Callable[[], T]) -> T:
-    """Run ``work`` on a thread. A cancellation takes effect only when it has returned."""
-    running = asyncio.get_running_loop().run_in_executor(None, work)
-    try:
-        return await asyncio.shield(running)
-    finally:
-        await settle([running])
-
-
-async def gather_or_cancel(works: Iterable[Awaitable[T]]) -> list[T]:
-    """Return all results, or raise the first error after the other tasks have been cancelled and have ended."""
-    tasks = [asyncio.ensure_future(work) for work in works]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        await _cancel_all(tasks)
-
-
-async def run_windowed(work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
-    """Call ``work`` for the items in order, two at a time, so that one's set-up overlaps with the other's transfer."""
-    remaining = iter(items)
-
-    async def drain() -> None:
-        for item in remaining:
-            await work(item)
-
-    await gather_or_cancel([drain(), drain()])
-
-
-async def _cancel_all(tasks: list[asyncio.Task[Any]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await settle(tasks)
 
 
 @cache

@@ -20,11 +20,12 @@ from kvferry.proto.codec.framed import FramedChannel
 from kvferry.types import BlockId, Role
 from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.arrays import Array, from_bytes
-from kvferry.workers.client.jobs import run_blocking
-from kvferry.workers.client.session import Context, Hold, PoolSession
+from kvferry.workers.client.session import Context, PoolSession
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.client.tensors import KVTensors
 from kvferry.workers.device.pages import Indices
+from kvferry.workers.sidecar.holds import Hold
+from kvferry.workers.sidecar.tasks import run_blocking
 
 __all__ = ["StoreSession"]
 
@@ -78,10 +79,9 @@ class StoreSession(PoolSession):
         if not keys:
             return 0
         with Hold(self.context.jobs, attachment, keys, self._namespace) as hold:
-            reserved = await hold.reserve()
-            if (first := reserved.cached_blocks) < len(keys):
-                await _copy(attachment, reserved.blocks[first:], tensors, blocks[first:], to_pool=True)
-                await hold.seal(reserved, release=True)
+            if (first := await hold.reserve()) < len(keys):
+                await _copy(attachment, hold.blocks[first:], tensors, blocks[first:], to_pool=True)
+                await hold.commit(first)
         return len(keys)
 
     async def get_into(self, keys: tuple[BlockKey, ...], tensors: KVTensors, blocks: Indices) -> int:

@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,14 +25,15 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import CROSS_LAYER, DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
-from kvferry.types import BlockId, Role
+from kvferry.types import Role
 from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.arrays import Array, copy_bytes, count_threads, from_bytes, record_events, wait_for
-from kvferry.workers.client.jobs import run_blocking, run_windowed, settle
 from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
-from kvferry.workers.client.session import Context, Hold, PoolSession
+from kvferry.workers.client.session import Context, PoolSession
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Bytes
+from kvferry.workers.sidecar.holds import Hold
+from kvferry.workers.sidecar.tasks import run_blocking, run_windowed, settle
 
 __all__ = ["Weights", "WeightsSession"]
 
@@ -45,10 +45,10 @@ _FINGERPRINT = Fingerprint("kvferry weights", "1", "bytes")
 
 
 class _Stream:
-    """A byte stream in the ``blocks`` of an arena."""
+    """A byte stream in the blocks of ``holds``."""
 
-    def __init__(self, memory: Bytes, blocks: Sequence[BlockId]) -> None:
-        ids = np.array(blocks, np.int64)
+    def __init__(self, memory: Bytes, holds: Sequence[Hold]) -> None:
+        ids = np.array([block for hold in holds for block in hold.blocks], np.int64)
         starts = np.flatnonzero(np.diff(ids, prepend=-2) != 1)
         self._offsets = starts * BLOCK_BYTES  # of each run of consecutive blocks
         self._runs = [memory[run[0] * BLOCK_BYTES : (run[-1] + 1) * BLOCK_BYTES] for run in np.split(ids, starts[1:])]
@@ -157,11 +157,12 @@ class WeightsSession(PoolSession):
             attachment = await self._make_room(handle.num_blocks + max(handle.num_blocks, self._num_published_blocks))
             with ExitStack() as stack:
                 holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
-                reserved = [await hold.reserve() for hold in holds]
-                stream = _Stream(attachment.arena.array, [block for each in reserved for block in each.blocks])
+                for hold in holds:
+                    await hold.reserve()
+                stream = _Stream(attachment.arena.array, holds)
                 await run_blocking(partial(_for_each_tensor, stream.write, contents, events))
-                for hold, blocks in zip(holds, reserved, strict=True):
-                    await hold.seal(blocks, release=False)
+                for hold in holds:
+                    await hold.seal()
                 self._published.close()
                 self._published, self._num_published_blocks = stack.pop_all(), handle.num_blocks
         return str(replace(handle, sources=(self._control,)))
@@ -171,17 +172,10 @@ class WeightsSession(PoolSession):
         await self._lock.acquire()
         stack.callback(self._lock.release)
         attachment = await self._make_room(handle.num_blocks + self._num_published_blocks)
-        segments: dict[Hold, tuple[BlockId, ...]] = {
-            stack.enter_context(Hold(self.context.jobs, attachment, keys)): () for keys in handle.list_segments()
-        }
-        failures: dict[str, str] = {}
-
-        async def fetch(hold: Hold) -> None:
-            segments[hold] = await self._fetch_segment(hold, handle, failures)
-
-        await run_windowed(fetch, list(segments))
+        holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
+        await run_windowed(partial(self._fetch_segment, handle=handle, failures={}), holds)
         relayed = replace(handle, sources=tuple(dict.fromkeys((self._control, *handle.sources))))
-        weights = Weights(relayed, _Stream(attachment.arena.array, list(chain.from_iterable(segments.values()))))
+        weights = Weights(relayed, _Stream(attachment.arena.array, holds))
         stack.callback(weights._close)
         return weights
 
@@ -193,11 +187,11 @@ class WeightsSession(PoolSession):
             copying.result()
             return weights.handle
 
-    async def _fetch_segment(self, hold: Hold, handle: Handle, failures: dict[str, str]) -> tuple[BlockId, ...]:
+    async def _fetch_segment(self, hold: Hold, handle: Handle, failures: dict[str, str]) -> None:
         for source in (each for each in handle.sources if each not in failures):
             try:
-                if len(blocks := await hold.lease(source)) == len(hold.keys):
-                    return blocks
+                if len(await hold.lease(source)) == len(hold.keys):
+                    return
                 await hold.release()
                 failures[source] = "it has restarted or replaced them with a later version"
             except KvferryError as error:

@@ -9,21 +9,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
-from kvferry.node import WorkerInfo
 from kvferry.types import OwnerId
-from kvferry.workers.attachment import Attachment, keep_attached
+from kvferry.workers.attachment import Attachment
+from kvferry.workers.sidecar.session import Session
+from kvferry.workers.sidecar.transfers import abort_transfer
 
 __all__ = ["SidecarConnection"]
 
 log = logging.getLogger(__name__)
 
 
-class SidecarConnection:
+class SidecarConnection(Session):
     """A rank's connection to its sidecar, shared by the engine thread and the event loop.
 
     ``attachment`` is the session whose arena holds the KV cache, or None while the cache is in private memory.
@@ -34,13 +34,13 @@ class SidecarConnection:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, lock: threading.Lock, lost: Callable[[], None]) -> None:
+        super().__init__()
         self.attachment: Attachment | None = None
         self._loop = loop
         self._lock = lock
         self._lost = lost
         self._live: Attachment | None = None  # the live session
         self._offered: Attachment | None = None  # the session that the engine may be moving to
-        self._is_attached = asyncio.Event()
         self._moved = asyncio.Event()  # set when the KV cache leaves its current memory
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
@@ -68,23 +68,9 @@ class SidecarConnection:
 
     # --- the event loop -----------------------------------------------------------------------------------------------
 
-    async def stay_attached(
-        self, socket_dir: Path, worker: WorkerInfo, locate: Callable[[Path], Awaitable[Path]] | None = None
-    ) -> None:
-        """Stay attached to the sidecar until cancelled or rejected."""
-        try:
-            await keep_attached(socket_dir, worker, self._on_attached, self._on_lost, locate)
-        except KvferryError as error:
-            log.error("hand-offs are disabled because the daemon refused this engine: %s", error)
-
     async def detach(self) -> None:
-        """Forget the current attachment after :meth:`stay_attached` was cancelled; :meth:`wait` then waits for the next one."""
-        self._is_attached.clear()
-        await self._on_lost(None)
-
-    async def wait(self) -> None:
-        """Wait for the first session."""
-        await self._is_attached.wait()
+        await super().detach()
+        await self.on_lost(None)
 
     def current(self) -> Attachment:
         """Return the session that holds the KV cache. Raises PeerUnavailableError if there is none."""
@@ -102,21 +88,20 @@ class SidecarConnection:
 
         An unresponsive sidecar may resume later, so in that case this waits until the KV cache has left its arena.
         """
-        try:
-            await attachment.release(owner)
-        except KvferryError:
-            await attachment.channel.close()  # Ending the session makes the next step move the cache.
+        if not await abort_transfer(attachment, owner):  # The session has ended, so the next step moves the cache.
             with self._lock:
                 moved = self._moved if attachment is self.attachment else None
             if moved is not None:
                 await moved.wait()
 
-    async def _on_attached(self, attachment: Attachment) -> None:
+    def on_refused(self, error: KvferryError) -> None:
+        log.error("hand-offs are disabled because the daemon refused this engine: %s", error)
+
+    async def on_attached(self, attachment: Attachment) -> None:
         with self._lock:
             self._live = attachment
-        self._is_attached.set()
 
-    async def _on_lost(self, _: PeerUnavailableError | None) -> None:
+    async def on_lost(self, _: PeerUnavailableError | None) -> None:
         """Drop the session. The engine continues in private memory with local prefill."""
         with self._lock:
             lost, self._live = self._live, None

@@ -6,32 +6,18 @@ The rank listens on TCP and calls peers itself only if ``listen`` is set or its 
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
-
-import grpc.aio
 
 from kvferry import security
-from kvferry.clock import SystemClock
 from kvferry.control import OpenRank, RankPools
 from kvferry.errors import ConfigError, ProtocolError
-from kvferry.kvstore.socket_paths import allow_sidecar, resolve_socket_dir
-from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.channels import Channels
-from kvferry.workers.attachment import request_pool
+from kvferry.workers.sidecar.endpoint import RankEndpoint, Services
 from kvferry.workers.vllm.settings import Settings
 
 __all__ = ["ConnectorEndpoint", "localize_listen"]
 
-Q = TypeVar("Q")
-A = TypeVar("A")
 
-# Idle time after which a peer's channel is closed. It is longer than any call.
-_IDLE_SECONDS = 600.0
-
-
-class ConnectorEndpoint:
+class ConnectorEndpoint(RankEndpoint):
     """Serves ``services`` and calls peers. Run its coroutines on the transfer agent's event loop.
 
     Attributes:
@@ -41,19 +27,13 @@ class ConnectorEndpoint:
         store_dir: The socket directory of the rank's store pool, if its sidecar has one.
     """
 
-    def __init__(
-        self, settings: Settings, rank: OpenRank, services: Sequence[Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]]
-    ) -> None:
+    def __init__(self, settings: Settings, rank: OpenRank, services: Services) -> None:
+        super().__init__(rank, services)
         self.address = ""
         self.is_direct = False
         self.pool_dir: Path | None = None
         self.store_dir: Path | None = None
         self._settings = settings
-        self._rank = rank
-        self._services = services
-        self._servers: dict[str, grpc.aio.Server] = {}
-        self._peers = Channels(SystemClock(), _IDLE_SECONDS)
-        self._sidecar = f"unix:{settings.socket_dir and resolve_socket_dir(settings.socket_dir)}/control.sock"
 
     async def start(self) -> None:
         """Open the TCP listener if the settings need one. Raises ConfigError if its address or certificate is unusable."""
@@ -64,16 +44,12 @@ class ConnectorEndpoint:
     async def open_pools(self, socket_dir: Path) -> Path:
         """Register this rank with the sidecar, and return the socket directory of its transfer pool."""
         try:
-            pools = await request_pool(socket_dir, api.OPEN_RANK, self._rank)
+            pools = await self.register(socket_dir)
         except ProtocolError as error:
             if self._rank.local_rank:
                 hint = "Upgrade it, or run one daemon per rank and put {rank} in socket_dir."
                 raise ConfigError(f"the daemon at {socket_dir} serves only one rank", why=error.why, hint=hint) from error
             pools = RankPools("", "", "")
-        else:
-            engine_socket = socket_dir / pools.transfer / "engine.sock"
-            await self._listen(f"unix:{engine_socket}")
-            allow_sidecar(engine_socket)
         self.store_dir = socket_dir / pools.store if pools.store else None
         if not self.is_direct:
             self.address = pools.connector
@@ -82,28 +58,8 @@ class ConnectorEndpoint:
         self.pool_dir = socket_dir / pools.transfer
         return self.pool_dir
 
-    async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float, *, has_sidecar: bool) -> A:
-        """Call a prefill instance. Without a sidecar the call is direct, so that the peer can still be told to release its KV."""
-        await self._peers.close_idle(())
-        target = rpc.with_route(self._sidecar, address) if has_sidecar and not self.is_direct else address
-        return await rpc.call(self._peers.to(target), method, request, seconds, f"engine at {address}")
-
-    async def close(self) -> None:
-        await self._peers.close()
-        for server in self._servers.values():
-            await server.stop(0)
-
     async def _listen_directly(self) -> None:
         self.address, self.is_direct = await self._listen(self._settings.listen), True
-
-    async def _listen(self, address: str) -> str:
-        """Serve on ``address``, replacing an earlier server whose socket may have been deleted. Return the bound target."""
-        if (previous := self._servers.pop(address, None)) is not None:
-            await previous.stop(0)
-        server = self._servers[address] = await rpc.new_server(self._services, is_local=address.startswith("unix:"))
-        target = rpc.bind(server, address)
-        await server.start()
-        return target
 
 
 def localize_listen(listen: str, *, is_first: bool) -> str:

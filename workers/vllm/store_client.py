@@ -12,22 +12,25 @@ import logging
 import threading
 from collections.abc import Coroutine, Iterable, Sequence
 from concurrent.futures import Future, wait
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvferry import logs, tracing
-from kvferry.control import Acquire, Empty, Seal
-from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
+from kvferry.control import Empty
+from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint, block_keys
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.types import BlockId, RequestId, prefill_owner
-from kvferry.workers.attachment import Attachment, keep_attached
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.device.base import Event, HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy, view_pages
+from kvferry.workers.sidecar.holds import Hold
+from kvferry.workers.sidecar.session import Session
+from kvferry.workers.sidecar.tasks import Tasks
 from kvferry.workers.vllm.events import Change, RankBlockTracker, StoredBlock, blocks_of
 from kvferry.workers.vllm.store_planner import BlockSpan, StoreLookup, StorePlan
 
@@ -35,10 +38,8 @@ __all__ = ["NOTHING_FETCHED", "Fetched", "StoreClient"]
 
 log = logging.getLogger(__name__)
 
-R = TypeVar("R")
-
-# Longer than the 4 s that the store may spend restoring blocks from disk or peers.
-_CALL_SECONDS = 6.0
+# How long a weight update waits for pending calls, and then for the new attachment.
+_UPDATE_SECONDS = 6.0
 # How long an idle step waits for pending calls, which normally take 1 to 2 ms.
 _SETTLE_SECONDS = 0.005
 _FOLLOW_AGAIN_SECONDS = 1.0
@@ -61,15 +62,14 @@ NOTHING_FETCHED = Fetched()
 class _Held:
     """A prompt's store blocks. The first ``written`` are filled, the first ``stored`` are sealed; ``named`` has their events."""
 
-    keys: list[BlockKey]
-    blocks: tuple[BlockId, ...]
+    hold: Hold
     written: int
     named: tuple[StoredBlock, ...]
     stored: int = 0
 
 
-class StoreClient:
-    """The store client. The engine thread calls its public methods.
+class StoreClient(Session):
+    """The store client. The engine thread calls the public methods that it adds to Session.
 
     Args:
         worker: The description to attach with.
@@ -89,9 +89,11 @@ class StoreClient:
         follows: bool = False,
         copier: Copier | None = None,
     ) -> None:
+        super().__init__()
         self._socket_dir = socket_dir
         self._worker = worker
         self._loop = loop
+        self._tasks = Tasks(loop)
         self._copying = copying
         self._lock = threading.Lock()  # Guards the results that the loop passes to the engine thread.
         self._session: Attachment | None = None
@@ -109,11 +111,8 @@ class StoreClient:
         self._follows = follows
         self._tracker = RankBlockTracker()
         self._is_followed = False  # whether the store reports evictions
-        self._following: asyncio.Task[None] | None = None
         self._calls: dict[RequestId, asyncio.Task[None]] = {}  # the tail of each request's chain of calls
-        self._attached = asyncio.Event()
-        self._attaching: asyncio.Task[None]
-        loop.call_soon_threadsafe(self._attach)
+        loop.call_soon_threadsafe(self.attach, socket_dir, worker)
 
     @property
     def is_there(self) -> bool:
@@ -122,13 +121,12 @@ class StoreClient:
 
     def wait_until_attached(self, seconds: float) -> None:
         """Block for up to ``seconds`` until the store is attached."""
-        with suppress(TimeoutError):
-            asyncio.run_coroutine_threadsafe(asyncio.wait_for(self._attached.wait(), seconds), self._loop).result()
+        asyncio.run_coroutine_threadsafe(self.wait(seconds), self._loop).result()
 
     def close(self) -> None:
         """Detach from the store, which releases this engine's holds."""
         if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._cancel)
+            self._tasks.submit(self.detach())
 
     def change_weights(self, fingerprint: Fingerprint) -> None:
         """Retract the KV events of the old weights, and attach to the store again if the fingerprint has changed with them."""
@@ -228,45 +226,33 @@ class StoreClient:
         if self._calls:
             await asyncio.wait(self._calls.values(), timeout=_SETTLE_SECONDS)
 
-    def _attach(self) -> None:
-        self._attached.clear()
-        self._attaching = asyncio.create_task(self._keep_attached())
-
-    def _cancel(self) -> None:
-        self._attaching.cancel()
-        if self._following is not None:
-            self._following.cancel()
-
     async def _change_weights(self, fingerprint: Fingerprint) -> None:
         if self._calls:
-            await asyncio.wait(self._calls.values(), timeout=_CALL_SECONDS)
+            await asyncio.wait(self._calls.values(), timeout=_UPDATE_SECONDS)
         with self._lock:
             self._tracker.lost()
         if fingerprint == self._worker.fingerprint:
             return
-        seconds = _CALL_SECONDS if self.is_there else 0
-        self._cancel()
-        await self._unmap()  # does not yield, so copying stops before the store sees the attachment end
-        await asyncio.wait([self._attaching])
+        seconds = _UPDATE_SECONDS if self.is_there else 0
+        await self.detach()
         self._worker = replace(self._worker, fingerprint=fingerprint)
-        self._attach()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._attached.wait(), seconds)
+        _ = self.attach(self._socket_dir, self._worker)
+        await self.wait(seconds)
 
-    async def _keep_attached(self) -> None:
-        try:
-            await keep_attached(self._socket_dir, self._worker, self._on_attached, self._on_lost)
-        except KvferryError as error:
-            log.error("the KV store is disabled because its daemon refused this engine: %s", error)
+    async def detach(self) -> None:
+        self._unmap()  # Copying must stop before the store sees the attachment end.
+        await super().detach()
 
-    async def _on_attached(self, attachment: Attachment) -> None:
+    def on_refused(self, error: KvferryError) -> None:
+        log.error("the KV store is disabled because its daemon refused this engine: %s", error)
+
+    async def on_attached(self, attachment: Attachment) -> None:
         with self._copying:
-            self._session, self._arena = attachment, attachment.arena.array
+            self._session, self._arena = replace(attachment, on_timeout=self._unmap), attachment.arena.array
             self._pages = view_pages(self._arena, attachment.attached.layout)
-        self._attached.set()
         self._is_followed = self._follows
         if self._follows:
-            self._following = asyncio.create_task(self._follow(attachment))
+            _ = self._tasks.spawn(self._follow(attachment))
 
     async def _follow(self, session: Attachment) -> None:
         """Follow the store's evictions until the session ends."""
@@ -286,12 +272,12 @@ class StoreClient:
 
     def _apply_evictions(self, evicted: Sequence[BlockKey]) -> None:
         """Apply a batch of evictions. The empty first batch means that any block that is not held may be gone."""
-        held = {key for prompt in self._held.values() for key in prompt.keys[: prompt.stored]}
+        held = {key for prompt in self._held.values() for key in prompt.hold.keys[: prompt.stored]}
         with self._lock:
             self._tracker.evicted(evicted or self._tracker.keys, held)
 
-    async def _on_lost(self, _: PeerUnavailableError) -> None:
-        await self._unmap()
+    async def on_lost(self, _: PeerUnavailableError) -> None:
+        self._unmap()
 
     async def _find(self, find: StoreLookup) -> None:
         worker, session, stored = self._worker, self._session, None
@@ -300,23 +286,12 @@ class StoreClient:
                 return
             extra_keys = [find.weights.encode()] if find.weights else []
             keys = block_keys(find.namespace, worker.fingerprint, worker.layout.block_tokens, find.token_ids, extra_keys)
-            got = await self._request(
-                session,
-                api.ACQUIRE,
-                Acquire(
-                    prefill_owner(find.request),
-                    tuple(keys),
-                    len(keys),
-                    find.namespace,
-                    find.weights,
-                    tuple(name[-8:] for name in find.names),
-                    find.skip_restore,
-                ),
-            )
+            hold = Hold(self._tasks, session, tuple(keys), find.namespace, find.request)
+            num_cached = await hold.acquire(find.weights, tuple(name[-8:] for name in find.names), skip_restore=find.skip_restore)
             with self._copying:
-                if got is not None and self._session is session:
-                    stored = got.cached_blocks
-                    held = self._held[find.request] = _Held(keys, got.blocks, stored, blocks_of(find))
+                if self._session is session:
+                    stored = num_cached
+                    held = self._held[find.request] = _Held(hold, stored, blocks_of(find))
                     self._mark_stored(held, stored)
         finally:  # The request cannot be scheduled without a result.
             with self._lock:
@@ -348,40 +323,27 @@ class StoreClient:
         if not await self._finish_copy(part.request, copy):
             self._mark_lost(part.request)
             return
-        session, held = self._session, self._held.get(part.request)
-        if session is None or held is None or not blocks:
+        if not blocks:
             return
-        end = part.first + len(part.blocks)
-        keys = held.keys[end - len(blocks) : end]
-        response = await self._request(session, api.SEAL, Seal(prefill_owner(part.request), blocks, tuple(keys)))
-        if response is not None and self._session is session and end - len(blocks) <= held.stored:
+        held, end = self._held[part.request], part.first + len(part.blocks)
+        await held.hold.seal(end - len(blocks), end)
+        if self._held.get(part.request) is held and end - len(blocks) <= held.stored:
             self._mark_stored(held, end)
 
     def _mark_stored(self, held: _Held, blocks: int) -> None:
         """Record that the first ``blocks`` blocks of a prompt are cached."""
         if self._is_followed:
             with self._lock:
-                self._tracker.stored(held.keys[held.stored : blocks], held.named[held.stored : blocks])
+                self._tracker.stored(held.hold.keys[held.stored : blocks], held.named[held.stored : blocks])
         held.stored = blocks
 
     async def _release(self, request: RequestId) -> None:
         with self._copying:
-            self._held.pop(request, None)
-        if self._session is not None:
-            await self._request(self._session, api.RELEASE, prefill_owner(request))
+            held = self._held.pop(request, None)
+        if held is not None:
+            await held.hold.release()
 
-    async def _request(self, session: Attachment, method: rpc.Rpc[Any, R], request: object) -> R | None:
-        """Call the store and return None on failure. A timeout ends the session, because the store's state is then unknown."""
-        try:
-            return await rpc.call(session.channel, method, request, _CALL_SECONDS, session.daemon)
-        except DeadlineExceededError:
-            await self._unmap()  # Stop copying before the store sees the disconnect and reuses the blocks.
-            await session.channel.close()
-        except KvferryError as error:
-            log.debug("the KV store refused a request: %s", logs.shown(method=method.method, why=error))
-        return None
-
-    async def _unmap(self) -> None:
+    def _unmap(self) -> None:
         """Unmap the store. No copy accesses its memory after this returns."""
         with self._copying:
             session, self._session, self._arena, self._pages = self._session, None, None, []
@@ -405,7 +367,7 @@ class StoreClient:
                 return None
             first = part.first if to_engine else held.written
             held.written = max(held.written, end)
-            stored = held.blocks[first:end]
+            stored = held.hold.blocks[first:end]
             start = self._copier.upload if to_engine else self._copier.download
             copy = start(PageCopy(self._engine, part.blocks[first - part.first :], self._pages, stored), after)
             self._copies = [*(other for other in self._copies if not other.done()), copy]
@@ -426,11 +388,13 @@ class StoreClient:
                 await before
             try:
                 await call
+            except KvferryError as error:
+                log.debug("the KV store refused a request: %s", logs.shown(request=request, why=error))
             except Exception:  # The request's later calls must still run.
                 log.exception("KV store call failed: %s", logs.shown(request=request))
 
         def begin() -> None:
-            task = self._calls[request] = asyncio.ensure_future(run_after(self._calls.get(request)))
+            task = self._calls[request] = self._tasks.spawn(run_after(self._calls.get(request)))
             task.add_done_callback(on_done)
 
         def on_done(task: asyncio.Task[None]) -> None:

@@ -109,7 +109,7 @@ async def test_connector_listener_requires_a_certificate(pki):
     endpoint = ConnectorEndpoint(settings, OpenRank("vllm", 0, 0, 1, 1, False), [[(api.AWAIT_PROMPT, count_tokens)]])
     await endpoint.start()
     try:
-        assert await endpoint.call(endpoint.address, api.AWAIT_PROMPT, "r", SECONDS, has_sidecar=False) == 7
+        assert await endpoint.call(endpoint.address, api.AWAIT_PROMPT, "r", SECONDS, is_relayed=False) == 7
         for name in ("plaintext", "missing", "expired", "foreign", "admin"):
             async with pki.open_channel(name, endpoint.address, "sidecar") as channel:
                 with pytest.raises(PermissionDeniedError if name == "admin" else PeerUnavailableError):

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 
 from kvferry.control import Pull, Pulled, Receive
-from kvferry.errors import InvalidRequestError, KvferryError, LayoutMismatchError, Stage, Where
-from kvferry.handoff import HandoffReport, Ticket
-from kvferry.proto.codec import api, rpc
-from kvferry.types import RequestId, decode_owner
-from kvferry.workers.attachment import Attachment
+from kvferry.errors import InvalidRequestError, LayoutMismatchError, Stage, Where
+from kvferry.handoff import HandoffReport
+from kvferry.types import RequestId
 from kvferry.workers.client.handoff.staging import Staging
-from kvferry.workers.client.jobs import Jobs, gather_or_cancel, run_windowed
+from kvferry.workers.client.jobs import Jobs
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.device.slots import Purpose
+from kvferry.workers.sidecar.tasks import gather_or_cancel, run_windowed
+from kvferry.workers.sidecar.transfers import IncomingGrant
 
 __all__ = ["Receiver", "Source"]
 
@@ -77,15 +76,15 @@ class Receiver:
             slots = await staging.lease(stack, Purpose.RECEIVE, len(segment), lambda: self._pull_all(request))
             name = RequestId(f"{request.name}#{staging.attachment.new_push()}")
             wanted = Receive(name, len(slots) * staging.layout.block_tokens, slots, 0, self.seconds + _GRACE_SECONDS)
-            grant = _Grant(self.jobs, staging.attachment, wanted)
+            grant = IncomingGrant(self.jobs, staging.attachment, wanted)
             try:
                 self._record(
                     await self._pull_all(replace(request, ticket=await grant.get_ticket())),
                     len(slots) * staging.layout.block_bytes,
                 )
-                await asyncio.shield(grant.stream)
+                await grant.wait()
             except BaseException:
-                _ = self.jobs.spawn(grant.revoke(stack.pop_all()))
+                _ = self.jobs.spawn(_revoke(grant, stack.pop_all()))
                 raise
             await staging.upload(self.blocks[segment.start : segment.stop], slots, self.event)
 
@@ -107,33 +106,7 @@ class Receiver:
         self.metadata = next((response.metadata for response in responses if response.metadata), self.metadata)
 
 
-class _Grant:
-    """A grant on staging slots. ``stream`` ends when they are complete, or fails once no peer can write them."""
-
-    def __init__(self, jobs: Jobs, attachment: Attachment, wanted: Receive) -> None:
-        self._attachment = attachment
-        self._wanted = wanted
-        self._ticket: asyncio.Future[Ticket] = jobs.loop.create_future()
-        self.stream = jobs.spawn(self._follow())
-
-    async def get_ticket(self) -> Ticket:
-        await asyncio.wait((self._ticket, self.stream), return_when=asyncio.FIRST_COMPLETED)
-        if self.stream.done():
-            self.stream.result()
-        return self._ticket.result()
-
-    async def revoke(self, lease: AsyncExitStack) -> None:
-        """End the grant, and then the lease of its slots."""
-        async with lease:
-            await self.get_ticket()  # A revocation must not overtake the grant.
-            try:
-                await self._attachment.release(decode_owner(self._wanted.request))
-            except KvferryError:
-                await self._attachment.channel.close()  # The next attachment has a new staging pool.
-            await self.stream
-
-    async def _follow(self) -> None:
-        attachment = self._attachment
-        async with aclosing(rpc.stream(attachment.channel, api.RECEIVE, self._wanted, None, attachment.daemon)) as tickets:
-            async for ticket in tickets:
-                self._ticket.set_result(ticket)
+async def _revoke(grant: IncomingGrant, lease: AsyncExitStack) -> None:
+    """End a grant, and then the lease of its slots."""
+    async with lease:
+        await grant.revoke()

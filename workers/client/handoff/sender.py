@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
@@ -20,13 +21,13 @@ from kvferry.errors import (
 )
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.proto.codec import rpc
-from kvferry.transfer.doorbell import Kind
 from kvferry.types import BlockId, RequestId, prefill_owner
 from kvferry.workers.client.handoff.staging import Staging
-from kvferry.workers.client.jobs import gather_or_cancel, settle
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.device.slots import Purpose
+from kvferry.workers.sidecar.tasks import settle
+from kvferry.workers.sidecar.transfers import push_pages
 
 __all__ = ["Chunk", "Offer", "Offers"]
 
@@ -126,18 +127,11 @@ class Offer:
         """Send a segment. After a failure the slots can be reused at once, because the receiver discards what it has read."""
         push = staging.attachment.new_push()
         opening = PushOpen(push, prefill_owner(RequestId(f"{self.name}#{push}")), ticket, slots)
-        pushing = asyncio.create_task(staging.attachment.push(opening, seconds))
-        await gather_or_cancel([pushing, self._stage(staging, push, segment, slots)])
-        return pushing.result()
+        return await push_pages(staging.attachment, opening, seconds, self._stage(staging, segment, slots))
 
-    async def _stage(self, staging: Staging, push: int, segment: range, slots: tuple[BlockId, ...]) -> None:
-        """Copy the segment's pages to ``slots`` as they are written, and ring the doorbell for them."""
+    async def _stage(self, staging: Staging, segment: range, slots: tuple[BlockId, ...]) -> AsyncIterator[tuple[range, range]]:
+        """Copy the segment's pages to ``slots`` as they are written, and yield their layers and tokens."""
         size, num_missing, index = staging.layout.block_tokens, len(segment) * staging.layout.layers, 0
-
-        async def ring(*record: int) -> None:
-            while not staging.attachment.doorbell.ring(push, *record):  # noqa: ASYNC110 - a full ring has no wake-up
-                await asyncio.sleep(0.001)
-
         while num_missing:
             if index == len(self._chunks):
                 await self._written.wait()
@@ -146,9 +140,8 @@ class Offer:
             if first < end:
                 blocks, offset = chunk.blocks[first - chunk.first : end - chunk.first], first - segment.start
                 await staging.download(chunk.layers, blocks, slots[offset : offset + len(blocks)], chunk.event)
-                await ring(chunk.layers.start, len(chunk.layers), offset * size, len(blocks) * size, Kind.PAGES)
+                yield chunk.layers, range(offset * size, (offset + len(blocks)) * size)
                 num_missing -= len(blocks) * len(chunk.layers)
-        await ring(0, 0, 0, 0, Kind.LAST)
 
     async def _await_written(self, segment: range) -> None:
         while min(self._num_written) < segment.stop:

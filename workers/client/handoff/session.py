@@ -7,17 +7,12 @@ from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-import grpc.aio
-
-from kvferry.clock import SystemClock
 from kvferry.control import Empty, OpenRank, Pull, Pulled
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.generation import WorkerLoad
-from kvferry.kvstore.socket_paths import allow_sidecar, resolve_socket_dir
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.channels import Channels
-from kvferry.workers.attachment import Attachment, request_pool
+from kvferry.workers.attachment import Attachment
 from kvferry.workers.client.handoff.receiver import Source
 from kvferry.workers.client.handoff.sender import Offers
 from kvferry.workers.client.handoff.staging import Staging
@@ -25,12 +20,12 @@ from kvferry.workers.client.session import Context, PoolSession
 from kvferry.workers.device.base import open_device
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import DevicePages
+from kvferry.workers.sidecar.endpoint import RankEndpoint
 
 __all__ = ["TransferSession"]
 
 T = TypeVar("T")
 
-_IDLE_SECONDS = 7200.0  # longer than any grant
 _FLUSH_SECONDS = 1.0  # lets the response to the last Pull reach its receiver
 
 
@@ -48,12 +43,9 @@ class TransferSession(PoolSession):
         self.count_requests: Callable[[], int] = lambda: 0
         self.copier = Copier(open_device(pages[0]))
         self.offers = Offers()
-        self._rank = rank
         self._pages = pages
         self._connector = ""
-        self._relay = f"unix:{resolve_socket_dir(context.socket_dir)}/control.sock"
-        self._server: grpc.aio.Server | None = None
-        self._peers = Channels(SystemClock(), _IDLE_SECONDS)
+        self._endpoint = RankEndpoint(rank, [[(api.PULL, self.offers.serve)], [(api.GET_LOAD, self._get_load)]])
         self._staging: Staging | None = None
         self._handoffs: set[asyncio.Task[Any] | None] = set()
 
@@ -72,26 +64,20 @@ class TransferSession(PoolSession):
             self._handoffs.discard(task)
 
     async def pull(self, source: Source, request: Pull, seconds: float) -> Pulled:
-        await self._peers.close_idle(())
-        channel = self._peers.to(rpc.with_route(self._relay, source.sidecar))
-        return await rpc.call(channel, api.PULL, request, seconds, f"sender at {source}")
+        return await self._endpoint.call(source.sidecar, api.PULL, request, seconds)
 
     async def open_pool(self, socket_dir: Path) -> Path:
-        pools = await request_pool(socket_dir, api.OPEN_RANK, self._rank)
+        await self._endpoint.close()  # Channels to a lost sidecar would wait before they reconnect.
+        pools = await self._endpoint.register(socket_dir)
         if not pools.connector:
             raise ConfigError("hand-offs need a sidecar with a TCP control address", hint="Set its --listen to HOST:PORT.")
-        await self._disconnect()
-        self._connector, socket = pools.connector, socket_dir / pools.transfer / "engine.sock"
-        self._server = await rpc.new_server([[(api.PULL, self.offers.serve)], [(api.GET_LOAD, self._get_load)]], is_local=True)
-        rpc.bind(self._server, f"unix:{socket}")
-        await self._server.start()
-        allow_sidecar(socket)
-        return socket.parent
+        self._connector = pools.connector
+        return socket_dir / pools.transfer
 
     async def on_attached(self, attachment: Attachment) -> None:
         self._staging = Staging(attachment, self._pages, self.copier)
         await asyncio.to_thread(self.copier.pin, self._staging.memory)
-        self.address = str(Source(self._connector, self._rank.local_rank, self._staging.pool.max_lease))
+        self.address = str(Source(self._connector, self.context.local_rank, self._staging.pool.max_lease))
         await super().on_attached(attachment)
 
     async def on_lost(self, error: PeerUnavailableError) -> None:
@@ -103,16 +89,10 @@ class TransferSession(PoolSession):
         self._staging = None
 
     async def close(self) -> None:
-        await self._disconnect(_FLUSH_SECONDS)
+        await self._endpoint.close(_FLUSH_SECONDS)
         self.copier.close()
         self._staging = None
         await super().close()
-
-    async def _disconnect(self, seconds: float = 0.0) -> None:
-        await self._peers.close()
-        self._peers = Channels(SystemClock(), _IDLE_SECONDS)
-        if self._server is not None:
-            await self._server.stop(seconds)
 
     async def _get_load(self, _: Empty, __: rpc.Call) -> WorkerLoad:
         return WorkerLoad(self.count_requests(), len(self._handoffs))

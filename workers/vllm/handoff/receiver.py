@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Collection, Iterable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import inf
 
@@ -18,6 +18,8 @@ from kvferry.layout import Layout
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, decode_owner
 from kvferry.workers.attachment import Attachment
+from kvferry.workers.sidecar.tasks import settle
+from kvferry.workers.sidecar.transfers import IncomingGrant
 from kvferry.workers.vllm.handoff.routes import plan_routes
 from kvferry.workers.vllm.handoff.runtime import Runtime
 from kvferry.workers.vllm.metadata import Load
@@ -88,17 +90,16 @@ class Receiver:
         for load in loads:
             if load.in_step:
                 self._prefix.begin(load)
-            self._runtime.spawn(tracing.run_resumed("kv.load", load.request, self._load(load)))
-        if (
-            self._runtime.connection.is_lost
-        ):  # The load would wait for the next step to move the KV, while this step waits for the load.
+            self._runtime.tasks.submit(tracing.run_resumed("kv.load", load.request, self._load(load)))
+        # The load would wait for the next step to move the KV, while this step waits for the load.
+        if self._runtime.connection.is_lost:
             self._prefix.give_up()
 
     def notify(self, method: rpc.Rpc[RequestId, Empty], sources: Iterable[Source]) -> None:
         """Call Decline or Renew on prefill instances. The engine's ranks share the calls."""
         for source in sources:
             for address in list(dict.fromkeys(source.addresses))[self._topology.rank :: self._topology.num_ranks]:
-                self._runtime.spawn(self._notify(method, source.name, address))
+                self._runtime.tasks.submit(self._notify(method, source.name, address))
 
     def query_split_points(self, prompts: Collection[SplitQuery]) -> None:
         """Query prefill instances for their split points. Only rank 0 sends the queries."""
@@ -106,7 +107,7 @@ class Receiver:
             with self._lock:
                 self._querying.update(asked.request for asked in prompts)
             for asked in prompts:
-                self._runtime.spawn(self._query_split_point(asked))
+                self._runtime.tasks.submit(self._query_split_point(asked))
 
     def take_split_points(self) -> dict[RequestId, int]:
         """Return and clear the split points received, as the number of tokens that the prefill instance computes."""
@@ -121,7 +122,7 @@ class Receiver:
         while (late := self._prefix.wait(layers, _LAYER_SECONDS)) is not None:
             fields = logs.shown(request=late, seconds=_LAYER_SECONDS)
             log.warning("split prefill timed out waiting for a layer; recomputing the prefix: %s", fields)
-            self._runtime.spawn(self._abort(late))
+            self._runtime.tasks.submit(self._abort(late))
 
     def take_lost(self) -> tuple[BlockId, ...]:
         """Wait for the split prefill's transfer to end, and return the blocks that the step read but that are incomplete."""
@@ -143,7 +144,7 @@ class Receiver:
                 self._querying.discard(request)
                 if request in self._loading:
                     self._aborted.add(request)
-                    self._runtime.spawn(self._abort(request))
+                    self._runtime.tasks.submit(self._abort(request))
             ended, self._ended = self._ended, FinishedTransfers()
         return ended
 
@@ -153,7 +154,7 @@ class Receiver:
             await self._runtime.connection.release(decode_owner(name))
 
     async def _load(self, load: Load) -> None:
-        tasks = [asyncio.ensure_future(self._receive(load, shard)) for shard in range(self._shards.own)]
+        tasks = [self._runtime.tasks.spawn(self._receive(load, shard)) for shard in range(self._shards.own)]
         try:
             await asyncio.gather(*tasks)
             error: Exception | None = None
@@ -162,7 +163,7 @@ class Receiver:
             tracing.mark_failed(error)
             sources = set(load.source.addresses)
             for source in sources:
-                self._runtime.track(asyncio.ensure_future(self._notify(api.DECLINE, load.source.name, source)))
+                _ = self._runtime.tasks.spawn(self._notify(api.DECLINE, load.source.name, source))
             if not all(task.done() for task in tasks):
                 await self._abort(load.request)
                 await asyncio.gather(*tasks, return_exceptions=True)
@@ -207,21 +208,22 @@ class Receiver:
     async def _fill(
         self, attachment: Attachment, load: Load, shard: int, wanted: Receive, segment: Segment | None = None
     ) -> None:
-        """Open a grant and have the prefill ranks fill it. On failure, raise only after no peer can write its blocks."""
+        """Open a grant and have the prefill ranks fill it. Even if cancelled, raise only after no peer can write its blocks."""
         refusals: list[KvferryError] = []
         calls: list[asyncio.Task[None]] = []
+        tasks = self._runtime.tasks
+        grant = IncomingGrant(tasks, attachment, wanted)
         try:
-            async with aclosing(rpc.stream(attachment.channel, api.RECEIVE, wanted, None, attachment.daemon)) as tickets:
-                async for ticket in tickets:  # One ticket; the stream ends when all pages have arrived.
-                    for address, request in self._build_requests(load, shard, ticket, segment):
-                        calls.append(asyncio.ensure_future(self._request(address, request, wanted.timeout_seconds, refusals)))
-                        self._runtime.track(calls[-1])
-                    if load.in_step:
-                        self._runtime.track(asyncio.ensure_future(self._prefix.follow(attachment, load.request, ticket.grant)))
-        except Exception as error:
+            ticket = await grant.get_ticket()
+            for address, request in self._build_requests(load, shard, ticket, segment):
+                calls.append(tasks.spawn(self._request(address, request, wanted.timeout_seconds, refusals)))
+            if load.in_step:
+                _ = tasks.spawn(self._prefix.follow(attachment, load.request, ticket.grant))
+            await grant.wait()
+        except (Exception, asyncio.CancelledError) as error:
             for task in calls:
                 task.cancel()  # The prefill instance may still be waiting for the prompt.
-            await self._runtime.connection.await_quiescence(attachment, decode_owner(wanted.request))
+            await settle([tasks.spawn(self._revoke(grant))])
             if refusals and isinstance(error, KvferryError):
                 raise refusals[0] from None
             raise
@@ -230,6 +232,10 @@ class Receiver:
             await asyncio.gather(*calls)
             if refusals:
                 raise refusals[0]
+
+    async def _revoke(self, grant: IncomingGrant) -> None:
+        await grant.revoke()
+        await self._runtime.connection.await_quiescence(grant.attachment, grant.owner)
 
     def _build_requests(self, load: Load, shard: int, ticket: Ticket, segment: Segment | None) -> list[tuple[str, HandOver]]:
         """Return the address and request for each prefill rank that takes part in filling a grant."""

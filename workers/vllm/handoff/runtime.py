@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -14,6 +14,7 @@ from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.priority import go_first
 from kvferry.proto.codec import rpc
+from kvferry.workers.sidecar.tasks import Tasks
 from kvferry.workers.vllm.connection import SidecarConnection
 from kvferry.workers.vllm.endpoint import ConnectorEndpoint
 from kvferry.workers.vllm.settings import Settings
@@ -38,6 +39,7 @@ class Runtime:
 
     def __init__(self, settings: Settings, worker: WorkerInfo, rank: OpenRank, lost: Callable[[], None]) -> None:
         self.loop = asyncio.new_event_loop()
+        self.tasks = Tasks(self.loop)
         self.lock = threading.Lock()
         self.services: list[list[tuple[rpc.Rpc[Any, Any], rpc.Handler]]] = []
         self.endpoint = ConnectorEndpoint(settings, rank, self.services)
@@ -45,8 +47,6 @@ class Runtime:
         self._settings = settings
         self._worker = worker
         self._thread = threading.Thread(target=self._run, name="kvferry", daemon=True)
-        self._attaching: asyncio.Task[None] | None = None
-        self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self) -> None:
         """Start the thread and wait up to ``attach_seconds`` for the sidecar."""
@@ -72,15 +72,9 @@ class Runtime:
         return self.connection.attachment is not None and not self.connection.is_lost
 
     async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
-        return await self.endpoint.call(address, method, request, seconds, has_sidecar=self.has_sidecar())
-
-    def spawn(self, work: Coroutine[Any, Any, object]) -> None:
-        """Start a task from any thread."""
-        self.loop.call_soon_threadsafe(lambda: self.track(asyncio.ensure_future(work)))
-
-    def track(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        """Call a prefill instance. Without a sidecar the call is direct, so that the peer can still be told to release its KV."""
+        is_relayed = self.has_sidecar() and not self.endpoint.is_direct
+        return await self.endpoint.call(address, method, request, seconds, is_relayed=is_relayed)
 
     def _run(self) -> None:
         go_first()
@@ -94,23 +88,12 @@ class Runtime:
         """Replace any attachment to the sidecar, and wait up to ``seconds`` for the new one."""
         if self._settings.socket_dir is None:
             return
-        if self._attaching is not None:
-            self._attaching.cancel()
-            await asyncio.wait([self._attaching])
-            await self.connection.detach()
-        self._attaching = asyncio.ensure_future(
-            self.connection.stay_attached(self._settings.socket_dir, self._worker, self.endpoint.open_pools)
-        )
-        self.track(self._attaching)
-        attached = asyncio.ensure_future(self.connection.wait())
-        done, _ = await asyncio.wait((self._attaching, attached), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        attached.cancel()
-        if not done:
+        await self.connection.detach()
+        _ = self.connection.attach(self._settings.socket_dir, self._worker, self.endpoint.open_pools)
+        if not await self.connection.wait(seconds):
             log.error("hand-offs are disabled until a daemon serves %s; check its --socket-dir", self._settings.socket_dir)
 
     async def _stop(self) -> None:
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self.tasks.close()
+        await self.connection.detach()
         await self.endpoint.close()

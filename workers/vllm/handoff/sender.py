@@ -7,7 +7,6 @@ import logging
 from collections.abc import Awaitable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any
 
 from kvferry import logs
 from kvferry.clock import SystemClock
@@ -61,7 +60,7 @@ class Sender:
         with self._lock:
             for prompt in plan.prompts:
                 for owner in self._owners.pop(prompt.request, ()):  # Preemption freed the blocks that a peer is reading.
-                    self._runtime.spawn(self._runtime.connection.release(owner))
+                    self._runtime.tasks.submit(self._runtime.connection.release(owner))
                 self._released.discard(prompt.request)
                 started = self._awaited.pop(prompt.name, None)
                 if started is not None:
@@ -120,10 +119,7 @@ class Sender:
         is_other_stage = ours.total_layers == theirs.total_layers and not (ours.shard & theirs.shard).layers
         if request.is_redundant or is_other_stage:
             return self._skip(request)
-        sending = asyncio.ensure_future(self._send(request, seconds + _GRACE_SECONDS))
-        self._runtime.track(sending)
-        sending.add_done_callback(_retrieve_exception)
-        return await asyncio.shield(sending)
+        return await asyncio.shield(self._runtime.tasks.spawn(self._send(request, seconds + _GRACE_SECONDS)))
 
     async def decline(self, name: RequestId, _: rpc.Call) -> Empty:
         """Serve Decline: release KV that no decode instance will request."""
@@ -195,7 +191,7 @@ class Sender:
         try:
             report = await pushing
         except KvferryError:  # Report the error now and clean up in the background.
-            self._runtime.track(asyncio.ensure_future(self._end_failed(attachment, owner, request, part, wanted.segment)))
+            _ = self._runtime.tasks.spawn(self._end_failed(attachment, owner, request, part, wanted.segment))
             raise
         self._sent(request, part, wanted.segment)
         return report
@@ -255,9 +251,3 @@ class Sender:
                 ring(push, 0, 0, 0, 0, Kind.LAST)
             else:
                 ring(push, pages.first_layer, pages.layers, pages.first_token, pages.tokens, Kind.PAGES)
-
-
-def _retrieve_exception(task: asyncio.Task[Any]) -> None:
-    """Mark a task's exception as retrieved, so that asyncio does not log it after the caller has disconnected."""
-    if not task.cancelled():
-        task.exception()

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Collection
+from functools import partial
 
 from kvferry.control import Receive, Segment
 from kvferry.errors import CancelledByCallerError, Stage, Where
 from kvferry.proto.codec import api
-from kvferry.types import BlockId, RequestId, decode_owner
+from kvferry.types import BlockId, RequestId
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.copier import finish_copy
 from kvferry.workers.device.slots import Purpose
+from kvferry.workers.sidecar.tasks import run_windowed
 from kvferry.workers.vllm.handoff.receiver import CONCURRENT_SECONDS, Receiver
 from kvferry.workers.vllm.handoff.runtime import Runtime
 from kvferry.workers.vllm.metadata import Load
@@ -62,9 +63,8 @@ class StagedReceiver(Receiver):
 
     async def _receive(self, load: Load, shard: int) -> None:
         if load.request not in self._aborted:
-            task = asyncio.create_task(self._receive_shard(load, shard))
+            task = self._runtime.tasks.spawn(self._receive_shard(load, shard))
             self._tasks[load.request].append(task)
-            self._runtime.track(task)
             await asyncio.wait([task])
             if not task.cancelled():
                 return task.result()
@@ -76,38 +76,19 @@ class StagedReceiver(Receiver):
             await self._runtime.call(load.source.addresses[0], api.AWAIT_PROMPT, load.source.name, CONCURRENT_SECONDS)
         num_cached = load.cached_tokens // self._layout.block_tokens
         count = -(-(len(load.blocks) - num_cached) // self._cache.max_segment_blocks)
-        segments = (Segment(index, count, num_cached, len(load.blocks)) for index in range(count))
-        try:
-            async with asyncio.TaskGroup() as group:
-                for _ in range(min(count, _MAX_SEGMENTS_IN_FLIGHT)):
-                    group.create_task(self._receive_segments(load, shard, segments))
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+        segments = [Segment(index, count, num_cached, len(load.blocks)) for index in range(count)]
+        await run_windowed(partial(self._receive_segment, load, shard), segments, _MAX_SEGMENTS_IN_FLIGHT)
 
-    async def _receive_segments(self, load: Load, shard: int, segments: Iterator[Segment]) -> None:
+    async def _receive_segment(self, load: Load, shard: int, segment: Segment) -> None:
         cache, size, name = self._cache, self._layout.block_tokens, self._shards.names(load.request)[shard]
-        for segment in segments:
-            first = segment.num_cached + segment.number * cache.max_segment_blocks
-            blocks = self._shards.blocks(load.blocks[first : first + cache.max_segment_blocks], shard)
-            async with cache.pool.lease(Purpose.RECEIVE, len(blocks)) as slots:
-                attachment = self._runtime.connection.current()
-                copy = cache.build_copy(attachment, blocks, slots)
-                # Earlier blocks count as cached, so that tokens keep their positions for a peer with another block size.
-                placeholder = BlockId(min(set(range(len(slots) + 1)) - set(slots)))
-                table = (placeholder,) * first + tuple(map(BlockId, slots))
-                request = segment.qualify(name)
-                wanted = Receive(request, len(table) * size, table, first * size, self._settings.load_seconds)
-                await self._await_grant(request, asyncio.create_task(self._fill(attachment, load, shard, wanted, segment)))
-                await finish_copy(cache.copier.upload(copy, self._allocated[load.request]))
-
-    async def _await_grant(self, request: RequestId, filling: asyncio.Task[None]) -> None:
-        """Await ``filling``. If cancelled, revoke its grant and wait until no peer can write its slots."""
-        self._runtime.track(filling)
-        try:
-            await asyncio.shield(filling)
-        except asyncio.CancelledError:
-            ended = asyncio.gather(filling, self._runtime.connection.release(decode_owner(request)), return_exceptions=True)
-            while not ended.done():
-                with suppress(asyncio.CancelledError):
-                    await asyncio.wait([ended])
-            raise
+        first = segment.num_cached + segment.number * cache.max_segment_blocks
+        blocks = self._shards.blocks(load.blocks[first : first + cache.max_segment_blocks], shard)
+        async with cache.pool.lease(Purpose.RECEIVE, len(blocks)) as slots:
+            attachment = self._runtime.connection.current()
+            copy = cache.build_copy(attachment, blocks, slots)
+            # Earlier blocks count as cached, so that tokens keep their positions for a peer with another block size.
+            placeholder = BlockId(min(set(range(len(slots) + 1)) - set(slots)))
+            table = (placeholder,) * first + tuple(map(BlockId, slots))
+            wanted = Receive(segment.qualify(name), len(table) * size, table, first * size, self._settings.load_seconds)
+            await self._fill(attachment, load, shard, wanted, segment)
+            await finish_copy(cache.copier.upload(copy, self._allocated[load.request]))

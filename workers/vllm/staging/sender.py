@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 from kvferry.control import PushOpen
 from kvferry.errors import CancelledByCallerError, ConfigError, KvferryError, PeerUnavailableError, StaleGrantError
 from kvferry.handoff import HandoffReport, Ticket
-from kvferry.transfer.doorbell import Kind
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.copier import finish_copy
 from kvferry.workers.device.slots import Lease, Purpose
+from kvferry.workers.sidecar.transfers import push_pages
 from kvferry.workers.vllm.handoff.runtime import Runtime
 from kvferry.workers.vllm.handoff.sender import Sender
 from kvferry.workers.vllm.metadata import Chunk, StepPlan
@@ -95,7 +95,7 @@ class StagedSender(Sender):
     def _retire(self, request: RequestId) -> None:
         if (prefill := self._prefills.pop(request, None)) is not None:
             prefill.is_retired = True
-            self._runtime.spawn(self._free(prefill))
+            self._runtime.tasks.submit(self._free(prefill))
 
     def _ring(self, rings: Iterable[Ring]) -> None:
         """Ignore the engine's progress, which says only that kernels are queued."""
@@ -181,13 +181,12 @@ class StagedSender(Sender):
 
     async def _push(self, attachment: Attachment, opening: PushOpen, seconds: float) -> HandoffReport:
         """Push pages that are complete. On failure, raise only after the sidecar has stopped reading them."""
-        push, grant = attachment.new_push(), opening.ticket.grant
-        attachment.doorbell.ring(
-            push, 0, self._layout.layers, grant.cached_tokens, grant.tokens - grant.cached_tokens, Kind.PAGES
-        )
-        attachment.doorbell.ring(push, 0, 0, 0, 0, Kind.LAST)
+
+        async def list_pages() -> AsyncIterator[tuple[range, range]]:
+            yield range(self._layout.layers), range(opening.ticket.grant.cached_tokens, opening.ticket.grant.tokens)
+
         try:
-            return await attachment.push(replace(opening, push=push), seconds)
+            return await push_pages(attachment, replace(opening, push=attachment.new_push()), seconds, list_pages())
         except KvferryError:
             await self._runtime.connection.await_quiescence(attachment, opening.owner)
             raise
