@@ -35,8 +35,8 @@ $(SGLANG_VENV)/.ready: tests/sglang/requirements.txt $(VENV)/pyvenv.cfg | $(READ
 	$(call pip-install,$(SGLANG_VENV)) --no-deps --requirement $<
 	@touch $@
 
-# SGLang finds the plugin through the entry point in the copied metadata.
-$(SGLANG_VENV)/.linked: $(SGLANG_VENV)/.ready $(READY)
+# SGLang finds the plugin through the entry point in the package's metadata.
+$(SGLANG_VENV)/.linked: $(SGLANG_VENV)/.ready pyproject.toml
 	@site=$(call site-packages,$(SGLANG_VENV)); rm -rf "$${site:?}"/kvferry-*.dist-info; \
-	cp -r "$(call site-packages,$(VENV))"/kvferry-*.dist-info "$$site"; echo '$(CURDIR)' >"$$site/kvferry.pth"
+	$(BIN)/python setup.py --quiet dist_info --output-dir "$$site" && echo '$(CURDIR)' >"$$site/kvferry.pth"
 	@touch $@
