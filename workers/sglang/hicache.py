@@ -7,7 +7,6 @@ page format, and the weight version. Any failure is a cache miss.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NoReturn
@@ -15,11 +14,11 @@ from typing import Any, NoReturn
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
 from sglang.srt.runtime_context import get_parallel
 
-from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.workers.client import Client, KVSpec
 from kvferry.workers.sglang.host_pool import view_host_pool
 from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.settings import get_socket_dir
 
 __all__ = ["KvferryStorage"]
 
@@ -52,7 +51,7 @@ class KvferryStorage(HiCacheStorage):
         settings, parallel = self._config.extra_config, get_parallel()
         self._client = Client(
             self._build_spec(),
-            settings.get("socket_dir") or os.environ.get("KVFERRY_SOCKET_DIR") or DEFAULT_SOCKET_DIR,
+            settings.get("socket_dir") or get_socket_dir(),
             namespace=str(settings.get("namespace", "")),
             local_rank=((parallel.dp_rank or 0) * parallel.pp_size + parallel.pp_rank) * parallel.tp_size + parallel.tp_rank,
             replace=True,

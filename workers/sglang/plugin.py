@@ -1,4 +1,4 @@
-"""The ``sglang.srt.plugins`` entry point, which adds ``--disaggregation-transfer-backend kvferry``.
+"""The ``sglang.srt.plugins`` entry point, which adds ``--disaggregation-transfer-backend kvferry`` and a weight transport.
 
 Every SGLang process loads it, and SGLang only logs its errors. So the backend is imported and checked only once it is selected.
 """
@@ -38,6 +38,7 @@ def register() -> None:
     HookRegistry.register(f"{_PACKAGE}.utils.get_kv_class", _get_kv_class, HookType.AROUND)
     for queue in ("prefill.PrefillBootstrapQueue", "decode.DecodePreallocQueue"):
         HookRegistry.register(f"{_PACKAGE}.{queue}._init_kv_manager", _remember_queue, HookType.BEFORE)
+    HookRegistry.register("sglang.srt.platforms.interface.SRTPlatform.get_weight_update_handlers", _add_weight_handler)
     add_disagg_transfer_backend_choices([BACKEND])
 
 
@@ -50,6 +51,12 @@ def require_supported_sglang() -> None:
         if not untested_engine_allowed():
             raise ConfigError(what, hint="Install a supported version, or set KVFERRY_ALLOW_UNTESTED_ENGINE=1 to try this one.")
         logging.getLogger(__name__).warning("%s; compare the output with that of a single SGLang server", what)
+
+
+def _add_weight_handler(handlers: dict[str, Any], _platform: object) -> dict[str, Any]:
+    from kvferry.workers.sglang.weight_fetcher import fetch_weights
+
+    return handlers | {BACKEND: fetch_weights}
 
 
 def _remember_queue(queue: Any) -> None:

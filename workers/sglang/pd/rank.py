@@ -14,7 +14,6 @@ from sglang.srt.disaggregation.utils import ABORT_REASON_REQUEST
 from sglang.srt.environ import envs
 from sglang.srt.runtime_context import get_parallel, get_serving
 
-from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.errors import KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import Client, Engine, KVSpec
@@ -22,6 +21,7 @@ from kvferry.workers.client.jobs import Job
 from kvferry.workers.sglang.identity import get_identity
 from kvferry.workers.sglang.pd.idle import IdleWaiter, count_requests
 from kvferry.workers.sglang.pd.pools import view_layers
+from kvferry.workers.sglang.settings import get_local_rank, get_socket_dir
 
 __all__ = ["PADDING_PAGE", "Manager", "Transfer"]
 
@@ -64,10 +64,10 @@ class Manager(BaseKVManager):
             scheduler.model_config.context_len,
             lambda: count_requests(scheduler),
         )
-        socket_dir = os.environ.get("KVFERRY_SOCKET_DIR") or DEFAULT_SOCKET_DIR
+        socket_dir = get_socket_dir()
         staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES") or "1GiB"
         log.info("attaching to the kvferry sidecar at %s", socket_dir)
-        client = Client(self.spec, socket_dir, local_rank=_get_local_rank())
+        client = Client(self.spec, socket_dir, local_rank=get_local_rank())
         self.cache = client.register(layers, staging_bytes=staging_bytes, engine=engine, timeout=_ATTACH_SECONDS)
         self.watch = IdleWaiter(scheduler).watch
         self._start()
@@ -137,11 +137,3 @@ class Transfer:
 
     def _release_peers(self) -> None:
         raise NotImplementedError
-
-
-def _get_local_rank() -> int:
-    """Return this scheduler's index among those of its server on this host."""
-    parallel = get_parallel()
-    ranks_per_host = max(1, parallel.tp_size // parallel.nnodes)
-    replica = (parallel.dp_rank or 0) if parallel.attn_dp_size == 1 else 0  # DP attention divides the TP ranks instead.
-    return int(replica * ranks_per_host + parallel.tp_rank % ranks_per_host)
