@@ -2,7 +2,8 @@
 
 A call through grpc.aio costs both ends about a millisecond of CPU time, as much as copying 8 MiB. The messages and handlers here
 are the same. A frame is a header (payload size, call number, tag) and a message. A request's tag is the method's index in
-``_METHODS``. A response's tag is 0, or 1 for an ErrorDetail. Calls cannot be cancelled, except by disconnecting.
+``_METHODS``. A response's tag is 0, or 1 for an ErrorDetail. Call number 0 gets no response. Handlers start in the order
+of their requests, and cannot be cancelled, except by disconnecting.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class FramedChannel(_Frames):
 
     def __init__(self) -> None:
         super().__init__(self._resolve)
-        self._numbers = count()
+        self._numbers = count(1)
         self._calls: dict[int, asyncio.Future[tuple[int, bytes] | None]] = {}
 
     @staticmethod
@@ -108,6 +109,11 @@ class FramedChannel(_Frames):
             raise _read(_ERROR, payload)
         return _read(method.response, payload)
 
+    def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
+        """Make a call whose outcome does not matter."""
+        if not self.transport.is_closing():
+            self.send(0, _TAGS[method.method], method.request.write(request))
+
     def connection_lost(self, exc: Exception | None) -> None:
         for call in self._calls.values():
             if not call.done():
@@ -135,6 +141,10 @@ class _Served(_Frames):
         self._connections.discard(self)
         for task in self._tasks:
             task.cancel()
+
+    def send(self, number: int, tag: int, message: Message) -> None:
+        if number:
+            super().send(number, tag, message)
 
     def pause_writing(self) -> None:
         self.transport.pause_reading()

@@ -36,3 +36,19 @@ async def test_calls_are_independent_and_end_with_the_connection(tmp_path):
                 with pytest.raises(errors.PeerUnavailableError):
                     await ended
     assert not [*tmp_path.iterdir()]
+
+
+async def test_posted_call_runs_in_order_without_a_response(tmp_path):
+    owners, responses = [], []
+
+    async def record(request, _):
+        owners.append(request.owner)
+        return ()
+
+    async with serve_framed(tmp_path, [(api.LEASE, record)]):
+        channel = await FramedChannel.connect(tmp_path)
+        channel._on_frame = lambda *frame: (responses.append(frame), channel._resolve(*frame))
+        with closing(channel.transport):
+            channel.post(api.LEASE, Lease("posted", ()))
+            await channel.call(api.LEASE, Lease("called", ()), 60, "pool")
+    assert (owners, len(responses)) == (["posted", "called"], 1)

@@ -34,7 +34,7 @@ Array: TypeAlias = Any
 
 # Below this run length, numpy's strided loop beats building one extent per run.
 _MIN_RUN_BYTES = 512
-_BYTES_PER_THREAD = 4 << 20
+_BYTES_PER_THREAD = 8 << 20  # For less, starting a thread costs more time than it saves.
 _MAX_THREADS = 4
 
 

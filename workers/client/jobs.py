@@ -72,8 +72,10 @@ class Job(Generic[T]):
             self._jobs.require_open()
             return await work()
 
-        late = DeadlineExceededError(f"{self._what} timed out after {seconds:g} s")
-        self._timer = self._jobs.loop.call_later(seconds, self._cancel, late)
+        def expire() -> None:
+            self._cancel(DeadlineExceededError(f"{self._what} timed out after {seconds:g} s"))
+
+        self._timer = self._jobs.loop.call_later(seconds, expire)
         self._task = self._jobs.spawn(run())
         self._task.add_done_callback(self._finish)
 

@@ -7,7 +7,7 @@ import json
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 import numpy as np
@@ -22,8 +22,15 @@ _ABBREVIATIONS = {"fp16": "float16", "half": "float16", "bf16": "bfloat16", "fp3
 _BYTE_DTYPES = ("uint8", "int8", "float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m2", "float8_e5m2fnuz")
 
 
+@cache  # Formatting a numpy dtype is slow.
+def _format_dtype(dtype: np.dtype[Any]) -> str:
+    return str(dtype)
+
+
 def get_dtype_name(dtype: Any) -> str:
     """Return torch's name for a numpy dtype, a torch dtype or a string."""
+    if isinstance(dtype, np.dtype):
+        return _format_dtype(dtype)
     name = str(np.dtype(dtype) if isinstance(dtype, type) else dtype).lower().removeprefix("torch.")
     return _ABBREVIATIONS.get(name, name)
 

@@ -25,7 +25,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import CROSS_LAYER, DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
-from kvferry.types import Role
+from kvferry.types import BlockId, Role
 from kvferry.workers.attachment import Attachment, request_pool
 from kvferry.workers.client.arrays import Array, copy_bytes, count_threads, from_bytes, record_events, wait_for
 from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
@@ -45,10 +45,10 @@ _FINGERPRINT = Fingerprint("kvferry weights", "1", "bytes")
 
 
 class _Stream:
-    """A byte stream in the blocks of ``holds``."""
+    """A byte stream in the ``blocks`` of an arena."""
 
-    def __init__(self, memory: Bytes, holds: Sequence[Hold]) -> None:
-        ids = np.array([block for hold in holds for block in hold.blocks], np.int64)
+    def __init__(self, memory: Bytes, blocks: Sequence[BlockId]) -> None:
+        ids = np.array(blocks, np.int64)
         starts = np.flatnonzero(np.diff(ids, prepend=-2) != 1)
         self._offsets = starts * BLOCK_BYTES  # of each run of consecutive blocks
         self._runs = [memory[run[0] * BLOCK_BYTES : (run[-1] + 1) * BLOCK_BYTES] for run in np.split(ids, starts[1:])]
@@ -159,7 +159,7 @@ class WeightsSession(PoolSession):
                 holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
                 for hold in holds:
                     await hold.reserve()
-                stream = _Stream(attachment.arena.array, holds)
+                stream = _Stream(attachment.arena.array, [block for hold in holds for block in hold.blocks])
                 await run_blocking(partial(_for_each_tensor, stream.write, contents, events))
                 for hold in holds:
                     await hold.seal()
@@ -175,7 +175,7 @@ class WeightsSession(PoolSession):
         holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
         await run_windowed(partial(self._fetch_segment, handle=handle, failures={}), holds)
         relayed = replace(handle, sources=tuple(dict.fromkeys((self._control, *handle.sources))))
-        weights = Weights(relayed, _Stream(attachment.arena.array, holds))
+        weights = Weights(relayed, _Stream(attachment.arena.array, [block for hold in holds for block in hold.blocks]))
         stack.callback(weights._close)
         return weights
 

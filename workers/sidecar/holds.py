@@ -42,21 +42,23 @@ class Hold:
         self._attachment = attachment
         self._namespace = namespace
         self._owner = prefill_owner(request or RequestId(f"client-{secrets.token_hex(8)}"))
-        self._call: asyncio.Task[Any] | None = None  # the latest call, unless nothing is held
+        self._call: asyncio.Task[Any] | None = None  # the latest gRPC call
+        self._may_hold = False
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        if self._call is not None:
+        if self._may_hold and self._call is not None:
             _ = self._tasks.spawn(self._release_after(self._call))
+        elif self._may_hold and self._attachment.framed is not None:
+            self._attachment.framed.post(api.RELEASE, self._owner)
 
     async def lease(self, source: str = "") -> tuple[BlockId, ...]:
         """Hold the longest available prefix for reading."""
         request = Lease(self._owner, self.keys, self._namespace, source)
         self.blocks = await self._ask_until_admitted(api.LEASE, request, _PULL_SECONDS if source else _CALL_SECONDS)
-        if not self.blocks:
-            self._call = None
+        self._may_hold = bool(self.blocks)
         return self.blocks
 
     async def reserve(self) -> int:
@@ -79,14 +81,17 @@ class Hold:
     async def commit(self, first: int) -> None:
         """Seal the blocks from ``first`` on and release the hold, in one call."""
         await self._ask(api.COMMIT, Seal(self._owner, self.blocks[first:], self.keys[first:]))
-        self._call = None
+        self._may_hold = False
 
     async def release(self) -> None:
         """Release the blocks now. Success proves that they were still held."""
         await self._ask(api.RELEASE, self._owner)
-        self._call = None
+        self._may_hold = False
 
     async def _ask(self, method: rpc.Rpc[Any, T], request: object, seconds: float = _CALL_SECONDS) -> T:
+        self._may_hold = True
+        if self._attachment.framed is not None:  # Its calls are ordered, so a release cannot overtake a cancelled one.
+            return await self._attachment.ask(method, request, seconds)
         call = self._call = self._tasks.spawn(self._attachment.ask(method, request, seconds))
         return await asyncio.shield(call)
 
