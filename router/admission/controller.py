@@ -143,9 +143,9 @@ class Controller:
     def note_allocated(self, entry: Entry) -> None:
         self._refused.pop(entry, None)
 
-    def predict_slot_seconds(self) -> float:
-        """Return the time until enough requests have finished to admit the waiting ones and one more, by Little's law."""
-        return self._mean_duration * (len(self.waiting) + 1) / max(1, len(self.running))
+    def predict_slot_seconds(self, num_requests: int) -> float:
+        """Return the time until ``num_requests`` have finished, by Little's law."""
+        return self._mean_duration * num_requests / max(1, len(self.running))
 
     def _apply_ttft(self, entry: Entry, prediction: Prediction, now: float) -> Rejection | None:
         """Reject a request that would miss its objective, or else limit its wait to what the objective leaves."""
@@ -188,7 +188,7 @@ class Controller:
         return self._scheduler.estimate(demand, now) if _has_prompt(demand) else None
 
     def _predict_wait(self, entry: Entry) -> float:
-        return max(self._predict_prefill_wait(entry), self.predict_slot_seconds())
+        return max(self._predict_prefill_wait(entry), self.predict_slot_seconds(len(self.waiting)))
 
     def _predict_prefill_wait(self, entry: Entry) -> float:
         seconds = self.queues[self.waiting[entry]].predict_seconds_ahead(entry)

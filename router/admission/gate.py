@@ -58,7 +58,7 @@ class Gate:
         controller = self.controller
         if num_open < controller.max_running + controller.limits.max_queue + len(controller.waiting):
             return None
-        return self._report(Cause.FULL, controller.predict_slot_seconds())
+        return self._report(Cause.FULL, controller.predict_slot_seconds(len(controller.waiting) + 1))
 
     async def enter(self, entry: Entry) -> tuple[OverloadedError, int] | None:
         """Wait for admission, or return an error and its Retry-After. Place the request at once, and always :meth:`leave`."""

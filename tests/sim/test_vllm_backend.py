@@ -25,6 +25,10 @@ from tests.sim.loop import SimClock, SimLoop
 STEP_SECONDS = 0.25
 
 
+def format_event(prompt, number):
+    return f"data: {json.dumps({'text': f'{prompt} {number}'})}\n\n"
+
+
 class Engine:
     """A vLLM server. A prompt takes one step per character, and prefills run one at a time.
 
@@ -65,7 +69,7 @@ class Engine:
         for number in range(body["max_tokens"]):
             await self.wait()
             self.steps += 1
-            yield f"data: {prompt} {number}\n\n".encode()
+            yield format_event(prompt, number).encode()
 
 
 class World:
@@ -110,7 +114,7 @@ class World:
         body = {"model": "m", "prompt": prompt, "max_tokens": tokens, "stream": stream}
         call, now = Call("/v1/completions", {"authorization": "key"}, body, 100), self.clock.now()
         run = VllmRequest(prompt, call, self.backend, now, now + seconds, get_idle_seconds(self.config)).run
-        expected, received = "".join(f"data: {prompt} {number}\n\n" for number in range(tokens)), ""
+        expected, received = "".join(format_event(prompt, number) for number in range(tokens)), ""
         try:
             async with contextlib.aclosing(run.pieces()) as pieces:
                 async for piece in pieces:
