@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from kvferry.errors import Stage
@@ -41,6 +41,7 @@ class WorkerInfo:
         model: Model name that clients use in requests.
         model_dir: Model directory on the worker's host.
         context: Maximum sequence length in tokens, prompt and completion together.
+        pci_address: The address of the worker's GPU, such as ``0000:1b:00.0``. Only its own sidecar uses it, to select NICs.
     """
 
     role: Role
@@ -50,6 +51,7 @@ class WorkerInfo:
     context: int
     layout: Layout
     fingerprint: Fingerprint
+    pci_address: str = field(default="", compare=False)
 
     @property
     def gives_blocks(self) -> bool:

@@ -191,14 +191,14 @@ class _FileOption:
 
 
 def grouped_options(cls: type) -> dict[str, list[Option]]:
-    """Return the options of a config class by group, in declaration order, with the general group last."""
+    """Return the options of a config class by group, in declaration order, with the RDMA and general groups last."""
     hints = typing.get_type_hints(cls)
     groups: dict[str, list[Option]] = {}
     for field in dataclasses.fields(cls):
         if field.init:
             group = "arguments" if field.metadata["operand"] else field.metadata["group"]
             groups.setdefault(group, []).append(_resolve(field, hints[field.name]))
-    return dict(sorted(groups.items(), key=lambda item: (item[0] != "arguments", item[0] == _GENERAL)))
+    return dict(sorted(groups.items(), key=lambda item: (item[0] != "arguments", item[0] == _GENERAL, item[0] == "RDMA")))
 
 
 def description_of(cls: type) -> str:

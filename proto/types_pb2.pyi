@@ -281,11 +281,14 @@ class WorkerInfo(_message.Message):
     CONTEXT_FIELD_NUMBER: _builtins.int
     LAYOUT_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
+    PCI_ADDRESS_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     target: _builtins.str
     model: _builtins.str
     model_dir: _builtins.str
     context: _builtins.int
+    pci_address: _builtins.str
+    """The address of the worker's GPU, such as "0000:1b:00.0", from which its sidecar selects the nearest NICs."""
     @_builtins.property
     def layout(self) -> Global___Layout: ...
     @_builtins.property
@@ -300,10 +303,11 @@ class WorkerInfo(_message.Message):
         context: _builtins.int = ...,
         layout: Global___Layout | None = ...,
         fingerprint: Global___Fingerprint | None = ...,
+        pci_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "fingerprint", b"fingerprint", "layout", b"layout", "model", b"model", "model_dir", b"model_dir", "role", b"role", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "fingerprint", b"fingerprint", "layout", b"layout", "model", b"model", "model_dir", b"model_dir", "pci_address", b"pci_address", "role", b"role", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

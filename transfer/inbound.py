@@ -12,8 +12,6 @@ import socket
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from ipaddress import IPv6Address
-from zlib import crc32
 
 from kvferry import security
 from kvferry.errors import (
@@ -126,14 +124,14 @@ class Peers:
             ConfigError: No local device can reach the peer.
             OverloadedError: This is an additional rail, and other links need the remaining device capacity.
         """
-        gid = IPv6Address(queue.gid)
         self._close_failed_rails(peer.token)
-        first = crc32(peer.token.encode())  # Vary the first port per link, so that a retry can avoid a failed port.
-        with self._adapters.toward(gid.ipv4_mapped or gid, lambda routes: routes[(first + stream) % len(routes)]) as route:
+        with self._adapters.accept(queue, peer.identity.address.node, f"{peer.token} {stream}") as route:
             rail = ServedRail(route, queue, f"{peer.identity.address} {peer.token}")
 
         def serve(link: int) -> int:
-            link, number = serve_verbs(self._endpoint, link, sock.fileno(), rail.pair, rail.regions, rail.mailbox)
+            link, number = serve_verbs(
+                self._endpoint, link, sock.fileno(), rail.pair, rail.regions, rail.mailbox, rail.key_policy
+            )
             self._rails.setdefault(link, {})[number] = rail
             return link
 

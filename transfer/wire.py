@@ -38,7 +38,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.transfer import json_values as checked
 from kvferry.transfer.checksums import MAX_CHECKSUMS
-from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
 
 __all__ = [
@@ -388,7 +388,14 @@ def read_queue(value: Any) -> QueueAddress:
     numbers = {name: checked.number(fields[name], limit) for name, limit in _QUEUE_LIMITS.items()}
     if not _GID.fullmatch(checked.name(fields["gid"])) or numbers["mtu"] not in _MTUS:
         raise ValueError(f"a queue pair needs a GID of eight groups of four hex digits and an MTU in {_MTUS}")
-    return QueueAddress(gid=fields["gid"], **numbers)
+    return QueueAddress(
+        gid=fields["gid"],
+        **numbers,
+        port="" if fields.get("port", "") == "" else checked.name(fields["port"]),
+        mbps=checked.number(fields.get("mbps", 0), 1 << 32),
+        num_failures=checked.number(fields.get("num_failures", 0), 1 << 16),
+        is_only_layer=checked.flag(fields.get("is_only_layer", False)),
+    )
 
 
 def _read_rail(value: Any) -> RailInfo:

@@ -43,7 +43,7 @@ def examine(config: DoctorConfig) -> list[Row]:
     credentials = mtls.examine(config.mtls_dir, [config.host, config.directory, config.listen, config.peer])
     may_connect = not credentials.prevents_serving  # Never fall back to plaintext.
     has_peer = may_connect and (config.listen or config.peer)
-    peer_rows = list(pair.examine(config.listen, config.peer, config.wait, needs_rdma)) if has_peer else []
+    peer_rows = list(pair.examine(config.listen, config.peer, config.wait, needs_rdma, config.rdma)) if has_peer else []
     shared = memory.shared()
     in_dev_shm = shared.state is not State.OK
     return [
@@ -61,7 +61,7 @@ def examine(config: DoctorConfig) -> list[Row]:
         network.ipv6(),
         credentials,
         *([network.directory(config.directory)] if config.directory and may_connect else []),
-        *rdma.examine(config.pool_bytes, needs_rdma),
+        *rdma.examine(config.pool_bytes, needs_rdma, settings=config.rdma),
         *peer_rows,
         *(gpu.examine() if config.gpu else [software.gpu()]),
         software.cores(),

@@ -29,6 +29,7 @@ from kvferry.config.common import (
     verify_option,
 )
 from kvferry.config.mtls import MtlsOptions
+from kvferry.config.rdma import RdmaOptions
 from kvferry.types import DiskWrite, Eviction, Role, Verify
 from kvferry.values import name_list, parse_duration, parse_size
 
@@ -45,7 +46,7 @@ def _parse_engine_url(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class DaemonConfig(MtlsOptions):
+class DaemonConfig(RdmaOptions, MtlsOptions):
     """Run the sidecar daemon for one engine. It owns the KV memory, caches blocks and transfers them to other daemons."""
 
     node: str = cluster_option(

@@ -10,7 +10,6 @@ from pathlib import Path
 from kvferry import values
 from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota
 from kvferry.config.common import (
-    Common,
     arena_dir_option,
     bandwidth_option,
     chunk_tokens_option,
@@ -32,8 +31,10 @@ from kvferry.config.common import (
     request_timeout_option,
     storage_option,
     tenant_warnings,
+    transfer_option,
     verify_option,
 )
+from kvferry.config.rdma import RdmaOptions
 from kvferry.options import option
 from kvferry.types import DiskWrite, Verify
 from kvferry.values import parse_size, parse_target
@@ -44,7 +45,7 @@ def _parse_engine(text: str) -> Engine:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class UpConfig(Common):
+class UpConfig(RdmaOptions):
     """Options of a local cluster, shared by ``up``, ``demo`` and the serving benchmarks."""
 
     model: str = model_name_option()
@@ -53,6 +54,7 @@ class UpConfig(Common):
     host: str = host_option()
     port: int = port_option(8000)
     path: PathPolicy = path_option()
+    streams: int = transfer_option(2, "Number of TCP connections or RDMA queue pairs to each peer.", positive=True)
     verify: Verify = verify_option()
     pool_bytes: int = pool_bytes_option()
     arena_dir: Path | None = arena_dir_option()

@@ -12,6 +12,7 @@ from kvferry.config.common import (
     parse_timeout,
 )
 from kvferry.config.mtls import MtlsOptions
+from kvferry.config.rdma import RdmaOptions
 from kvferry.options import option, some_of
 from kvferry.types import Path as DataPath
 from kvferry.values import parse_size
@@ -23,7 +24,7 @@ def _parse_node(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class DoctorConfig(MtlsOptions):
+class DoctorConfig(RdmaOptions, MtlsOptions):
     """Check this host's memory, network, RDMA devices and packages, and suggest a fix for each problem."""
 
     host: str = option("127.0.0.1", "Address on which the HTTP API will listen.", values.parse_host, group="checks")

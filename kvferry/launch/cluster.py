@@ -109,6 +109,8 @@ def configure_daemon(config: UpConfig, node: str, role: Role, run_dir: Path) -> 
         bandwidth=config.bandwidth,
         path=config.path,
         verify=config.verify,
+        streams=config.streams,
+        **config.get_rdma_options(),
         log_level=config.log_level,
         log_format=config.log_format,
         die_with_parent=True,

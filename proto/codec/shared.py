@@ -209,6 +209,7 @@ def write_worker_info(value: WorkerInfo) -> types_pb2.WorkerInfo:
         model=value.model,
         model_dir=value.model_dir,
         context=value.context,
+        pci_address=value.pci_address,
         layout=write_layout(value.layout),
         fingerprint=write_fingerprint(value.fingerprint),
     )
@@ -221,6 +222,7 @@ def read_worker_info(message: types_pb2.WorkerInfo) -> WorkerInfo:
         model=message.model,
         model_dir=message.model_dir,
         context=message.context,
+        pci_address=message.pci_address,
         layout=read_layout(message.layout),
         fingerprint=read_fingerprint(message.fingerprint),
     )

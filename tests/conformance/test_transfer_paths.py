@@ -828,6 +828,7 @@ class FullAdapters:
 
     def __init__(self, ports: Sequence[Port]) -> None:
         self.uses = PortUses(())
+        self.steering = None
 
     def __len__(self) -> int:
         return 1
@@ -835,15 +836,17 @@ class FullAdapters:
     def register(self, region: int, memory: Bytes, *, readable: bool) -> None:
         pass
 
-    def toward(self, peer: IPAddress, choose: object = None) -> AbstractContextManager[Any]:
+    def toward(self, peer: IPAddress, *_: object) -> AbstractContextManager[Any]:
         raise MemoryUnavailableError("mlx5_0/1 has no queue pair for us", why="the device has no more room")
+
+    accept = toward
 
     def close(self) -> None:
         pass
 
 
 class RoomyAdapters(FullAdapters):
-    def toward(self, peer: IPAddress, choose: object = None) -> AbstractContextManager[Any]:
+    def toward(self, peer: IPAddress, *_: object) -> AbstractContextManager[Any]:
         return nullcontext(SimpleNamespace(adapter=SimpleNamespace(port=None), gid=None))
 
 

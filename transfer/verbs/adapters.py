@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,15 +13,18 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.config import PathPolicy
+from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.logs import shown
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.binding import load
-from kvferry.transfer.verbs.connection import Adapter, sending_queue
+from kvferry.transfer.verbs.connection import Adapter, QueueAddress, count_rails, sending_queue
 from kvferry.transfer.verbs.device import Gid, IPAddress, Port, discover, node_of_memory
 from kvferry.transfer.verbs.faults import translate_errors
-from kvferry.transfer.verbs.gid import ports_toward
+from kvferry.transfer.verbs.gid import find_routes, require_supported
 from kvferry.transfer.verbs.port_uses import PortUses
+from kvferry.transfer.verbs.selection import choose_inbound, select_ports, shuffle_key
+from kvferry.transfer.verbs.steering import Steering
 from kvferry.types import Path
 
 __all__ = ["Adapters", "Registered", "Way", "Ways", "allowed_ports"]
@@ -50,16 +53,18 @@ class Registered:
 class Way:
     """A route to a peer: the local adapter, the source GID, and the adapter's registrations.
 
-    ``regions`` is indexed by region ID and holds None for a deregistered region.
+    ``regions`` is indexed by region ID and holds None for a deregistered region. ``is_only_layer`` is whether all open ports
+    have the same link layer.
     """
 
     adapter: Adapter
     gid: Gid
     regions: list[Registered | None]
+    is_only_layer: bool = False
 
 
-def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8]) -> tuple[Port, ...]:
-    """Return the RDMA ports that ``policy`` allows and that pass a probe, which includes registering all of ``memory``.
+def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: RdmaSettings = DEFAULT_RDMA) -> tuple[Port, ...]:
+    """Return the RDMA ports that ``policy`` and ``settings`` allow and that pass a probe, which registers all of ``memory``.
 
     If RDMA is unusable for any reason and the policy allows another path, the result is empty. The cause is logged as a warning
     if the policy prefers RDMA or the host may have an active port.
@@ -72,9 +77,9 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8]) -> tuple[Po
     should_warn = True
     try:
         with translate_errors("cannot set up RDMA"):
-            ports = tuple(port for port in discover() if port.active and not port.iwarp)
+            ports = tuple(port for port in select_ports(discover(), settings) if port.active and not port.iwarp)
             if not ports:
-                should_warn = policy.paths[0] is Path.RDMA
+                should_warn = policy.paths[0] is Path.RDMA or settings != DEFAULT_RDMA
                 raise ConfigError(
                     "there is no RDMA device to use",
                     why="no active RoCE or InfiniBand port was found",
@@ -103,6 +108,7 @@ def _probe_ports(ports: Sequence[Port], memory: npt.NDArray[np.uint8]) -> tuple[
     with contextlib.ExitStack() as opened:
         for port in ports:
             try:
+                require_supported(port)
                 adapter = opened.enter_context(contextlib.closing(Adapter(port)))
                 sending_queue(adapter).close()
                 opened.enter_context(contextlib.closing(adapter.register(memory.ctypes.data, len(memory), readable=False)))
@@ -130,10 +136,12 @@ class Adapters:
 
     Attributes:
         uses: Per-port counters, which outgoing links update.
+        steering: The preferences that links follow. Replace it, before any link connects, to share them.
     """
 
     def __init__(self, ports: Sequence[Port]) -> None:
         self.uses = PortUses(ports)
+        self.steering = Steering()
         self._lock = threading.Condition()
         self._num_connecting = 0
         self._opened: dict[Port, Adapter] = {}
@@ -181,18 +189,44 @@ class Adapters:
         for registered in registrations.values():
             registered.mr.close()
 
-    @contextlib.contextmanager
-    def toward(self, peer: IPAddress, choose: Callable[[Ways], tuple[Port, Gid]] = _choose_first) -> Iterator[Way]:
-        """Yield the route to ``peer`` that ``choose`` selects; by default the best one, preferring the pool's NUMA node.
+    def avoid(self, ports: Collection[str], peer: str = "") -> None:
+        """Replace the named ports that are a last resort toward the node ``peer``, or by default toward every peer.
 
+        Outgoing links move their rails without losing a write, and move back once a port is no longer listed. Incoming rails
+        stay where they are, but new ones prefer other ports.
+        """
+        self.steering.avoid(ports, peer)
+
+    def toward(
+        self, peer: IPAddress, choose: Callable[[Ways], tuple[Port, Gid]] = _choose_first, seed: str = ""
+    ) -> contextlib.AbstractContextManager[Way]:
+        """Return a context with the route to the host ``peer`` that ``choose`` selects.
+
+        ``choose`` gets the fastest ports first, then the least used, then those on the pool's NUMA node. ``seed`` breaks ties.
         Connect inside the context, which keeps the devices open. Raises ConfigError if no port can reach the peer.
         """
-        port, gid = choose(ports_toward(list(self._opened), peer, self._numa_node))
+        loads = count_rails()
+
+        def order(route: tuple[Port, Gid]) -> tuple[float, ...]:
+            port, _ = route
+            return -port.gbps, loads[str(port)], port.numa_node != self._numa_node, shuffle_key(seed, port)
+
+        return self._use(*choose(sorted(find_routes(self.ports, peer), key=order)))
+
+    def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
+        """Like :meth:`toward`, for a rail from ``node``. ``attempt`` must differ between its handshakes."""
+        gpu, avoided = self.steering.gpu, self.steering.get_avoided(node)
+        if not peer.port:  # Version 0.1 does not report its failures, so only chance takes its retries to another port.
+            return self._use(*choose_inbound(self.ports, peer, attempt, {}, None, avoided))
+        return self._use(*choose_inbound(self.ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
+
+    @contextlib.contextmanager
+    def _use(self, port: Port, gid: Gid) -> Iterator[Way]:
         with self._lock:
             if port not in self._opened:
                 raise ConfigError("RDMA devices are being closed")
             regions = [self._regions.get(region, {}).get(port) for region in range(max(self._regions, default=-1) + 1)]
-            way = Way(self._opened[port], gid, regions)
+            way = Way(self._opened[port], gid, regions, all(other.link_layer is port.link_layer for other in self._opened))
             self._num_connecting += 1
         try:
             yield way

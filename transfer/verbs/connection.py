@@ -1,7 +1,7 @@
 """Opens RDMA devices and creates reliable connected (RC) queue pairs on them.
 
-The caller exchanges each end's :class:`QueueAddress` out of band. Memory regions never allow remote writes: a peer can write only
-through a memory window.
+The caller exchanges each end's :class:`QueueAddress` out of band. Unless region keys are enabled, memory regions allow no remote
+writes, and a peer can write only through a memory window.
 """
 
 from __future__ import annotations
@@ -9,36 +9,38 @@ from __future__ import annotations
 import contextlib
 import errno
 import secrets
+import socket
 import time
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
+from kvferry.config.rdma_settings import DEFAULT_RDMA
 from kvferry.errors import ConfigError, OverloadedError, PeerUnavailableError, Stage, Where
 from kvferry.transfer.verbs import constants
+from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.binding import load
 from kvferry.transfer.verbs.budget import most_rails
-from kvferry.transfer.verbs.device import Gid, Limits, Port
+from kvferry.transfer.verbs.device import Gid, Limits, LinkLayer, Port
 from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
 from kvferry.types import Path
 
-__all__ = ["SEND_DEPTH", "Adapter", "Capacity", "Queue", "QueueAddress", "sending_queue"]
+__all__ = ["SEND_DEPTH", "Adapter", "Capacity", "Queue", "QueueAddress", "count_rails", "sending_queue"]
 
 _MAX_SGE = 4
 """Scatter/gather entries per work request. With 16, a NIC's send queue would take four times the memory."""
 INLINE_BYTES = 72
 """Inline data per work request. The command that ends a write is sent inline."""
-SEND_DEPTH = 4096
-"""Work requests in flight per rail: enough for a few slices of up to 1,024 extents each."""
+SEND_DEPTH = DEFAULT_RDMA.queue_depth
+"""Default work requests in flight per rail: enough for a few slices of up to 1,024 extents each."""
 _MIN_SEND_DEPTH = 1026
 """Work requests needed for one full slice and its trailer."""
 _MAX_READS = 16
 """Outstanding RDMA READs per queue pair. This is the limit of ConnectX NICs."""
 _HOP_LIMIT = 64
+_FULL_MEMBER = 0x8000
+"""The membership bit of a partition key."""
 
-# An unacknowledged packet is retransmitted 6 times, each after 4.096 µs * 2 ** 14 = 67 ms. Devices may wait up to four times as
-# long, so a lost peer is detected after 0.5 to 2 s. Soft-RoCE (rdma_rxe) would treat 7 retries as unlimited.
-_TIMEOUT = 14
-_RETRIES = 6
 # Receiver not ready (RNR) means that the peer is busy. Retry without limit every 0.12 ms, about one thread wake-up.
 _RNR_TIMER = 7
 _RNR_RETRIES = 7
@@ -48,24 +50,15 @@ _POLL_SECONDS = 0.0005
 _BASE_ACCESS = constants.IBV_ACCESS_LOCAL_WRITE | constants.IBV_ACCESS_RELAXED_ORDERING
 """Access flags of every memory region. libibverbs ignores relaxed ordering where it is unsupported."""
 
+_open_adapters: set[Adapter] = set()
 
-@dataclass(frozen=True, slots=True)
-class QueueAddress:
-    """The parameters that a peer needs to connect to a queue pair.
 
-    Attributes:
-        packet_sequence: Initial packet sequence number (PSN).
-        gid: The GID as eight groups of four hex digits.
-        mtu: Active MTU in bytes.
-        reads: Maximum number of incoming RDMA READs in flight.
-    """
-
-    qp_number: int
-    packet_sequence: int
-    gid: str
-    lid: int
-    mtu: int
-    reads: int
+def count_rails() -> Counter[str]:
+    """Return the number of rails by port name, in both directions and over all pools of this process."""
+    counts: Counter[str] = Counter()
+    for adapter in tuple(_open_adapters):
+        counts[str(adapter.port)] += len(adapter.queues)
+    return counts
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +78,7 @@ class Adapter:
         context: The pyverbs device context.
         pd: The pyverbs protection domain.
         queues: The open queue pairs.
-        mtu: Active MTU in bytes, 256 to 4096.
+        mtu: The smaller of the active and the configured MTU in bytes, 256 to 4096.
 
     Raises:
         KvferryError: pyverbs is unavailable or the device cannot be opened.
@@ -105,8 +98,44 @@ class Adapter:
             self.limits = _read_limits(self.context.query_device())
             attributes = self.context.query_port(port.number)
             self.lid: int = attributes.lid
-            self.mtu = 128 << int(attributes.active_mtu)
+            self.mtu = min(128 << int(attributes.active_mtu), port.settings.mtu)
+            self.pkey_index = self._find_pkey_index(attributes.pkey_tbl_len) if port.link_layer is LinkLayer.INFINIBAND else 0
+            if not port.settings.uses_region_keys:
+                self._require_memory_windows()
             cleanup.pop_all()
+        _open_adapters.add(self)
+
+    def _find_pkey_index(self, table_size: int) -> int:
+        """Return the index of the configured partition, preferring full membership. Raises ConfigError if the port lacks it."""
+        pkey, index = self.port.settings.pkey, self.port.settings.pkey_index
+        if pkey is None and not index:
+            return 0
+        entries = {at: socket.ntohs(self.context.query_pkey(self.port.number, at)) for at in range(table_size)}
+        table = {at: key for at, key in entries.items() if key & ~_FULL_MEMBER}
+        found = [at for at, key in table.items() if (at == index if pkey is None else key | _FULL_MEMBER == pkey | _FULL_MEMBER)]
+        if not found:
+            raise ConfigError(
+                f"{self.port} has no partition key {f'at index {index}' if pkey is None else f'{pkey:#06x}'}",
+                why=f"it has {', '.join(f'{key:#06x} at index {at}' for at, key in table.items()) or 'none'}",
+                hint="Check --rdma-pkey or --rdma-pkey-index, and the subnet manager's partitions.",
+            )
+        return max(found, key=table.__getitem__)
+
+    def _require_memory_windows(self) -> None:
+        """Allocate a window, because some drivers, such as bnxt_re, advertise windows that only the kernel can use."""
+        from pyverbs.mr import MW
+        from pyverbs.pyverbs_error import PyverbsRDMAError
+
+        try:
+            MW(self.pd, constants.IBV_MW_TYPE_2).close()
+        except PyverbsRDMAError as error:
+            if error.error_code == errno.ENOMEM:
+                raise
+            raise ConfigError(
+                f"{self.port} has no type 2 memory windows",
+                why=f"kvferry needs them to confine a sender to its grants ({error})",
+                hint="If all sidecars are trusted, set --rdma-protection region. Otherwise use --path tcp.",
+            ) from error
 
     def register(self, address: int, nbytes: int, *, readable: bool) -> Any:
         """Register mapped memory and return its pyverbs MR. If ``readable``, any peer with the rkey may read it.
@@ -118,8 +147,7 @@ class Adapter:
             ConfigError: The device cannot access the memory.
         """
         access = _BASE_ACCESS
-        if self.limits.memory_windows:
-            access |= constants.IBV_ACCESS_MW_BIND
+        access |= constants.IBV_ACCESS_REMOTE_WRITE if self.port.settings.uses_region_keys else constants.IBV_ACCESS_MW_BIND
         if readable:
             access |= constants.IBV_ACCESS_REMOTE_READ
         with translate_errors(f"{self.port} cannot register {nbytes} bytes of memory"):
@@ -155,6 +183,7 @@ class Adapter:
 
     def close(self) -> None:
         """Close the device and destroy every resource created on it."""
+        _open_adapters.discard(self)
         with translate_errors(f"{self.port} cannot be closed"):
             for queue in tuple(self.queues):
                 queue.close()
@@ -199,8 +228,10 @@ class Queue:
 
     def address(self, gid: Gid) -> QueueAddress:
         """Return the address to send to the peer, with ``gid`` as the source GID."""
-        reads = min(_MAX_READS, self._adapter.limits.reads)
-        return QueueAddress(self.qp.qp_num, self._packet_sequence, gid.raw, self._adapter.lid, self._adapter.mtu, reads)
+        adapter, port = self._adapter, self._adapter.port
+        reads = min(_MAX_READS, adapter.limits.reads)
+        lid = adapter.lid if port.link_layer is LinkLayer.INFINIBAND else 0
+        return QueueAddress(self.qp.qp_num, self._packet_sequence, gid.raw, lid, adapter.mtu, reads, str(port), port.mbps)
 
     def connect(self, peer: QueueAddress, gid: Gid) -> None:
         """Connect to ``peer`` from the source GID ``gid`` and move the queue pair to the ready-to-send state.
@@ -214,10 +245,10 @@ class Queue:
         from pyverbs.addr import GID, AHAttr, GlobalRoute
         from pyverbs.qp import QPAttr
 
-        port = self._adapter.port.number
-        route = GlobalRoute(dgid=GID(peer.gid), sgid_index=gid.index, hop_limit=_HOP_LIMIT)
+        port, settings = self._adapter.port.number, self._adapter.port.settings
+        route = GlobalRoute(dgid=GID(peer.gid), sgid_index=gid.index, hop_limit=_HOP_LIMIT, traffic_class=settings.traffic_class)
         attributes = QPAttr(port_num=port)
-        attributes.ah_attr = AHAttr(gr=route, is_global=1, port_num=port, dlid=peer.lid)
+        attributes.ah_attr = AHAttr(gr=route, is_global=1, port_num=port, dlid=peer.lid, sl=settings.service_level)
         attributes.dest_qp_num = peer.qp_number
         attributes.path_mtu = (min(self._adapter.mtu, peer.mtu) // 128).bit_length() - 1
         attributes.rq_psn = peer.packet_sequence
@@ -225,16 +256,19 @@ class Queue:
         attributes.max_dest_rd_atomic = min(_MAX_READS, self._adapter.limits.reads)
         attributes.max_rd_atomic = min(_MAX_READS, self._adapter.limits.reads, peer.reads)
         attributes.min_rnr_timer = _RNR_TIMER
-        attributes.timeout = _TIMEOUT
-        attributes.retry_cnt = _RETRIES
+        attributes.timeout = settings.timeout
+        attributes.retry_cnt = settings.retries
         attributes.rnr_retry = _RNR_RETRIES
         return attributes
 
     def let_write(self, memory: Any, address: int, nbytes: int, *, readable: bool = False) -> int:
         """Bind a writable type 2 memory window to ``nbytes`` at ``address`` in the MR ``memory``, and return its rkey.
 
-        The rkey works only on this queue pair, until it is closed. Raises KvferryError on failure.
+        The rkey works only on this queue pair, until it is closed. With region keys, it is the MR's own rkey instead.
+        Raises KvferryError on failure.
         """
+        if self._adapter.port.settings.uses_region_keys:
+            return int(memory.rkey)
         access = constants.IBV_ACCESS_REMOTE_WRITE | (constants.IBV_ACCESS_REMOTE_READ if readable else 0)
         with translate_errors(f"{self._adapter.port} cannot create a type 2 memory window"):
             from pyverbs.mr import MW, MWBindInfo
@@ -278,6 +312,7 @@ class Queue:
         caps = QPCap(max_send_wr=sends, max_recv_wr=receives, max_send_sge=sge, max_recv_sge=1, max_inline_data=inline)
         init_attributes = QPInitAttr(qp_type=constants.IBV_QPT_RC, scq=self.sent, rcq=self.received, cap=caps, sq_sig_all=0)
         start = QPAttr(port_num=self._adapter.port.number)
+        start.pkey_index = self._adapter.pkey_index
         start.qp_access_flags = constants.IBV_ACCESS_REMOTE_READ | constants.IBV_ACCESS_REMOTE_WRITE
         try:
             qp = QP(self._adapter.pd, init_attributes, start)
@@ -293,7 +328,7 @@ def sending_queue(adapter: Adapter, link: str = "") -> Queue:
 
     Raises ConfigError if the device's send depth or inline limit is too small, besides the errors of :class:`Queue`.
     """
-    queue = Queue(adapter, SEND_DEPTH, 1, link)
+    queue = Queue(adapter, adapter.port.settings.queue_depth, 1, link)
     capacity = queue.capacity
     if capacity.inline >= INLINE_BYTES and capacity.sends >= _MIN_SEND_DEPTH:
         return queue

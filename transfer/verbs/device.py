@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 import sys
 from collections.abc import Iterator
@@ -11,10 +12,26 @@ from enum import Enum
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
 
-__all__ = ["Gid", "GidKind", "IPAddress", "Limits", "LinkLayer", "Port", "discover", "node_of_memory"]
+from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
+
+__all__ = [
+    "Gid",
+    "GidKind",
+    "IPAddress",
+    "Limits",
+    "LinkLayer",
+    "PciLocation",
+    "Port",
+    "discover",
+    "locate_pci_device",
+    "node_of_memory",
+]
 
 IPAddress = IPv4Address | IPv6Address
 IPNetwork = IPv4Network | IPv6Network
+
+_PCI_ADDRESS = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
+_UNUSED_GIDS = ("", IPv6Address("::").exploded, IPv6Address("fe80::").exploded)
 
 
 class GidKind(Enum):
@@ -42,6 +59,7 @@ class Gid:
     Attributes:
         netdev: The interface that has this address. Empty for InfiniBand, or if it is in another network namespace.
         network: The directly connected subnet.
+        is_local: False for an address of another network namespace. A shared device also lists the host's and other pods'.
     """
 
     index: int
@@ -49,6 +67,7 @@ class Gid:
     address: IPAddress
     netdev: str
     network: IPNetwork
+    is_local: bool = True
 
     @property
     def raw(self) -> str:
@@ -70,6 +89,8 @@ class Port:
         mtu: MTU of the network interface in bytes, or 0 if no interface is visible.
         gbps: Link rate in gigabytes (not gigabits) per second.
         numa_node: The device's NUMA node, or None if unknown.
+        pci_path: As in :class:`PciLocation`. Empty for a software device.
+        settings: How the port is configured when it is opened.
     """
 
     device: str
@@ -82,6 +103,16 @@ class Port:
     gbps: float
     numa_node: int | None
     gids: tuple[Gid, ...]
+    pci_path: tuple[str, ...] = ()
+    settings: RdmaSettings = DEFAULT_RDMA
+
+    def __hash__(self) -> int:
+        return hash((self.device, self.number))  # Hashing the GID table would slow down every poll of a link.
+
+    @property
+    def mbps(self) -> int:
+        """The link rate in megabits per second."""
+        return round(self.gbps * 8000)
 
     @property
     def active(self) -> bool:
@@ -89,6 +120,14 @@ class Port:
 
     def __str__(self) -> str:
         return f"{self.device}/{self.number}"
+
+
+@dataclass(frozen=True, slots=True)
+class PciLocation:
+    """Where a device is attached. ``path`` names its host bridge, the bridges below that, and the device itself."""
+
+    path: tuple[str, ...]
+    numa_node: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +148,20 @@ class Limits:
 def discover(root: Path = Path("/")) -> tuple[Port, ...]:
     """Return the RDMA ports in this network namespace, sorted by name. ``root`` contains /sys and /proc."""
     devices = root / "sys/class/infiniband"
-    networks = _read_networks(root / "proc/net")
+    if not _list_dir(devices):
+        return ()
+    networks, local = _read_networks(root / "proc/net"), _read_local_addresses(root / "proc/net")
     return tuple(
-        _read_port(device, number, root, networks)
+        _read_port(device, number, root, networks, local)
         for device in _list_dir(devices)
         for number in sorted(int(port.name) for port in _list_dir(device / "ports"))
     )
+
+
+def locate_pci_device(address: str, root: Path = Path("/")) -> PciLocation | None:
+    """Return the location of the device with an address such as ``0000:1b:00.0``, or None if sysfs has no such device."""
+    folder = root / "sys/bus/pci/devices" / address
+    return _read_location(folder) if _PCI_ADDRESS.fullmatch(address) and folder.exists() else None
 
 
 def node_of_memory(address: int, root: Path = Path("/")) -> int | None:
@@ -126,14 +173,20 @@ def node_of_memory(address: int, root: Path = Path("/")) -> int | None:
     return None
 
 
-def _read_port(device: Path, number: int, root: Path, networks: dict[str, list[IPNetwork]]) -> Port:
+def _read_location(device: Path) -> PciLocation:
+    path = tuple(part for part in device.resolve().parts if re.fullmatch(rf"pci\w+:\w+|{_PCI_ADDRESS.pattern}", part))
+    numa_node = int(_read(device / "numa_node") or -1)
+    return PciLocation(path, numa_node if numa_node >= 0 else None)
+
+
+def _read_port(device: Path, number: int, root: Path, networks: dict[str, list[IPNetwork]], local: set[IPAddress]) -> Port:
     folder = device / "ports" / str(number)
     link_layer = LinkLayer(_read(folder / "link_layer") or LinkLayer.INFINIBAND.value)
     iwarp = _read(device / "node_type").endswith("RNIC")
-    gids = () if iwarp else tuple(_read_gids(folder, link_layer, networks))
+    gids = () if iwarp else tuple(_read_gids(folder, link_layer, networks, local))
     netdev = next((gid.netdev for gid in gids if gid.netdev), "")
     driver = device / "device/driver"
-    numa_node = int(_read(device / "device/numa_node") or -1)
+    location = _read_location(device / "device")
     return Port(
         device=device.name,
         number=number,
@@ -143,25 +196,36 @@ def _read_port(device: Path, number: int, root: Path, networks: dict[str, list[I
         state=_read(folder / "state").partition(": ")[2],
         mtu=int(_read(root / "sys/class/net" / netdev / "mtu") or 0) if netdev else 0,
         gbps=float(re.match(r"[\d.]*", _read(folder / "rate"))[0] or 0) / 8,  # type: ignore[index]
-        numa_node=numa_node if numa_node >= 0 else None,
+        numa_node=location.numa_node,
         gids=gids,
+        pci_path=location.path,
     )
 
 
-def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNetwork]]) -> Iterator[Gid]:
+def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNetwork]], local: set[IPAddress]) -> Iterator[Gid]:
     for index in sorted(int(entry.name) for entry in _list_dir(port / "gids")):
-        raw = IPv6Address(_read(port / "gids" / str(index)) or 0)
-        if raw.is_unspecified:
-            continue  # Unused table entry.
+        if (text := _read(f"{port}/gids/{index}")) in _UNUSED_GIDS:
+            continue
+        raw = IPv6Address(text)
         address = raw.ipv4_mapped or raw
-        netdev = _read(port / "gid_attrs/ndevs" / str(index))
+        # The interface's name proves nothing, because sysfs shows it for any namespace and every pod has a net1.
+        is_known = link_layer is LinkLayer.ETHERNET and any(own.version == address.version for own in local)
+        is_local = address in local or not is_known
+        netdev = _read(port / "gid_attrs/ndevs" / str(index)) if is_local else ""
         if link_layer is LinkLayer.INFINIBAND:
             kind = GidKind.INFINIBAND
         else:
             kind = GidKind.ROCE_V2 if _read(port / "gid_attrs/types" / str(index)) == "RoCE v2" else GidKind.ROCE_V1
         subnets = [network for network in networks.get(netdev, []) if address in network]
         network = max(subnets, key=lambda found: found.prefixlen, default=ipaddress.ip_network(address))
-        yield Gid(index, kind, address, netdev, network)
+        yield Gid(index, kind, address, netdev, network, is_local)
+
+
+def _read_local_addresses(proc: Path) -> set[IPAddress]:
+    """Return the IP addresses of this network namespace."""
+    ipv4 = re.findall(r"-- ([\d.]+)\n(?:\s+/.*\n)*?\s+/32 host LOCAL", _read(proc / "fib_trie"))
+    ipv6 = [int(line.split()[0], 16) for line in _read(proc / "if_inet6").splitlines()]
+    return {*map(IPv4Address, ipv4), *map(IPv6Address, ipv6)}
 
 
 def _read_networks(proc: Path) -> dict[str, list[IPNetwork]]:
@@ -186,9 +250,13 @@ def _list_dir(folder: Path) -> list[Path]:
     return sorted(folder.iterdir()) if folder.exists() else []
 
 
-def _read(file: Path) -> str:
+def _read(file: Path | str) -> str:
     """Return a file's stripped text, or "" if it is unreadable, as the attributes of unused GID entries are."""
     try:
-        return file.read_text().strip()
+        fd = os.open(file, os.O_RDONLY)  # A GID table has up to 1,024 files, and open() makes twice as many system calls.
+        try:
+            return b"".join(iter(lambda: os.read(fd, 1 << 16), b"")).decode(errors="replace").strip()
+        finally:
+            os.close(fd)
     except OSError:
         return ""

@@ -6,22 +6,46 @@ from collections.abc import Sequence
 from ipaddress import IPv6Address
 
 from kvferry.errors import ConfigError
-from kvferry.transfer.verbs.device import Gid, GidKind, IPAddress, Port
+from kvferry.transfer.verbs.device import Gid, GidKind, IPAddress, LinkLayer, Port
 
-__all__ = ["choose_gid", "ports_toward"]
+__all__ = ["choose_gid", "find_routes", "ports_toward", "require_supported"]
 
 
-def choose_gid(port: Port, peer: IPAddress) -> Gid:
-    """Return the source GID on ``port`` for ``peer``, preferring RoCE v2 over v1, then a GID in the peer's subnet.
-
-    On InfiniBand, every GID qualifies. Raises ConfigError if the port uses iWARP or no GID can reach the peer.
-    """
+def require_supported(port: Port) -> None:
+    """Raise ConfigError if the port's type, or its lack of the configured GID, rules it out."""
     if port.iwarp:
         raise ConfigError(
             f"{port} cannot be used",
             why="iWARP devices need the RDMA connection manager, which kvferry does not support",
             hint="Use a RoCE or InfiniBand device, or --path tcp.",
         )
+    if port.link_layer is LinkLayer.UNKNOWN:
+        is_efa = port.driver == "efa" or port.device.startswith("efa")
+        raise ConfigError(
+            f"{port} cannot be used",
+            why="AWS EFA has no reliable connected (RC) queue pairs" if is_efa else "it is neither RoCE nor InfiniBand",
+            hint="Use --path tcp, with more --streams and one --data-from address per interface.",
+        )
+    if (index := _get_fixed_index(port)) is not None and all(gid.index != index for gid in port.gids):
+        raise ConfigError(
+            f"{port} has no GID at index {index}",
+            why=f"available GIDs: {', '.join(f'{gid.index} ({gid})' for gid in port.gids) or 'none'}",
+            hint="Change or omit --rdma-gid-index. Indices differ between pods that share a device.",
+        )
+
+
+def _get_fixed_index(port: Port) -> int | None:
+    return port.settings.gid_index if port.link_layer is LinkLayer.ETHERNET else None
+
+
+def choose_gid(port: Port, peer: IPAddress) -> Gid:
+    """Return the source GID on ``port`` for ``peer``, preferring this network namespace, then RoCE v2, then the peer's subnet.
+
+    On InfiniBand, every GID qualifies. Raises ConfigError if the port is unsupported or no GID can reach the peer.
+    """
+    require_supported(port)
+    if (index := _get_fixed_index(port)) is not None:
+        return next(gid for gid in port.gids if gid.index == index)
     peer = _unmap_ipv4(peer)
     reaching = [gid for gid in port.gids if _reaches(gid, peer)]
     if not reaching:
@@ -30,13 +54,11 @@ def choose_gid(port: Port, peer: IPAddress) -> Gid:
             why=f"available GIDs: {', '.join(map(str, port.gids)) or 'none'}",
             hint=f"Assign an IPv{peer.version} address to the port's network interface. `kvferry doctor` lists ports and GIDs.",
         )
-    return min(reaching, key=lambda gid: (gid.kind is GidKind.ROCE_V1, peer not in gid.network, gid.index))
+    return min(reaching, key=lambda gid: (not gid.is_local, gid.kind is GidKind.ROCE_V1, peer not in gid.network, gid.index))
 
 
-def ports_toward(ports: Sequence[Port], peer: IPAddress, numa_node: int | None) -> list[tuple[Port, Gid]]:
-    """Return the active ports that can reach ``peer``, each with its source GID, best first.
-
-    If any port is in the peer's subnet, only such ports are returned. Ports on ``numa_node`` come first, then faster ones.
+def find_routes(ports: Sequence[Port], peer: IPAddress) -> list[tuple[Port, Gid]]:
+    """Return the active ports that may reach the host with the address ``peer``, each with its source GID.
 
     Raises:
         ConfigError: No port can reach the peer. The message gives the reason for each port.
@@ -58,7 +80,16 @@ def ports_toward(ports: Sequence[Port], peer: IPAddress, numa_node: int | None) 
             why="; ".join(reasons) or "there is no RDMA device",
             hint="Run `kvferry doctor` to check ports and GIDs.",
         )
-    same_subnet = [found for found in reaching if peer in found[1].network]
+    return reaching
+
+
+def ports_toward(ports: Sequence[Port], peer: IPAddress, numa_node: int | None) -> list[tuple[Port, Gid]]:
+    """Return the routes of :func:`find_routes` to the port with the address ``peer``, best first.
+
+    If any port is in the peer's subnet, only such ports are returned. Ports on ``numa_node`` come first, then faster ones.
+    """
+    peer, reaching = _unmap_ipv4(peer), find_routes(ports, peer)
+    same_subnet = [found for found in reaching if found[1].kind is not GidKind.INFINIBAND and peer in found[1].network]
 
     def distance(found: tuple[Port, Gid]) -> tuple[bool, float, str, int]:
         port, _ = found

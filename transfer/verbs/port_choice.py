@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kvferry.transfer.verbs.device import Gid, Port
+from kvferry.transfer.verbs.device import Gid, IPAddress, Port
+from kvferry.transfer.verbs.selection import Tier
 
 __all__ = ["PortChoice"]
 
@@ -34,32 +35,71 @@ class PortChoice:
     def __init__(self) -> None:
         self._rails: Counter[Port] = Counter()
         self._backoffs: dict[Port, _Backoff] = {}
+        self._tiers: Mapping[Port, Tier] = {}
+        self._num_failures: Counter[Port] = Counter()
+        self._next_move: float | None = None  # Cached, because every poll of the link asks for it.
+
+    def set_tiers(self, tiers: Mapping[Port, Tier]) -> None:
+        """Rank the ports that can reach the peer. Until this is called, all are equal."""
+        self._tiers, self._next_move = tiers, None
 
     def choose(self, ways: Sequence[tuple[Port, Gid]], now: float) -> tuple[Port, Gid]:
-        """Return the candidate with the fewest rails that is not in backoff. Ties go to the earlier candidate.
+        """Return the candidate of the best tier with the fewest rails that is not in backoff. Ties go to the earlier one.
 
         If all are in backoff, return the one that failed least recently.
         """
+        return min(ways, key=lambda way: (self._get_failure_time(way[0], now), *self._rank(way[0])))
 
-        def order(way: tuple[Port, Gid]) -> tuple[float, int]:
-            backoff = self._backoffs.get(way[0])
-            return (backoff.failed_at if backoff and now < backoff.until else -math.inf), self._rails[way[0]]
+    def choose_safest(self, ways: Sequence[tuple[Port, Gid]], now: float, peer: IPAddress) -> tuple[Port, Gid]:
+        """Like :meth:`choose`, but after a failure to connect, return the port that is most likely to work.
 
-        return min(ways, key=order)
+        There is no time to try all ports of a fabric that the peer is not on. So prefer a port that has a rail, then one in the
+        subnet of the peer's TCP address, then the kind of port that has failed least.
+        """
+        failed = Counter((port.link_layer, port.gbps) for port in self._num_failures)
+
+        def order(way: tuple[Port, Gid]) -> tuple[object, ...]:
+            port, gid = way
+            risk = not self._rails[port], peer not in gid.network, failed[port.link_layer, port.gbps]
+            return self._get_failure_time(port, now), *risk, *self._rank(port)
+
+        return min(ways, key=order) if failed else self.choose(ways, now)
+
+    def count_failures(self, port: Port) -> int:
+        """Return the number of consecutive failures to connect on ``port``."""
+        return self._num_failures[port]
 
     def made(self, port: Port) -> None:
         """Record that a rail connected on ``port``, which ends its backoff."""
         self._rails[port] += 1
+        self._next_move = None
+        del self._num_failures[port]
         if port in self._backoffs:  # Keep the history so that a flapping port backs off longer each time.
             self._backoffs[port] = replace(self._backoffs[port], until=-math.inf)
 
     def broke(self, port: Port, now: float) -> None:
         """Record that an established rail on ``port`` failed."""
         self._rails[port] -= 1
-        self.failed(port, now)
+        self._back_off(port, now)
+
+    def shed(self) -> Port:
+        """Remove one rail from the worst port that has any, and return that port."""
+        port = max(+self._rails, key=self._rank)
+        self.remove(port)
+        return port
+
+    def remove(self, port: Port) -> None:
+        """Record that a rail ended through no fault of ``port``."""
+        self._rails[port] -= 1
+        self._next_move = None
 
     def failed(self, port: Port, now: float) -> None:
         """Record a failed connection attempt on ``port``. A failure during backoff does not extend it."""
+        self._num_failures[port] += 1
+        self._back_off(port, now)
+
+    def _back_off(self, port: Port, now: float) -> None:
+        self._next_move = None
         previous = self._backoffs.get(port)
         if previous and now < previous.until:
             self._backoffs[port] = replace(previous, failed_at=now)
@@ -69,6 +109,21 @@ class PortChoice:
         self._backoffs[port] = _Backoff(now, now + seconds, num_periods)
 
     def is_back(self, now: float) -> bool:
-        """Return whether an unused port has finished its backoff while another port carries several rails."""
-        recovered = any(now >= backoff.until and not self._rails[port] for port, backoff in self._backoffs.items())
-        return recovered and max(self._rails.values(), default=0) > 1
+        """Return whether a rail should move, because a port that is not in backoff is better or would even out the rails."""
+        if self._next_move is None:
+            self._next_move = self._find_next_move()
+        return now >= self._next_move
+
+    def _find_next_move(self) -> float:
+        if not +self._rails:
+            return math.inf
+        tier, num_rails = max(map(self._rank, +self._rails))
+        better = [port for port in self._tiers or self._backoffs if self._rank(port) < (tier, num_rails - 1)]
+        return min((self._backoffs[port].until if port in self._backoffs else -math.inf for port in better), default=math.inf)
+
+    def _rank(self, port: Port) -> tuple[Tier, int]:
+        return self._tiers.get(port, Tier()), self._rails[port]
+
+    def _get_failure_time(self, port: Port, now: float) -> float:
+        backoff = self._backoffs.get(port)
+        return backoff.failed_at if backoff and now < backoff.until else -math.inf

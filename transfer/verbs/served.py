@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,11 @@ SLOT_BYTES = 128
 _SEND_DEPTH = 512
 """Maximum number of memory window binds and invalidations in flight."""
 
+_MAX_SPARE_WINDOWS = 256
+_BYTES_PER_SPARE_WINDOW = 1 << 20
+_MIN_RAILS_PER_DEVICE = 512
+"""Spare and extra memory windows are limited so that a device has room for at least this many rails."""
+
 
 class ServedRail:
     """A queue pair connected to an initiator, and the mailbox in which the initiator reports completed writes.
@@ -30,6 +36,11 @@ class ServedRail:
     """
 
     def __init__(self, way: Way, peer: QueueAddress, link: str = "") -> None:
+        if way.adapter.port.settings.uses_region_keys and not peer.port:
+            raise ConfigError(
+                "the initiator's version does not support --rdma-protection region",
+                hint="Upgrade the sender, or allow TCP with --path.",
+            )
         self._way = way
         self._queue = Queue(way.adapter, _SEND_DEPTH, _MAX_SLOTS, link)
         try:
@@ -60,11 +71,20 @@ class ServedRail:
         """The pyverbs MRs of the local regions, indexed by region ID."""
         return [region and region.mr for region in self._way.regions]
 
+    @property
+    def key_policy(self) -> tuple[bool, int, int]:
+        """Whether to use region keys, the memory windows to allocate ahead, and the most to bind for one grant."""
+        settings, budget = self._way.adapter.port.settings, self._way.adapter.limits.memory_windows // _MIN_RAILS_PER_DEVICE
+        if settings.uses_region_keys:
+            return True, 0, 0
+        nbytes = sum(int(region.length) for region in self.regions if region)
+        return False, min(_MAX_SPARE_WINDOWS, nbytes // _BYTES_PER_SPARE_WINDOW, budget), min(settings.max_windows, budget)
+
     def info(self) -> RailInfo:
         """Return the queue pair address, mailbox and read keys to send to the initiator."""
         mailbox = (self.mailbox.ctypes.data, self._key, len(self.mailbox) // SLOT_BYTES)
         keys = tuple((region.address, region.mr.rkey) if region and region.readable else (0, 0) for region in self._way.regions)
-        return RailInfo(self._queue.address(self._way.gid), mailbox, keys)
+        return RailInfo(replace(self._queue.address(self._way.gid), is_only_layer=self._way.is_only_layer), mailbox, keys)
 
     def close(self) -> None:
         """Destroy the queue pair, then deregister the mailbox."""

@@ -35,7 +35,9 @@ class Trial:
         self._pages = np.zeros((3, _PAGE_BYTES), np.uint8)  # Write source, target of the peer's write, read-back buffer.
         self._pages[0] = np.random.default_rng().integers(1, 256, _PAGE_BYTES, np.uint8)
         with contextlib.ExitStack() as cleanup:
-            registered = adapter.register(self._pages.ctypes.data, self._pages.nbytes, readable=False)
+            registered = adapter.register(
+                self._pages.ctypes.data, self._pages.nbytes, readable=self._port.settings.uses_region_keys
+            )
             self._memory = cleanup.enter_context(contextlib.closing(registered))
             self._queue = cleanup.enter_context(contextlib.closing(sending_queue(adapter)))
             self.address = self._queue.address(gid)

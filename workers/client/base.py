@@ -33,6 +33,7 @@ from kvferry.workers.client.spec import KeySpace, KVSpec
 from kvferry.workers.client.store import StoreSession
 from kvferry.workers.client.tensors import KV, Integers, KVTensors
 from kvferry.workers.client.weights import Weights, WeightsSession
+from kvferry.workers.device.pci import find_pci_address
 from kvferry.workers.device.slots import MIN_SLOTS
 
 __all__ = ["BaseClient", "Engine", "Keys"]
@@ -155,6 +156,7 @@ class BaseClient:
         worker = WorkerInfo(
             engine.role, "", engine.model or spec.fingerprint.model, engine.model_dir, engine.context, layout, spec.fingerprint
         )
+        worker = replace(worker, pci_address=find_pci_address(pages[0]))
         replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)  # The sidecar expects distinct ranks.
         rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, 1, wants_store=False, dp_rank=replica)
 

@@ -19,6 +19,7 @@ from kvferry.node import WorkerInfo
 from kvferry.types import RequestId, Role
 from kvferry.workers.attachment import Attachment
 from kvferry.workers.device.base import Device
+from kvferry.workers.device.pci import find_pci_address
 from kvferry.workers.vllm.affinity import IdleAffinity
 from kvferry.workers.vllm.agent import FinishedTransfers, TransferAgent
 from kvferry.workers.vllm.cache.rank import RankCache
@@ -97,6 +98,7 @@ class WorkerSide:
         self._staging = None if device is None else DeviceCache(device, _view_storage(self._views[0]), layout, settings)
         layout = layout if self._staging is None else self._staging.pool_layout
         info = _describe(engine, self.weights.checkpoints.directory, layout, self._fingerprint)
+        info = replace(info, pci_address=find_pci_address(self._views[0]))
         if supports_store and self._cache.store_layout is None:
             log.warning("the KV store is disabled because it does not support this model's pages")
             supports_store, settings = False, replace(settings, store_dir=None)

@@ -12,13 +12,15 @@ from typing import Any
 from kvferry import security
 from kvferry.cli.checks.peer_protocol import PartFailedError, Talk, meet
 from kvferry.cli.checks.row import Row, State, missing
+from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import PeerError, PermissionDeniedError, ProtocolError, VersionMismatchError
 from kvferry.transfer import json_values as checked
 from kvferry.transfer.authentication import MIXED_HINT
 from kvferry.transfer.verbs.connection import Adapter
-from kvferry.transfer.verbs.device import Gid, Port, discover
+from kvferry.transfer.verbs.device import Gid, GidKind, Port, discover
 from kvferry.transfer.verbs.faults import translate_errors
-from kvferry.transfer.verbs.gid import ports_toward
+from kvferry.transfer.verbs.gid import find_routes
+from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.trial import Trial
 from kvferry.transfer.wire import read_queue
 
@@ -38,7 +40,7 @@ _MIN_SAMPLE_SECONDS = 0.2
 _MAX_ROUNDS = _ROUND_TRIPS + 8
 
 
-def examine(listen: str, peer: str, seconds: float, needed: bool) -> Iterator[Row]:
+def examine(listen: str, peer: str, seconds: float, needed: bool, settings: RdmaSettings = DEFAULT_RDMA) -> Iterator[Row]:
     """Connect to the other host's doctor within ``seconds`` and run the two-host checks.
 
     Yields a row for TCP, one per RDMA port pair, and the overall RDMA result, which is required if ``needed``. If the connection
@@ -48,7 +50,7 @@ def examine(listen: str, peer: str, seconds: float, needed: bool) -> Iterator[Ro
         with contextlib.closing(meet(listen, peer, seconds)) as talk:
             _handshake(talk, is_server=bool(listen))
             yield _check_tcp(talk, first=bool(peer))
-            yield from _check_rdma(talk, needed)
+            yield from _check_rdma(talk, needed, settings)
     except (PeerError, PermissionDeniedError) as error:
         yield missing("other host", error, needed=True)
 
@@ -107,17 +109,18 @@ def _serve_measurement(talk: Talk) -> None:
     raise ProtocolError("the peer's TCP test did not finish", why=f"it exceeded {_MAX_ROUNDS} rounds")
 
 
-def _check_rdma(talk: Talk, needed: bool) -> Iterator[Row]:
+def _check_rdma(talk: Talk, needed: bool, settings: RdmaSettings) -> Iterator[Row]:
     what = f"RDMA to {talk.peer}"
 
     def find_ports() -> list[tuple[Port, Gid]]:
         with translate_errors("cannot inspect the RDMA devices"):
-            return ports_toward(discover(), talk.peer, None)[:_MAX_PORTS]
+            routes = find_routes(select_ports(discover(), settings), talk.peer)
+        return sorted(routes, key=lambda route: -route[0].gbps)[:_MAX_PORTS]
 
     try:
         ways, theirs = talk.step(
             find_ports,
-            lambda ways: {"ports": [[str(port), str(gid.network)] for port, gid in ways]},
+            lambda ways: {"ports": [[str(port), _name_subnet(gid)] for port, gid in ways]},
             _read_ports,
         )
     except PartFailedError as failed:
@@ -143,7 +146,7 @@ def pair_up(ways: Sequence[tuple[Port, Gid]], theirs: Sequence[tuple[str, str]])
         ways: The local ports with their source GIDs.
         theirs: The name and subnet of each remote port.
     """
-    here, there = [str(gid.network) for _, gid in ways], [network for _, network in theirs]
+    here, there = [_name_subnet(gid) for _, gid in ways], [network for _, network in theirs]
     pairs: list[tuple[int, int]] = []
     for network in sorted({*here} & {*there}):
         pairs += _pair_round_robin(*([at for at, own in enumerate(side) if own == network] for side in (here, there)))
@@ -151,6 +154,11 @@ def pair_up(ways: Sequence[tuple[Port, Gid]], theirs: Sequence[tuple[str, str]])
     if any(unmatched):
         pairs += _pair_round_robin(unmatched[0] or range(len(here)), unmatched[1] or range(len(there)))
     return [(ways[ours], theirs[other][0]) for ours, other in pairs]
+
+
+def _name_subnet(gid: Gid) -> str:
+    """Return the subnet by which a port is paired. InfiniBand ports share their subnet prefix, and so pair with each other."""
+    return str(gid.network.supernet(new_prefix=64) if gid.kind is GidKind.INFINIBAND else gid.network)
 
 
 def _pair_round_robin(ours: Sequence[int], others: Sequence[int]) -> list[tuple[int, int]]:

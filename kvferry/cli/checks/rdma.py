@@ -8,6 +8,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from kvferry.cli.checks.row import Row, State, missing, shown_bytes
+from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.binding import load
@@ -15,38 +16,39 @@ from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, Port, discover
 from kvferry.transfer.verbs.faults import translate_errors
 from kvferry.transfer.verbs.gid import choose_gid
+from kvferry.transfer.verbs.selection import select_ports
 from kvferry.transfer.verbs.trial import refusal_of_dma_bufs, write_and_read
 
 __all__ = ["examine"]
 
 _ROOT = Path("/")
-_MAX_MTU = 4096
 _CAP_IPC_LOCK = 14
 _SOFT_ROCE = "rxe"
 _EXAMPLE_PEER = IPv4Address("192.0.2.1")
 """A placeholder for GID selection. It is never contacted."""
 
 
-def examine(pool_bytes: int, needed: bool, root: Path = _ROOT) -> list[Row]:
+def examine(pool_bytes: int, needed: bool, root: Path = _ROOT, settings: RdmaSettings = DEFAULT_RDMA) -> list[Row]:
     """Return rows for the prerequisites, for each port, and last for the overall result, which is required if ``needed``."""
     try:
         with translate_errors("cannot inspect the RDMA devices"):
-            return _check_all(pool_bytes, needed, root)
+            return _check_all(pool_bytes, needed, root, settings)
     except KvferryError as error:
         return [missing("RDMA", error, needed=needed)]
 
 
-def _check_all(pool_bytes: int, needed: bool, root: Path) -> list[Row]:
+def _check_all(pool_bytes: int, needed: bool, root: Path, settings: RdmaSettings) -> list[Row]:
     what = "RDMA"
-    ports = discover(root)
+    ports = select_ports(discover(root), settings)
     if not ports:
         hint = "Install the NIC's driver, or test with soft-RoCE: modprobe rdma_rxe; rdma link add rxe0 type rxe netdev INTERFACE"
         why = "no RDMA device found; transfers between hosts will use TCP"
         return [Row(what, State.MISSING, why, hint if needed else "", needed)]
     core = _check_core()
-    rows = [core, _check_pyverbs(), _check_locked_memory(pool_bytes, needed, root), *_check_gpu_direct(root)]
     port_rows = {port: _check_port(port) for port in ports}
     usable = [str(port) for port, row in port_rows.items() if row.state is not State.MISSING]
+    locked_memory = _check_locked_memory(pool_bytes, max(1, len(usable)), needed, root)
+    rows = [core, _check_pyverbs(), locked_memory, *_check_gpu_direct(root)]
     if usable and core.state is State.OK:
         verdict = Row(what, State.OK, f"usable ports: {', '.join(usable)}", needed=needed)
     else:
@@ -71,14 +73,16 @@ def _check_pyverbs() -> Row:
     return Row("pyverbs", State.OK, f"loaded from {package.__path__[0]}")
 
 
-def _check_locked_memory(pool_bytes: int, needed: bool, root: Path) -> Row:
-    """Check that the locked-memory limit allows registering an arena, which pins all of its pages."""
+def _check_locked_memory(pool_bytes: int, num_ports: int, needed: bool, root: Path) -> Row:
+    """Check that the locked-memory limit allows registering an arena on every port. The kernel counts each registration."""
     what = "locked memory"
     _, limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)  # The daemon raises its soft limit to the hard one.
     if limit == resource.RLIM_INFINITY or _has_ipc_lock(root):
         return Row(what, State.OK, "unlimited")
-    why = f"limited to {shown_bytes(limit)}; one arena needs {shown_bytes(pool_bytes)}"
-    if pool_bytes <= limit:
+    why = f"limited to {shown_bytes(limit)}; one arena needs {shown_bytes(pool_bytes * num_ports)}"
+    if num_ports > 1:
+        why += f", because it is registered on {num_ports} ports (see --rdma-devices)"
+    if pool_bytes * num_ports <= limit:
         return Row(what, State.OK, why)
     hint = "Run `ulimit -l unlimited` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker, rdma.enabled for Helm)."
     return Row(what, State.MISSING, why, hint, needed)
@@ -110,6 +114,8 @@ def _check_port(port: Port) -> Row:
     what = f"RDMA {port}"
     kind = "iWARP" if port.iwarp else port.link_layer.value
     about = f"{port.driver}, {kind}, {port.state}, {port.gbps * 8:g} Gb/s"
+    if port.numa_node is not None:
+        about += f", NUMA node {port.numa_node}"
     if not port.active:
         return Row(what, State.MISSING, about, "Check the cable and the switch, and run `ip link set INTERFACE up`.")
     try:
@@ -124,17 +130,21 @@ def _check_port(port: Port) -> Row:
     capacity = f"{limits.qp:,} queue pairs, {limits.mr:,} memory regions and {limits.memory_windows:,} memory windows"
     dma_bufs = f"no dma-buf support: {refusal.why}" if refusal else "has dma-buf support"
     why = f"{about}, MTU {adapter.mtu}, up to {capacity}; write/read test passed; reaches {routes}; {dma_bufs}"
+    if port.settings.uses_region_keys:
+        why += "; region keys let any connected peer write the whole arena"
+    if not gids[0].is_local:
+        return Row(what, State.SLOW, why, "This GID belongs to another network namespace. Attach the port's network to the pod.")
     if port.driver == _SOFT_ROCE:
         hint = "Soft-RoCE does not enforce memory window bounds. Use it only for tests or with trusted peers."
         return Row(what, State.SLOW, why, hint)
-    if port.link_layer is LinkLayer.ETHERNET and adapter.mtu < _MAX_MTU:
-        hint = f"For an RDMA MTU of {_MAX_MTU}, run `ip link set {gids[0].netdev} mtu 9000` and match it on switches and peers."
+    if port.link_layer is LinkLayer.ETHERNET and adapter.mtu < port.settings.mtu:
+        hint = f"For a larger RDMA MTU, run `ip link set {gids[0].netdev} mtu 9000` and match it on switches and peers."
         return Row(what, State.SLOW, why, hint)
     return Row(what, State.OK, why)
 
 
 def _select_gids(port: Port) -> list[Gid]:
-    """Return the source GIDs that transfers would use on ``port``, with link-local addresses last."""
+    """Return the source GIDs that transfers would use on ``port``, with link-local and foreign addresses last."""
     peers = [gid.address for gid in port.gids] or [_EXAMPLE_PEER]
     chosen = dict.fromkeys(choose_gid(port, peer) for peer in peers)
-    return sorted(chosen, key=lambda gid: gid.kind is not GidKind.INFINIBAND and gid.address.is_link_local)
+    return sorted(chosen, key=lambda gid: (gid.kind is not GidKind.INFINIBAND and gid.address.is_link_local, not gid.is_local))

@@ -11,6 +11,7 @@ from random import SystemRandom
 
 from kvferry.clock import SystemClock
 from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.config.rdma_settings import RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.arena import Arena, create_arena
@@ -28,6 +29,8 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.adapters import allowed_ports
 from kvferry.transfer.verbs.device import Port as RdmaPort
+from kvferry.transfer.verbs.device import locate_pci_device
+from kvferry.transfer.verbs.steering import Steering
 from kvferry.transfer.wire import Identity
 from kvferry.types import GrantId
 from kvferry.types import Path as DataPath
@@ -45,6 +48,7 @@ class PoolMemory:
     def __init__(self, config: DaemonConfig, nbytes: int, fabric: FabricMonitor) -> None:
         self._config = config
         self._fabric = fabric
+        self._steering = Steering()
         self._numbers = GrantNumbers(SystemRandom())
         self.arena, self._regions = self._allocate(nbytes)
 
@@ -60,6 +64,7 @@ class PoolMemory:
     ) -> PoolGeneration:
         """Create an empty store for ``node`` in the arena, with its sender and receiver."""
         config, regions, address, clock = self._config, self._regions, node.address, SystemClock()
+        self._steering.gpu = locate_pci_device(node.worker.pci_address)
         checks = Checksummer(layout, regions, _REGION)
         policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
         quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}
@@ -80,6 +85,7 @@ class PoolMemory:
         if not (ports := self._regions.adapters.ports):
             raise ConfigError("the sidecar uses no RDMA device", hint="Check its --path, and run kvferry doctor.")
         with contextlib.closing(Regions(ports=ports)) as regions:
+            regions.adapters.steering, regions.adapters.uses = self._steering, self._regions.adapters.uses
             regions.register_dma_buf(fd, offset, layout.pool_bytes)
             identity = Identity(node.address, layout, fingerprint)
             with contextlib.closing(self._open_engine(node, identity, regions, PathPolicy((DataPath.RDMA,)), None)) as engine:
@@ -113,16 +119,17 @@ class PoolMemory:
     def _allocate(self, nbytes: int) -> tuple[Arena, Regions]:
         with contextlib.ExitStack() as stack:
             arena = stack.enter_context(contextlib.closing(create_arena(nbytes, self._config.arena_dir)))
-            regions = _register_with_fallback(self._config.path, arena)
+            regions = _register_with_fallback(self._config.path, arena, self._config.rdma)
+            regions.adapters.steering = self._steering
             stack.pop_all()
         return arena, regions
 
 
-def _register_with_fallback(policy: PathPolicy, arena: Arena) -> Regions:
+def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSettings) -> Regions:
     """Register the arena with every usable RDMA port. Without one, use the policy's other paths or raise KvferryError."""
     # Probing with the whole arena pins it twice. Do so only after a failure, to find the ports that fit the locked-memory limit.
     for sample in (arena.array[: mmap.PAGESIZE], arena.array):
-        if not (ports := allowed_ports(policy, sample)):
+        if not (ports := allowed_ports(policy, sample, settings)):
             break
         try:
             return _register(ports, arena)

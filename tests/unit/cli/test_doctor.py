@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -298,8 +299,8 @@ def test_a_port_that_links_would_refuse_is_not_ok(
         load()
     except ConfigError as error:
         pytest.skip(str(error))
-    adapter = SimpleNamespace(port="mlx5_0/1", register=lambda *_, readable: io.BytesIO(), close=lambda: None)
-    monkeypatch.setattr(rdma, "Adapter", lambda port: adapter)
+    adapter = partial(SimpleNamespace, register=lambda *_, readable: io.BytesIO(), close=lambda: None)
+    monkeypatch.setattr(rdma, "Adapter", lambda port: adapter(port=port))
     small = SimpleNamespace(capacity=Capacity(sends, 4, 4, inline), close=lambda: None)
     monkeypatch.setattr(connection, "Queue", lambda *_: small)
     root = machine(tmp_path, {"proc/self/status": ""})

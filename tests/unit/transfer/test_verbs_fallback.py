@@ -35,6 +35,7 @@ START_STEPS = [
     "cq.CQ",
     "qp.QP",
     "mr.MR",
+    "mr.MW",
     "pair.close",
     "context.close",
 ]

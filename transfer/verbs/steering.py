@@ -1,0 +1,54 @@
+"""A pool's preferences among its RDMA ports, which can change while links are up."""
+
+from __future__ import annotations
+
+import re
+import threading
+import weakref
+from collections.abc import Collection
+from typing import Protocol
+
+from kvferry.transfer.verbs.device import PciLocation
+
+__all__ = ["Steering"]
+
+
+class _Listener(Protocol):
+    def wake(self) -> None: ...
+
+
+class Steering:
+    """The GPU to stay close to and the ports to avoid. Thread-safe.
+
+    Attributes:
+        gpu: The device of the attached rank, if known. Set it before links connect.
+        version: Increases whenever the avoided ports change.
+    """
+
+    def __init__(self) -> None:
+        self.gpu: PciLocation | None = None
+        self.version = 0
+        self._lock = threading.Lock()
+        self._avoided: dict[str, frozenset[str]] = {}
+        self._listeners: weakref.WeakSet[_Listener] = weakref.WeakSet()
+
+    def subscribe(self, listener: _Listener) -> None:
+        """Wake ``listener`` after each change, for as long as it exists."""
+        with self._lock:
+            self._listeners.add(listener)
+
+    def avoid(self, ports: Collection[str], peer: str = "") -> None:
+        """Replace the ports that are a last resort toward ``peer``, a pool or a whole sidecar, or toward every peer."""
+        with self._lock:
+            previous = self._avoided.pop(peer, frozenset())
+            if ports:
+                self._avoided[peer] = frozenset(ports)
+            if previous != frozenset(ports):
+                self.version += 1
+                for listener in self._listeners:
+                    listener.wake()
+
+    def get_avoided(self, peer: str) -> frozenset[str]:
+        sidecar = re.sub(r"\.(rank|store|weights)\d+$", "", peer)
+        with self._lock:
+            return frozenset().union(*(self._avoided.get(name, ()) for name in ("", sidecar, peer)))
