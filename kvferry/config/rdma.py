@@ -20,7 +20,7 @@ def _integer_in(low: int, high: int, auto: int | None) -> Callable[[str], int | 
 
     def parse(text: str) -> int | None:
         text = text.strip().lower()
-        if text in ("", "auto", "-1"):
+        if text in ("auto", "-1"):
             return auto
         try:
             number = int(text, 16) if text.startswith("0x") else values.parse_count(text.replace("k", "K"))
@@ -38,7 +38,7 @@ def _integer_option(default: int | None, low: int, high: int, help_text: str) ->
 
 
 def _parse_mtu(text: str) -> int:
-    mtu = DEFAULT_RDMA.mtu if text.strip().lower() in ("", "auto", "default") else values.parse_size(text)
+    mtu = DEFAULT_RDMA.mtu if text.strip().lower() in ("auto", "default") else values.parse_size(text)
     if mtu not in (256, 512, 1024, 2048, 4096):
         raise ValueError("an RDMA MTU is 256, 512, 1024, 2048 or 4096; an Ethernet MTU of 9000 allows 4096")
     return mtu
