@@ -53,6 +53,13 @@ TABLE: tuple[Metric, ...] = (
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
     Metric(
+        "stream_failovers",
+        Kind.COUNTER,
+        ("outcome",),
+        "Mid-stream failures, by outcome: resumed (on another instance), completed (by the router, after the last token), "
+        "unsupported or failed.",
+    ),
+    Metric(
         "undivided_requests",
         Kind.COUNTER,
         ("why",),

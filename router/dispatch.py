@@ -8,24 +8,25 @@ import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
 
 from kvferry import tracing
-from kvferry.errors import InternalError, KvferryError, Stage
+from kvferry.errors import FingerprintMismatchError, InternalError, KvferryError, Reason, Stage
 from kvferry.handoff import HandoffReport
 from kvferry.logs import shown
 from kvferry.router import steps
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Request
 from kvferry.router.cluster import Cluster
+from kvferry.router.failover import explain_failure, has_other_weights
 from kvferry.router.feedback import Feedback
-from kvferry.router.instances import Pair
+from kvferry.router.instances import Instance, Pair
 from kvferry.router.lifecycle import Attempts, Rules
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.router.steps import Part
-from kvferry.router.timeline import Timeline
+from kvferry.router.timeline import Span, Timeline
 
 __all__ = ["Run"]
 
@@ -36,6 +37,15 @@ T = TypeVar("T")
 # Outputs buffered for a slow client. At this limit the router stops reading from the engine.
 _MAX_BUFFERED = 64
 _PARTS: dict[Stage | None, Part] = {**{part.stage: part for part in Part}, Stage.HANDOFF: Part.DECODE}
+
+
+@dataclass(frozen=True, slots=True)
+class _Interruption:
+    """A mid-stream failure of ``instance``. ``span`` stays open until the client receives output again."""
+
+    instance: Instance
+    error: KvferryError
+    span: Span
 
 
 class Run(Generic[T]):
@@ -83,12 +93,17 @@ class Run(Generic[T]):
         self._readable, self._drained = asyncio.Event(), asyncio.Event()
         self.feedback = Feedback(None, self._now)
         self._failures = Failures()
-        self._has_left_stalled = False
+        self._has_left_stalled = self._may_bypass = False
+        self._interruption: _Interruption | None = None
         self._end: steps.End | None = None
 
     @property
     def attempts(self) -> int:
         return self._machine.attempt
+
+    @property
+    def num_failovers(self) -> int:
+        return self._machine.num_failovers
 
     @property
     def ttft_seconds(self) -> float | None:
@@ -148,6 +163,9 @@ class Run(Generic[T]):
                 self.last_token_at = self._now()
                 if self.first_token_at is None:
                     self.first_token_at = self.last_token_at
+                self._may_bypass = True
+                if self._interruption:
+                    self._close_interruption("resumed")
             else:
                 self._account(event)
             self._handle(event, output)
@@ -162,14 +180,33 @@ class Run(Generic[T]):
 
         Such output does not change the state machine. It is offered only if the consumer has finished with all earlier output.
         """
-        if self._readable.is_set() or self._end is not None or not send(output):
+        if self._readable.is_set() or not self._may_bypass or not send(output):
             return False
         self.last_token_at = self._now()
         self.feedback.num_outputs += 1
         return True
 
     def _handle(self, event: steps.Event, output: T | None = None) -> None:
-        self._execute(self._machine.handle(event, self._now()), output)
+        if isinstance(event, steps.Failed) and self._machine.is_mid_stream and self._rules.max_failovers:
+            self._fail_over(event)
+        else:
+            self._execute(self._machine.handle(event, self._now()), output)
+
+    def _fail_over(self, event: steps.Failed) -> None:
+        """Handle a failure after output: complete the stream, continue it elsewhere, or end it with the reason."""
+        if event.part is Part.DECODE and (ending := self._request.build_ending()) is not None:
+            self._blame(event.part, event.error)
+            self._count_failover("completed")
+            self._handle(steps.Decoded(last=True), ending)
+            return
+        obstacle = self._request.find_failover_obstacle()
+        commands = self._machine.handle(replace(event, resumable=obstacle is None), self._now())
+        if commands and isinstance(commands[-1], steps.End):
+            self._count_failover("unsupported" if obstacle else "failed")
+            if obstacle is None and self.num_failovers >= self._rules.max_failovers:
+                obstacle = "the stream has reached --max-failovers"
+            commands[-1] = steps.End(explain_failure(event.error, obstacle) if obstacle else event.error)
+        self._execute(commands)
 
     def _execute(self, commands: list[steps.Command], output: T | None = None) -> None:
         for command in commands:
@@ -195,10 +232,11 @@ class Run(Generic[T]):
                     self._attempt.abort(why)
                 case steps.Blame(part, error):
                     self._blame(part, error)
-                case steps.Retry(part, error):
-                    self._prepare_retry(part, error)
-                case steps.End(error):
-                    self._end = steps.End(error and self._locate(error, _PARTS.get(error.where.stage, Part.CHOICE)))
+                case steps.Retry(part, error, resumes):
+                    self._prepare_retry(part, error, resumes=resumes)
+                case steps.End(cause):
+                    final = cause and self._explain_end(cause)
+                    self._end = steps.End(final and self._locate(final, _PARTS.get(final.where.stage, Part.CHOICE)))
                     self._end_attempt()
                     self.permit.release()
                     self._timer.cancel()
@@ -233,10 +271,14 @@ class Run(Generic[T]):
             lookup = self.timeline.begin("lookup", self._now())
             self._demand = await self._request.prepare()
             lookup.end = self._now()
+            if self._interruption:
+                self._failures.excluded = self._find_other_weights(self._interruption.instance)
             await self.permit.acquire(self._demand, self.seconds_left())
             flight = await self._cluster.acquire(self._demand, self._failures, self._expires_at())
             self.feedback, pair = Feedback(flight, self._now), flight.pair
             self.timeline.note_choice(self._cluster.registry, flight)
+            if self._interruption and has_other_weights(self._interruption.instance, pair.decode):  # It joined during the wait.
+                raise FingerprintMismatchError(f"{pair.decode.name} has different weights")
         self._attempt, self.pair = self._request.start(pair), pair
         await self.emit(steps.Chosen(pair.is_aggregated))
 
@@ -257,13 +299,39 @@ class Run(Generic[T]):
     def _leave_stalled(self, name: str, error: KvferryError) -> None:
         """Retry elsewhere if possible, but only once, because the request itself may be what stalls engines."""
         part = self.feedback.find_part(name)
-        if part is None or self._has_left_stalled or self._demand.only or self.first_token_at is not None:
+        if part is None or self._has_left_stalled or self._demand.only:
             return
-        excluded = {name, *self._failures.decodes}
+        excluded = {name, *self._failures.decodes, *self._failures.excluded}
+        if self.pair and self._machine.is_mid_stream:
+            may_fail_over = part is Part.DECODE and self.num_failovers < self._rules.max_failovers
+            if not may_fail_over or self._request.find_failover_obstacle():
+                return
+            excluded |= self._find_other_weights(self.pair.decode)
         others = self._cluster.registry.find_standalone(self._demand.model, self._demand.engine)
         if any(record.is_ready and not record.is_paused and record.instance.name not in excluded for record in others):
             self._has_left_stalled = True
             self._handle(steps.Failed(part, self._locate(error, part)))
+
+    def _find_other_weights(self, instance: Instance) -> set[str]:
+        return {name for name, each in self._cluster.registry.records.items() if has_other_weights(instance, each.instance)}
+
+    def _explain_end(self, error: KvferryError) -> KvferryError:
+        """If ``error`` ended a failover, report it as a detail of the failure that interrupted the stream."""
+        if (interruption := self._interruption) is None:
+            return error
+        self._close_interruption("failed")
+        if error.reason in (Reason.CANCELLED, Reason.DEADLINE_EXCEEDED):
+            return error
+        weights = " with the same weights" if error.reason is Reason.NO_WORKERS and self._failures.excluded else ""
+        return explain_failure(interruption.error, error.what + weights)
+
+    def _close_interruption(self, outcome: str) -> None:
+        if self._interruption:
+            self._interruption.span.end, self._interruption = self._now(), None
+            self._count_failover(outcome)
+
+    def _count_failover(self, outcome: str) -> None:
+        self._cluster.metrics.counter("stream_failovers").labels(outcome).inc()
 
     def _locate(self, error: KvferryError, part: Part) -> KvferryError:
         """Fill in the error's stage and peer if they are missing. A failed hand-off is attributed to the pair."""
@@ -286,19 +354,28 @@ class Run(Generic[T]):
             if self.pair.decode.standalone and error.where.peer:
                 (self._failures.prefills if part is Part.PREFILL else self._failures.decodes)[error.where.peer] = error
 
-    def _prepare_retry(self, part: Part, error: KvferryError) -> None:
+    def _prepare_retry(self, part: Part, error: KvferryError, *, resumes: bool) -> None:
         failed = f"{self.id}-{self.attempts - 1}"  # The state machine already counts the next attempt.
         log.warning("attempt failed: %s", shown(request=failed, part=part.value, pair=self.pair, error=error))
         self._cluster.metrics.counter("request_retries").labels((error.where.stage or part.stage).value, error.reason.value).inc()
         if self.pair is not None:
             self._failures.pairs.add(self.pair.key)
         self._end_attempt()
-        self.report, self.cached_tokens, self.completion_tokens = None, None, 0
+        self.report = None
+        if resumes and self.pair is not None:
+            self._request.resume()
+            self._interruption = _Interruption(self.pair.decode, error, self.timeline.begin("failover", self.last_token_at))
+            # Instances that failed earlier in a long stream may have recovered.
+            latest = {name: each for name, each in self._failures.decodes.items() if name == self.pair.decode.name}
+            self._failures = Failures({self.pair.key}, decodes=latest)
+        if not self.num_failovers:
+            self.cached_tokens, self.completion_tokens = None, 0
         if not self._rules.streams:  # A streaming client keeps its first token.
             self.first_token_at = None
             self._outputs.clear()
 
     def _end_attempt(self) -> None:
+        self._may_bypass = False
         for task in self._tasks.values():
             task.cancel()
         self._tasks.clear()

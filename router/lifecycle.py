@@ -4,7 +4,7 @@ Events come from the current attempt, the clock and the client. :mod:`kvferry.ro
 
     CHOOSING ─▶ GRANTING ─▶ PREFILLING ─▶ DECODING ─▶ CLOSING ─▶ ENDED
         ▲
-        └──── WAITING ◀── a retryable failure
+        └──── WAITING ◀── a retryable failure, or a mid-stream failover
 
 A one-token request to the reference engine only prefills. An aggregated request goes from CHOOSING straight to DECODING.
 """
@@ -116,15 +116,18 @@ class Rules:
 
     Attributes:
         needs_decode: False if prefill alone produces the response.
-        streams: Output reaches the client immediately, which rules out a later retry. The exception is a corrupt KV transfer,
-            after which the client has only the first token.
+        streams: Output reaches the client immediately, so a later attempt must continue it. The exception is a corrupt KV
+            transfer, after which the client has only the first token.
         deadline: Time by which the whole request must finish, on the clock that supplies ``now``. May be infinite.
+        max_attempts: Applies anew after each failover.
+        max_failovers: How often a stream may continue on other instances.
     """
 
     needs_decode: bool
     streams: bool
     deadline: float
     max_attempts: int = MAX_ATTEMPTS
+    max_failovers: int = 0
 
 
 class Attempts:
@@ -134,6 +137,8 @@ class Attempts:
         self._rules = rules
         self.state = State.CHOOSING
         self.attempt = 1
+        self.num_failovers = 0
+        self._num_retries = 0  # Since the last failover.
         self._running: set[Part] = set()
         self._grant_open = False
         self._has_token = False
@@ -143,6 +148,11 @@ class Attempts:
         self._full = Part.GRANT  # The step that most recently hit a full pool or queue.
         self._last_error: KvferryError | None = None
         self._had_internal_error = False
+
+    @property
+    def is_mid_stream(self) -> bool:
+        """Whether the client has a part of this attempt's output and is waiting for more."""
+        return self._rules.streams and self._has_token and self.state is State.DECODING
 
     def start(self) -> list[Command]:
         """Return the initial commands."""
@@ -247,10 +257,16 @@ class Attempts:
         if event.part is not Part.CHOICE and (event.error.reason in _BLAMED or _in_handoff(event.error)):
             commands.append(Blame(event.part, event.error))
         commands += self._stop(str(event.error))
-        if not self._may_retry(event, now):
+        wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * 2.0**self._num_retries)
+        if self._may_retry(event, now):
+            commands.append(Retry(event.part, event.error))
+            self._num_retries += 1
+        elif self._may_fail_over(event, now):
+            commands.append(Retry(event.part, event.error, resumes=True))
+            self.num_failovers += 1
+            self._num_retries, self._seen, self._full_since, wait = 0, None, None, 0.0
+        else:
             return [*commands, *self._end(event.error)]
-        commands.append(Retry(event.part, event.error))
-        wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * 2.0 ** (self.attempt - 1))
         self.attempt += 1
         self._has_token = self._has_decoded = False
         self._last_error = event.error
@@ -263,17 +279,24 @@ class Attempts:
             return False  # Replaying the request could crash one engine after another.
         if event.part is Part.CHOICE or (self._rules.streams and self._has_token and not self._is_corrupt_transfer(reason)):
             return False
-        if now >= self._rules.deadline or self.attempt >= self._rules.max_attempts:
+        if now >= self._rules.deadline or self._num_retries + 1 >= self._rules.max_attempts:
             return False
         if reason in _FULL:
             self._full = event.part
             self._full_since = now if self._full_since is None else self._full_since
             return now - self._full_since < FULL_SECONDS
         self._full_since = None
-        if reason in _RETRIED or (_in_handoff(event.error) and reason is not Reason.DEADLINE_EXCEEDED):
+        if _is_transient(event.error):
             return True
         first, self._had_internal_error = not self._had_internal_error, True
         return reason in _RETRIED_ONCE and first
+
+    def _may_fail_over(self, event: Failed, now: float) -> bool:
+        if not (event.resumable and self.is_mid_stream) or now >= self._rules.deadline:
+            return False
+        if self.num_failovers >= self._rules.max_failovers or (event.crashed and self.num_failovers):
+            return False  # A stream that crashes engines reaches at most two.
+        return _is_transient(event.error) or event.error.reason in _RETRIED_ONCE
 
     def _is_corrupt_transfer(self, reason: Reason) -> bool:
         """Return whether the KV was corrupt before any decoding, so that a retry only repeats the first token."""
@@ -318,6 +341,10 @@ class Attempts:
 
 def _in_handoff(error: KvferryError) -> bool:
     return error.where.stage is Stage.HANDOFF
+
+
+def _is_transient(error: KvferryError) -> bool:
+    return error.reason in _RETRIED or (_in_handoff(error) and error.reason is not Reason.DEADLINE_EXCEEDED)
 
 
 def _ended_early(part: Part) -> KvferryError:

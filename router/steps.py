@@ -98,11 +98,17 @@ class Closed:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A step failed. ``crashed`` means that the engine died while running the request, which may be the cause."""
+    """A step failed.
+
+    Attributes:
+        crashed: The engine died while running the request, which may be the cause.
+        resumable: Another attempt could continue after the output that the client has.
+    """
 
     part: Part
     error: KvferryError
     crashed: bool = False
+    resumable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,10 +178,11 @@ class Blame:
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """Discard this attempt, because another one follows."""
+    """Discard this attempt, because another one follows. If ``resumes`` is set, that one continues this one's output."""
 
     part: Part
     error: KvferryError
+    resumes: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -102,6 +102,9 @@ class RouterConfig(AdmissionOptions):
         lambda text: parse_timeout(text) or NO_TIMEOUT_SECONDS,
         metavar="DURATION",
     )
+    max_failovers: int = routing_option(
+        2, "How often a stream may continue on another instance after its decode instance fails. 0 disables failover."
+    )
     http_cert_file: Path | None = _file_option("Serve HTTPS with this PEM certificate chain. Reloaded when it changes.")
     http_key_file: Path | None = _file_option("PEM private key for --http-cert-file, unless that file contains it.")
     api_keys_file: Path | None = _file_option(

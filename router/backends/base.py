@@ -37,6 +37,15 @@ class Request(Protocol):
 
     def start(self, pair: Pair) -> Attempt: ...
 
+    def find_failover_obstacle(self) -> str | None:
+        """Return why no other instance can continue the output so far, or None if one can."""
+
+    def build_ending(self) -> Any | None:
+        """Return the rest of the output if the last token was generated, otherwise None."""
+
+    def resume(self) -> None:
+        """Make later attempts continue after the output so far."""
+
 
 class Attempt(Protocol):
     """One attempt on one pair. Each coroutine runs as a task, reports through ``Run.emit`` and fails with a KvferryError."""

@@ -38,7 +38,7 @@ class CombinedBackend:
 
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
         tokenizers = self._tokenizers = Tokenizers()
-        self.reference = ReferenceBackend(cluster, config.placement, tokenizers)
+        self.reference = ReferenceBackend(cluster, config.placement, tokenizers, config.max_failovers)
         self.vllm = VllmBackend(cluster, config, open_session())
         self.sglang = SglangBackend(cluster, config, open_session())
         self._registry = cluster.registry

@@ -40,6 +40,7 @@ class Hub:
     eos: int = 0
     answer: Sequence[int] = (5, 6, 7, 8)
     landed: dict[str, asyncio.Event] = field(default_factory=dict)
+    _prompt_lengths: dict[str, int] = field(default_factory=dict)
 
     def land(self, request: str) -> asyncio.Event:
         return self.landed.setdefault(request, asyncio.Event())
@@ -47,8 +48,11 @@ class Hub:
     def token(self, index: int, work: PrefillWork | DecodeWork) -> Token:
         """The ``index``-th token of the answer to ``work``."""
         sampling = work.sampling
-        given_out = index >= len(self.answer)
-        token_id = self.eos if given_out else self.answer[index]
+        length = work.prompt_tokens if isinstance(work, DecodeWork) else len(work.token_ids)
+        # After a failover, the prompt includes a part of the answer.
+        position = index + length - self._prompt_lengths.setdefault(work.request.rpartition("-")[0], length)
+        given_out = position >= len(self.answer)
+        token_id = self.eos if given_out else self.answer[position]
         stops = given_out and not sampling.ignore_eos
         finish = FinishReason.STOP if stops else FinishReason.LENGTH if index + 1 == sampling.max_tokens else None
         if sampling.top_logprobs is None:

@@ -105,10 +105,22 @@ async def test_a_request_waits_for_its_worker_to_come_back(model_dir: Path, hub:
         assert body["choices"][0]["text"] == TEXT
 
 
-@pytest.mark.parametrize("tokens", [0, 1, 3])
-async def test_decode_dies_after_the_first_token(nodes: list[FakeNode], tokens: int) -> None:
-    error = PeerUnavailableError("the engine is gone", where=Where(Stage.DECODE))
+@pytest.mark.parametrize("fields", [{"max_tokens": 100}, {"max_tokens": 4}, {"max_tokens": 100, "stop": TEXT[2:-2]}])
+async def test_a_stream_survives_two_decode_failures(nodes: list[FakeNode], fields: dict[str, object]) -> None:
+    fields = {**fields, "stream": True, "logprobs": 1, "stream_options": {"include_usage": True}}
     async with serving(nodes) as cluster:
+        expected = stream_events(await cluster.complete(**fields))
+        nodes[1].script.decode_errors.extend([(1, PeerUnavailableError("gone")), (0, PeerUnavailableError("gone"))])
+        events = stream_events(await cluster.complete(**fields))
+        assert [(each["choices"], each["usage"]) for each in events] == [(each["choices"], each["usage"]) for each in expected]
+        assert 'kvferry_stream_failovers_total{outcome="resumed"} 2.0' in await cluster.metrics()
+        await cluster.idle(nodes)
+
+
+@pytest.mark.parametrize("tokens", [0, 3])
+async def test_decode_dies_after_the_first_token_without_failover(nodes: list[FakeNode], tokens: int) -> None:
+    error = PeerUnavailableError("the engine is gone", where=Where(Stage.DECODE))
+    async with serving(nodes, max_failovers=0) as cluster:
         nodes[1].script.decode_errors.append((tokens, error))
         events = stream_events(await cluster.complete(max_tokens=100, stream=True))
         assert events[-1]["error"]["code"] == "peer_unavailable"
@@ -130,7 +142,7 @@ async def test_the_handoff_fails_after_the_first_token(nodes: list[FakeNode], st
         nodes[0].script.handoff_errors.append(HANDOFF)
         response = (await cluster.complete(max_tokens=100, stream=stream)).raise_for_status()
         if stream:
-            assert stream_events(response)[-1]["error"]["code"] == "peer_unavailable"
+            assert text_of(stream_events(response)) == TEXT
         else:
             assert response.json()["choices"][0]["text"] == TEXT
             assert response.json()["kvferry"]["attempts"] == 2

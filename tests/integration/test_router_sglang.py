@@ -52,7 +52,7 @@ async def test_both_instances_get_the_routers_room_and_the_tenants_salt():
         assert decode.bodies[0].pop("bootstrap_room") != 7
         assert decode.bodies == [{"text": "a", "bootstrap_host": "127.0.0.1", "bootstrap_port": 9001, "cache_salt": "acme"}]
         assert "x-override-bootstrap-room" not in decode.headers
-        assert prefill.headers["traceparent"][:35] == decode.headers["traceparent"][:35]
+        assert prefill.headers["x-request-id"] == decode.headers["x-request-id"]
         assert [(each.num_blocks, each.usage) for each in cluster.router.backend.list_engine_caches().values()] == [
             (10, 0.25)
         ] * 2

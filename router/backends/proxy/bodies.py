@@ -1,4 +1,4 @@
-"""Reads request bodies. Pure."""
+"""Reads request bodies and classifies response events. Pure."""
 
 from __future__ import annotations
 
@@ -10,12 +10,17 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["measure_prompt", "read", "serialize_prompt"]
+__all__ = ["find_stream_error", "has_final_event", "measure_prompt", "read", "serialize_prompt"]
 
 _PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids", "text", "input_ids")
 _INLINE_MEDIA = re.compile(rb'"data(?::[\w/+.-]{1,64};base64,|":")[^"]*')
 # The size of an image or a sound says little about its tokens, so each counts as this much text at most.
 _MEDIA_BYTES = 4096
+# Quotes inside JSON strings are escaped, so generated text cannot match these.
+_FINAL = re.compile(rb'"(?:finish_reason": ?["{]|usage": ?\{)')
+_UNFINISHED = re.compile(rb'"finish_reason": ?null')
+_SERVER_ERROR = re.compile(rb'"(?:status_)?code": ?5\d\d\b')
+_MESSAGE = re.compile(rb'"message": ?"((?:[^"\\]|\\.){0,1000})')
 
 
 def read(raw: bytes) -> dict[str, Any]:
@@ -36,6 +41,19 @@ def measure_prompt(body: Mapping[str, Any]) -> tuple[int, int]:
             return len(tokens), 0
     text = serialize_prompt(body)
     return 0, len(text) - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
+
+
+def has_final_event(events: bytes) -> bool:
+    """Return whether an event has a finish reason or the final usage. With ``continuous_usage_stats``, all events have usage."""
+    if not _FINAL.search(events):
+        return False
+    return any(_FINAL.search(event) and not _UNFINISHED.search(event) for event in events.split(b"\n\n"))
+
+
+def find_stream_error(events: bytes) -> str | None:
+    """Return the message of a server error, which engines send as an event after status 200."""
+    message = _SERVER_ERROR.search(events) and _MESSAGE.search(events)
+    return message[1].decode(errors="replace") if message else None
 
 
 def serialize_prompt(body: Mapping[str, Any]) -> bytes:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import io
 from collections.abc import AsyncIterator, Mapping
+from typing import Any
 
 import aiohttp
+from pydantic_core import from_json, to_json
 
-from kvferry.errors import PeerUnavailableError, Where
+from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.redact import redact
 from kvferry.router.api.auth import EngineKey
 
 __all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session"]
 
 _CONNECT_SECONDS = 3.0
+_DETOKENIZE_SECONDS = 10.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
 _KEEPALIVE_SECONDS = 2.0
 _MAX_QUOTED_BYTES = 1000
@@ -82,9 +86,26 @@ class Client:
                 why = f"{path} returned HTTP {response.status}: {text}"
         except aiohttp.ClientError as error:
             why = redact(str(error)) or type(error).__name__
+        raise self.classify_failure(why)
+
+    def classify_failure(self, why: str) -> EngineCrashedError | PeerUnavailableError:
+        """Return the exception for a connection failure or for the message of a server error."""
         if _ENGINE_DEAD in why:
-            raise EngineCrashedError(why)
-        raise PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
+            return EngineCrashedError(why)
+        return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
+
+    async def detokenize(self, headers: Mapping[str, str], fields: Mapping[str, Any], tokens: list[int]) -> str:
+        """Return the text of ``tokens``. Raises PeerUnavailableError, or InvalidRequestError if the server refuses."""
+        try:
+            async with asyncio.timeout(_DETOKENIZE_SECONDS):
+                status, raw = await self.fetch("/detokenize", headers, to_json({**fields, "tokens": tokens}))
+        except TimeoutError:
+            raise PeerUnavailableError("/detokenize timed out", where=Where(peer=self.name)) from None
+        try:
+            body = from_json(raw)
+            return str(body["prompt"] if "prompt" in body else body["text"])  # vLLM's and SGLang's names.
+        except (ValueError, LookupError, TypeError):
+            raise InvalidRequestError(f"/detokenize returned no text (HTTP {status})") from None
 
     async def open_websocket(self, path: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
         """Open a WebSocket. Raises WSServerHandshakeError for a 4xx response, and PeerUnavailableError for other failures."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import secrets
 from functools import partial
 from typing import Any
 
@@ -14,8 +13,9 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.exchange import DONE, Exchange
+from kvferry.router.backends.proxy.bodies import has_final_event
 from kvferry.router.backends.proxy.client import filter_headers
-from kvferry.router.backends.proxy.request import COMPLETION_PATHS, FINAL_EVENT, ProxyRequest
+from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.dispatch import Run
 
 __all__ = ["adopt_request_id", "build_headers", "serve"]
@@ -41,13 +41,13 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange) -> None:
             raise
         exchange.respond(web.Response(body=request.refusal, status=request.status, headers=request.headers), "refused")
     finally:
+        request.count_tokens()
         if pair := request.run.pair:
             exchange.log_fields |= {"prefill": None if pair.is_aggregated else pair.prefill.name, "decode": pair.decode.name}
 
 
 def build_headers(exchange: Exchange) -> dict[str, str]:
-    trace = f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"  # W3C Trace Context, so that both instances share a trace.
-    return {"traceparent": trace, **filter_headers(exchange.headers), "x-request-id": exchange.id, "accept-encoding": "identity"}
+    return {**filter_headers(exchange.headers), "x-request-id": exchange.id, "accept-encoding": "identity"}
 
 
 async def _relay(request: ProxyRequest[Any], exchange: Exchange) -> None:
@@ -63,7 +63,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange) -> None:
                     request.forward = partial(_forward, transport)
             if output.endswith(DONE):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
-            await exchange.response.write(_annotate_events(output, run) if annotates and FINAL_EVENT.search(output) else output)
+            await exchange.response.write(_annotate_events(output, run) if annotates and has_final_event(output) else output)
     exchange.outcome = "ok"
     if not request.is_stream:
         run.first_token_at = None  # The time of the first token is not observable.
@@ -72,8 +72,8 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange) -> None:
 
 
 def _forward(transport: asyncio.Transport, chunk: bytes) -> bool:
-    """Write a framed chunk, unless the client is behind or gone, or :func:`_relay` needs to see the chunk's events."""
-    if transport.is_closing() or transport.get_write_buffer_size() or DONE in chunk or FINAL_EVENT.search(chunk):
+    """Write a framed chunk, unless the client is behind or gone."""
+    if transport.is_closing() or transport.get_write_buffer_size():
         return False
     transport.write(chunk)
     return True
@@ -81,7 +81,7 @@ def _forward(transport: asyncio.Transport, chunk: bytes) -> bool:
 
 def _annotate_events(events: bytes, run: Run[bytes]) -> bytes:
     return b"\n\n".join(
-        b"data: " + _annotate(event[6:], run) if event.startswith(b"data: ") and FINAL_EVENT.search(event) else event
+        b"data: " + _annotate(event[6:], run) if event.startswith(b"data: ") and has_final_event(event) else event
         for event in events.split(b"\n\n")
     )
 

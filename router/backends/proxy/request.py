@@ -5,38 +5,42 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from functools import partial
+from typing import Any, ClassVar, Generic, TypeVar
 
 import aiohttp
 
 from kvferry import tracing
 from kvferry.errors import InvalidRequestError
 from kvferry.handoff import HandoffReport
+from kvferry.router import steps
 from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import measure_prompt
+from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, measure_prompt
 from kvferry.router.backends.proxy.client import filter_headers
+from kvferry.router.backends.proxy.failover.continuation import Continuation
+from kvferry.router.backends.proxy.failover.dialect import Dialect
+from kvferry.router.backends.proxy.failover.journal import Journal
+from kvferry.router.backends.proxy.failover.transcript import Transcript
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.backends.proxy.stream import read_events
+from kvferry.router.backends.proxy.stream import read_body, read_events
 from kvferry.router.dispatch import Run
 from kvferry.router.instances import Pair
 from kvferry.router.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.policy import Demand
 
-__all__ = ["COMPLETION_PATHS", "FINAL_EVENT", "Call", "ProxyAttempt", "ProxyRequest"]
+__all__ = ["COMPLETION_PATHS", "Call", "ProxyAttempt", "ProxyRequest"]
 
 B = TypeVar("B", bound=ProxyBackend[Any])
 M = TypeVar("M", bound=ProxyMonitor)
 
 COMPLETION_PATHS = ("/v1/completions", "/v1/chat/completions")
-# Quotes inside JSON strings are escaped, so generated text cannot match.
-FINAL_EVENT = re.compile(rb'"(?:finish_reason": ?["{]|usage": ?\{)')
 
+_DONE = b"data: [DONE]\n\n"
 # A miss means recomputing the prefix, while requests that hit the cache are short. So a hit is worth several queued requests.
 _HIT_WEIGHT = 4.0
 # How long the end of a response waits for the hand-off report.
@@ -73,12 +77,21 @@ class ProxyRequest(ABC, Generic[B]):
         refusal: Body of an instance's 4xx response. The run then ends with InvalidRequestError.
         aggregation_reason: Why the last attempt had no hand-off, if it had none.
         forward: Sends a framed HTTP chunk straight to the client, or returns False to receive it as output of the run.
+        journal: The record of the stream until its first failover, if it is eligible for one.
+        transcript: The record of the stream from then on.
     """
 
     max_attempts = MAX_ATTEMPTS
+    dialect: ClassVar[Dialect]
 
     def __init__(self, id_: str, call: Call, backend: B, arrived: float, deadline: float, idle_seconds: float) -> None:
-        rules = Rules(needs_decode=True, streams=True, deadline=deadline, max_attempts=self.max_attempts)
+        rules = Rules(
+            needs_decode=True,
+            streams=True,
+            deadline=deadline,
+            max_attempts=self.max_attempts,
+            max_failovers=backend.max_failovers,
+        )
         self.run: Run[bytes] = Run(id_, self, backend.cluster, rules, arrived, idle_seconds)
         self.call = call
         self.status = 200
@@ -87,6 +100,9 @@ class ProxyRequest(ABC, Generic[B]):
         self.refusal: bytes | None = None
         self.aggregation_reason: str | None = None
         self.forward: Callable[[bytes], bool] = lambda _: False
+        self.journal: Journal | None = None
+        self.transcript: Transcript | None = None
+        self._obstacle = self.dialect.find_obstacle(call.path, call.body)
         self._backend = backend
         self._model = backend.resolve_model(str(call.body.get("model") or ""))
         self._prefixes: list[tuple[int, float]] = []
@@ -97,7 +113,29 @@ class ProxyRequest(ABC, Generic[B]):
     def start(self, pair: Pair) -> Attempt:
         if self._backend.history:
             self._backend.history.record(self._prefixes, pair.key)
+        if self._backend.max_failovers and not self._obstacle and not self.transcript:
+            self.journal = Journal(self.call.body, self.dialect)
         return self._create_attempt(pair)
+
+    def find_failover_obstacle(self) -> str | None:
+        return transcript.obstacle if (transcript := self._read_transcript()) else self._obstacle
+
+    def build_ending(self) -> bytes | None:
+        return transcript.build_ending() if (transcript := self._read_transcript()) and transcript.is_finished else None
+
+    def resume(self) -> None:
+        self.transcript, self.journal = self._read_transcript(), None
+
+    def count_tokens(self) -> None:
+        """Fill in the run's token counts from the token IDs, for streams that report no usage."""
+        run = self.run
+        if self.transcript:
+            run.prompt_tokens, run.completion_tokens = len(self.transcript.prompt), len(self.transcript.tokens)
+        elif self.journal and not run.prompt_tokens:
+            run.prompt_tokens, run.completion_tokens = self.journal.prompt_ids.count(b","), self.journal.output_ids.count(b",")
+
+    def _read_transcript(self) -> Transcript | None:
+        return Transcript(self.journal, self.call.body, self.dialect) if self.journal else self.transcript
 
     @abstractmethod
     def _create_attempt(self, pair: Pair) -> Attempt: ...
@@ -113,6 +151,8 @@ class ProxyRequest(ABC, Generic[B]):
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
         engine, owner = self._backend.engine, self.call.owner
         num_tokens, num_bytes = measure_prompt(self.call.body) if self.call.needs_prefill else (0, 0)
+        if self.transcript:
+            num_tokens, num_bytes = len(self.transcript.prompt) + len(self.transcript.tokens), 0
         return Demand(
             self._model,
             hit_ratios=hits,
@@ -134,40 +174,101 @@ class ProxyAttempt(ABC, Generic[M]):
         self._prefill, self._decode = pair.key
         self._feedback = request.run.feedback
         self._monitors = {name: backend.monitors[name] for name in pair.key}
-        self._is_decoding = False
+        self._body = request.call.body
+        self._journal = request.journal
+        self._continuation: Continuation | None = None
+        self._is_decoding = self._has_output = False
         self._report: asyncio.Future[HandoffReport | None] | None = None
 
     async def reserve(self) -> None:
-        """Do nothing, because the engine allocates its own blocks."""
+        """Build the body that continues the stream after a failover. The engine allocates its own blocks."""
+        if (transcript := self._request.transcript) and not self._continuation:
+            fields = {name: self._body[name] for name in ("model", "skip_special_tokens") if name in self._body}
+            detokenize = partial(self._monitors[self._decode].client.detokenize, self._call.headers, fields)
+            self._continuation = Continuation(transcript, self._body, self._request.dialect, detokenize)
+            self._body = await self._continuation.build_body()
 
     def progressed_at(self) -> float:
         """A non-streaming response has no output until it is complete, so the engine's progress counts instead."""
         is_silent = self._is_decoding and not self._call.body.get("stream")
         return self._monitors[self._decode].progressed_at if is_silent else -math.inf
 
+    def _get_decode_fields(self) -> dict[str, Any]:
+        """Return the fields that the router adds to the decode request only."""
+        return {"return_token_ids": True} if self._journal or self._continuation else {}
+
     async def _relay_decode(self, body: bytes | None) -> None:
-        """Send the decode request and pass its response to :meth:`_emit`."""
-        request, output, self._is_decoding = self._request, b"", True
+        """Send the decode request and emit its response."""
+        request, self._is_decoding = self._request, True
         async with self._open(self._decode, body) as response:
-            request.status, request.headers = response.status, filter_headers(response.headers)
-            request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
-            if request.is_stream:
-                async for output, is_last in read_events(response, self._forward):
-                    if not is_last:
-                        await self._emit(output, last=False)
-            else:
-                output = await response.read()
-        await self._emit(output, last=True)
+            if not self._continuation:
+                request.status, request.headers = response.status, filter_headers(response.headers)
+                request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
+            output = await (self._relay_events(response) if request.is_stream else read_body(response))
+        await self._run.emit(steps.Decoded(last=True), await self._inspect(output, last=True))
+
+    async def _relay_events(self, response: aiohttp.ClientResponse) -> bytes:
+        """Emit a stream's events, and return the output that ends it."""
+        request, events, is_done = self._request, b"", False
+        async with contextlib.aclosing(read_events(response, self._forward)) as batches:
+            async for events, is_last in batches:
+                if is_last:
+                    break
+                await self._inspect(events, last=False)
+                self._has_output, is_done = True, is_done or events.endswith(_DONE)
+                if self._continuation:
+                    await self._emit_spliced(self._continuation, events)
+                    if self._continuation.has_stopped:
+                        return request.build_ending() or b""
+                elif self._journal:
+                    await self._emit_recorded(self._journal, events)
+                else:
+                    await self._run.emit(steps.Decoded(last=False), events)
+        if not is_done and (self._continuation or (self._journal and self._journal.prompt_ids)):
+            raise self._monitors[self._decode].client.classify_failure("the stream ended early")
+        return events
+
+    async def _emit_recorded(self, journal: Journal, events: bytes) -> None:
+        """Record and emit events with no suspension in between, so that the journal has exactly what the client gets."""
+        output, failure = [], None
+        for event in _split_events(events):
+            if journal.prompt_ids and (failure := self._find_failure(event)):
+                break
+            output.append(journal.record(event))
+        if any(output):
+            await self._run.emit(steps.Decoded(last=False), b"".join(output))
+        if failure:
+            raise failure
+
+    async def _emit_spliced(self, continuation: Continuation, events: bytes) -> None:
+        for event in _split_events(events):
+            if failure := self._find_failure(event):
+                raise failure
+            if output := await continuation.splice(event):
+                await self._run.emit(steps.Decoded(last=False), output)
+            if continuation.has_stopped:
+                return
+
+    def _find_failure(self, event: bytes) -> Exception | None:
+        message = find_stream_error(event) if event.startswith(b'data: {"error"') else None
+        return None if message is None else self._monitors[self._decode].client.classify_failure(message)
 
     def _forward(self, chunk: bytes) -> bool:
+        """Send a framed chunk straight to the client, unless its events need rewriting or end the response."""
+        if (journal := self._journal) and (journal.prompt_ids or b'token_ids":[' in chunk):
+            return journal.forward(self._send, chunk)
+        return not (self._continuation or _DONE in chunk or has_final_event(chunk)) and self._send(chunk)
+
+    def _send(self, chunk: bytes) -> bool:
         return self._run.bypass(self._request.forward, chunk)
 
     @abstractmethod
-    async def _emit(self, output: bytes, *, last: bool) -> None: ...
+    async def _inspect(self, output: bytes, *, last: bool) -> bytes:
+        """Act on the decode instance's output before it is emitted, and return it. Only the last output may be changed."""
 
     async def _collect_report(self, output: bytes, *, last: bool) -> None:
         """Wait briefly for the hand-off report if ``output`` ends the response."""
-        if self._report and (last or FINAL_EVENT.search(output)):
+        if self._report and (last or has_final_event(output)):
             report, self._report = self._report, None
             await asyncio.wait({report}, timeout=_REPORT_WAIT_SECONDS)
             self._run.report = report.result() if report.done() else None
@@ -182,3 +283,7 @@ class ProxyAttempt(ABC, Generic[M]):
                     request.refusal, request.status, request.headers = refusal, response.status, filter_headers(response.headers)
                 raise InvalidRequestError(f"the engine refused the request with HTTP {response.status}")
             yield response
+
+
+def _split_events(events: bytes) -> list[bytes]:
+    return [event + b"\n\n" for event in events.split(b"\n\n")[:-1]]

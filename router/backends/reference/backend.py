@@ -38,10 +38,17 @@ _RETENTION_SECONDS = 120.0
 class ReferenceBackend:
     """The backend for ``kvferry worker``. With ``tokenizers``, a pair becomes ready only once its tokenizer has loaded."""
 
-    def __init__(self, cluster: Cluster, placement: Placement = Placement.PREFIX, tokenizers: Tokenizers | None = None) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        placement: Placement = Placement.PREFIX,
+        tokenizers: Tokenizers | None = None,
+        max_failovers: int = 2,
+    ) -> None:
         self.cluster = cluster
         self._index = Index(cluster.directory, cluster.clock) if placement is Placement.PREFIX else None
         self._tokenizers = tokenizers
+        self._max_failovers = max_failovers
         self._instances: dict[str, Instance] = {}
         self._models: dict[str, tuple[WorkerInfo, float]] = {}  # The worker with the smallest context, and an expiry time.
 
@@ -70,7 +77,7 @@ class ReferenceBackend:
         only: Pair | None = None,
     ) -> Run[Piece]:
         """Create the run of a job. ``text`` creates each attempt's detokenizer; ``only`` forces one attempt on that pair."""
-        return ReferenceRequest(job, self.cluster, self._index, text, idle_seconds, only).run
+        return ReferenceRequest(job, self.cluster, self._index, text, idle_seconds, only, self._max_failovers).run
 
     async def probe(self, pair: Pair) -> HandoffReport:
         """Run a small request in a fresh namespace, so that nothing is cached and a hand-off must happen."""

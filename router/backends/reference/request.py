@@ -40,7 +40,7 @@ _MAX_INLINE_TOKENS = 2048
 
 
 class ReferenceRequest:
-    """A job and the state that its attempts share."""
+    """A job and the state that its attempts share. After a failover, the prompt of ``job`` includes the output so far."""
 
     def __init__(
         self,
@@ -50,14 +50,17 @@ class ReferenceRequest:
         text: Callable[[], TextStream],
         idle_seconds: float,
         only: Pair | None,
+        max_failovers: int,
     ) -> None:
-        rules = Rules(job.sampling.max_tokens > 1, job.streams, job.deadline, 1 if only else MAX_ATTEMPTS)
+        rules = Rules(job.sampling.max_tokens > 1, job.streams, job.deadline, 1 if only else MAX_ATTEMPTS, max_failovers)
         self.job = job
         self.run: Run[Piece] = Run(job.id, self, cluster, rules, job.arrived, idle_seconds, only)
         self.run.prompt_tokens = len(job.prompt)
         self._cluster = cluster
         self._index = index
         self._text = text
+        self._tokens: list[Token] = []  # The output, of which `_num_resumed` tokens precede the current attempt.
+        self._num_resumed = 0
         self._keys: dict[tuple[Fingerprint, int], list[BlockKey]] = {}
 
     async def prepare(self) -> Demand:
@@ -70,7 +73,23 @@ class ReferenceRequest:
         return Demand(job.model, len(job.prompt) + (job.sampling.max_tokens > 1), hits)
 
     def start(self, pair: Pair) -> _Attempt:
-        return _Attempt(self, self._cluster, pair, self._text())
+        del self._tokens[self._num_resumed :]
+        text = self._text()
+        for token in self._tokens:
+            text.push(token)
+        return _Attempt(self, self._cluster, pair, text, self._tokens)
+
+    def find_failover_obstacle(self) -> None:
+        """Nothing prevents a failover, because the router detokenizes and sampling depends only on the seed and position."""
+
+    def build_ending(self) -> None:
+        """The last token ends the run, so no failure can follow it."""
+
+    def resume(self) -> None:
+        job, new = self.job, [token.token_id for token in self._tokens[self._num_resumed :]]
+        sampling = replace(job.sampling, max_tokens=job.sampling.max_tokens - len(new))
+        self.job, self._num_resumed = replace(job, prompt=(*job.prompt, *new), sampling=sampling), len(self._tokens)
+        self._keys.clear()
 
     async def compute_keys(self, worker: WorkerInfo) -> list[BlockKey]:
         """Return the prompt's block keys for the worker's fingerprint and block size."""
@@ -85,7 +104,7 @@ class ReferenceRequest:
 class _Attempt:
     _first_token: int
 
-    def __init__(self, request: ReferenceRequest, cluster: Cluster, pair: Pair, text: TextStream) -> None:
+    def __init__(self, request: ReferenceRequest, cluster: Cluster, pair: Pair, text: TextStream, tokens: list[Token]) -> None:
         assert pair.decode.node is not None  # noqa: S101 - reference workers are always announced
         self._request, self._job, self._run = request, request.job, request.run
         self._id = RequestId(f"{request.job.id}-{request.run.attempts}")
@@ -93,6 +112,7 @@ class _Attempt:
         self._pair = pair
         self._daemon = pair.decode.node.control
         self._text = text
+        self._tokens = tokens
         self._ticket: Ticket | None = None  # Set while the grant is the router's to revoke.
         self._is_aborted = False
 
@@ -114,7 +134,9 @@ class _Attempt:
                     run.report = response.output
                     await run.emit(steps.Reported())
                 else:
-                    run.cached_tokens, self._first_token = response.cached_tokens, response.output.token_id
+                    self._first_token = response.output.token_id
+                    if not run.num_failovers:
+                        run.cached_tokens = response.cached_tokens
                     piece = self._detokenize(response.output)
                     await run.emit(steps.FirstToken(piece.finish is not None, self._first_token), piece)
 
@@ -148,7 +170,8 @@ class _Attempt:
         return -math.inf
 
     def _detokenize(self, token: Token) -> Piece:
-        self._run.completion_tokens += 1
+        self._tokens.append(Token(token.token_id))
+        self._run.completion_tokens = len(self._tokens)
         return self._text.push(token)
 
     async def _open_grant(self, grant: OpenGrant) -> Ticket:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Mapping
 from typing import Any
 
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router.backends.proxy.failover.dialect import Dialect
 
-__all__ = ["build_pair", "find_stream_error", "is_batch", "merge_prompt_logprobs", "sanitize"]
+__all__ = ["DIALECT", "build_pair", "is_batch", "merge_prompt_logprobs", "sanitize"]
 
 # These name other requests' hand-offs, or addresses to which the engine would connect.
 _ROUTING_FIELDS = (
@@ -23,8 +23,18 @@ _ID_FIELDS = ("rid", "request_id")
 _UNSALTED_FIELDS = (*_ID_FIELDS, "mm_hashes", "mm_content_hashes", "session_id", "kv_hints")
 _STATEFUL_FIELDS = ("background", "previous_response_id", "session_params")
 _PROMPT_LOGPROBS = ("input_token_logprobs", "input_top_logprobs", "input_token_ids_logprobs")
-_SERVER_ERROR = re.compile(rb'"(?:status_)?code": ?5\d\d\b')
-_MESSAGE = re.compile(rb'"message": ?"((?:[^"\\]|\\.){0,1000})')
+
+DIALECT = Dialect(
+    paths=("/v1/completions",),
+    neutral={
+        **dict.fromkeys(("json_schema", "regex", "ebnf", "stop_regex", "suffix", "custom_logit_processor", "watermark")),
+        **dict.fromkeys(("return_hidden_states", "return_routed_experts"), False),
+        "repetition_penalty": 1,  # Unlike vLLM, SGLang applies it only to the output.
+    },
+    omits_ids=True,
+    holds_back_text=False,
+    usage={"reasoning_tokens": 0},
+)
 
 
 def sanitize(body: dict[str, Any], *, is_confined: bool) -> None:
@@ -51,14 +61,8 @@ def build_pair(body: Mapping[str, Any], host: str, port: int, room: int, *, is_r
     """
     decode = {name: value for name, value in body.items() if not (is_retry and name in _ID_FIELDS)}
     decode |= {"bootstrap_host": host, "bootstrap_port": port, "bootstrap_room": room}
-    prefill = {name: value for name, value in decode.items() if name not in ("stream", "stream_options")}
+    prefill = {name: value for name, value in decode.items() if name not in ("stream", "stream_options", "return_token_ids")}
     return to_json(prefill), to_json(decode)
-
-
-def find_stream_error(events: bytes) -> str | None:
-    """Return the message of a server error, which SGLang sends as an event after status 200."""
-    message = _SERVER_ERROR.search(events) and _MESSAGE.search(events)
-    return message[1].decode(errors="replace") if message else None
 
 
 def merge_prompt_logprobs(prefill: bytes, decode: bytes) -> bytes:

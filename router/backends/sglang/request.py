@@ -13,8 +13,9 @@ from pydantic_core import to_json
 
 from kvferry.errors import PeerUnavailableError, Stage, UnknownModelError, Where
 from kvferry.router import steps
-from kvferry.router.backends.proxy.bodies import serialize_prompt
+from kvferry.router.backends.proxy.bodies import find_stream_error, serialize_prompt
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyAttempt, ProxyRequest
+from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.sglang import bodies
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
@@ -35,6 +36,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     """A request that needs a pair if it generates tokens, because SGLang's decode instances cannot prefill."""
 
     max_attempts = 3
+    dialect = bodies.DIALECT
 
     async def prepare(self) -> Demand:
         splits, registry = self.call.path in SPLIT_PATHS, self._backend.cluster.registry
@@ -60,16 +62,16 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._decode_body = b""
 
     async def prefill(self) -> None:
-        source = self._monitors[self._prefill]
+        source, fields = self._monitors[self._prefill], {**self._body, **self._get_decode_fields()}
         body, self._decode_body = bodies.build_pair(
-            self._call.body, source.bootstrap_host, source.bootstrap_port, self._room, is_retry=self._run.attempts > 1
+            fields, source.bootstrap_host, source.bootstrap_port, self._room, is_retry=self._run.attempts > 1
         )
         self._prefilled = asyncio.get_running_loop().create_future()
         await self._run.emit(steps.DecodeReady())
         try:
             with _attribute_to_pair():
                 async with self._open(self._prefill, body) as response:
-                    self._prefilled.set_result(self._feedback.note_prefill(await response.read()))
+                    self._prefilled.set_result(self._feedback.note_prefill(await read_body(response)))
         except PeerUnavailableError as error:
             if error.where.stage is Stage.HANDOFF:
                 await asyncio.sleep(_DECODE_ERROR_SECONDS)
@@ -82,10 +84,10 @@ class _Attempt(ProxyAttempt[Monitor]):
     def abort(self, why: str) -> None:
         """Do nothing, because SGLang aborts a request whose connection has closed."""
 
-    async def _emit(self, output: bytes, *, last: bool) -> None:
-        if self._run.first_token_at is None and self._prefilled is not None:
+    async def _inspect(self, output: bytes, *, last: bool) -> bytes:
+        if not self._has_output and self._prefilled is not None:
             if self._request.is_stream:
-                if message := bodies.find_stream_error(output):
+                if message := find_stream_error(output):
                     raise PeerUnavailableError("the instance failed", where=Where(peer=self._decode), why=message)
             elif self._call.body.get("return_logprob"):
                 output = bodies.merge_prompt_logprobs(await asyncio.shield(self._prefilled), output)
@@ -94,7 +96,7 @@ class _Attempt(ProxyAttempt[Monitor]):
                 self._report = self._backend.request_report(source, RequestId(str(self._room)), sidecar.control)
                 self._feedback.expect_report(self._report)
         await self._collect_report(output, last=last)
-        await self._run.emit(steps.Decoded(last), output)
+        return output
 
 
 @contextlib.contextmanager

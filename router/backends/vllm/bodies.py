@@ -9,9 +9,11 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.backends.proxy.bodies import read, serialize_prompt
+from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.types import RequestId
 
 __all__ = [
+    "DIALECT",
     "drop_cache_ids",
     "drop_transfer_params",
     "find_aggregation_reason",
@@ -23,6 +25,18 @@ __all__ = [
     "read",
     "serialize_prompt",
 ]
+
+DIALECT = Dialect(
+    paths=("/v1/completions", "/v1/chat/completions"),
+    neutral={
+        **dict.fromkeys(("structured_outputs", "bad_words", "repetition_detection", "thinking_token_budget")),
+        **dict.fromkeys(("prompt_embeds", "suffix", "vllm_xargs")),
+        **dict.fromkeys(("use_beam_search", "watermarking"), False),
+        **dict.fromkeys(("include_reasoning", "spaces_between_special_tokens"), True),
+    },
+    omits_ids=False,
+    holds_back_text=True,
+)
 
 _PREFILL_PARAMS = {
     "do_remote_decode": True,
@@ -83,7 +97,7 @@ def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
     return "stateful" if body.get("background") or body.get("previous_response_id") else None
 
 
-def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None) -> bytes:
+def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> bytes:
     """Build a one-token request that keeps its KV. ``early`` holds the decode parameters under concurrent dispatch."""
     rest = {name: value for name, value in body.items() if name not in _OUTPUT_ONLY}
     limits = {"max_tokens": 1, "max_completion_tokens": 1} if "messages" in body else {"max_tokens": 1}
@@ -93,7 +107,7 @@ def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None)
         rest["sampling_params"] = {name: value for name, value in sampling.items() if name not in _OUTPUT_ONLY}
         rest["sampling_params"]["max_tokens"] = 1
     common = {name: early[name] for name in _COMMON if name in early} if early else {}
-    return to_json({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common}})
+    return to_json({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
 
 
 def params_in(answer: bytes) -> dict[str, Any] | None:

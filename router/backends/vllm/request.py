@@ -11,8 +11,10 @@ from typing import Any
 from kvferry.errors import InternalError, PeerUnavailableError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
+from kvferry.router.backends.proxy.bodies import has_final_event
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyAttempt, ProxyRequest
+from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.monitor import Monitor
@@ -31,6 +33,8 @@ _USAGE_WAIT_SECONDS = 0.5
 
 class VllmRequest(ProxyRequest[VllmBackend]):
     """A request that runs on a pair if it can be split, and otherwise on a decode instance alone."""
+
+    dialect = bodies.DIALECT
 
     def __init__(self, id_: str, call: Call, backend: VllmBackend, arrived: float, deadline: float, idle_seconds: float) -> None:
         super().__init__(id_, call, backend, arrived, deadline, idle_seconds)
@@ -82,6 +86,7 @@ class _Attempt(ProxyAttempt[Monitor]):
             raise StaleGrantError("the KV is not at the predicted address", why="the prefill instance's connector has changed")
 
     async def decode(self) -> None:
+        await self.reserve()  # An aggregated attempt starts here.
         self._monitors[self._decode].note_request(self._prefill if self._params else None)
         async with self._report_crash(Part.DECODE):
             await self._relay_decode(self._build_decode_body())
@@ -92,11 +97,17 @@ class _Attempt(ProxyAttempt[Monitor]):
             self._backend.release(held)
 
     def _build_decode_body(self) -> bytes | None:
-        call, body = self._call, self._call.body
+        call, body = self._call, {**self._body, **self._get_decode_fields()}
         if call.path == "/v1/responses":
             # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
             body = {"request_id": f"resp_{secrets.token_hex(16)}{self._monitors[self._decode].client.tag}", **body}
-        return None if call.method == "GET" else call.form or bodies.for_decode(body, self._params)
+        params = {**(self._params or {}), **self._get_prompt_params()}
+        return None if call.method == "GET" else call.form or bodies.for_decode(body, params)
+
+    def _get_prompt_params(self) -> dict[str, Any]:
+        """Return the transfer parameters that make vLLM continue a chat from token IDs instead of rendering its messages."""
+        is_chat = self._call.path == "/v1/chat/completions"
+        return {"prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else {}
 
     def _plan_concurrent_dispatch(self) -> tuple[dict[str, Any] | None, float]:
         """Return the predicted transfer parameters and the delay of the decode request, or None to wait for prefill.
@@ -104,7 +115,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         If the prefill instance has other requests, this one may queue while the decode instance holds blocks for it.
         """
         predictor, get_load, size = self._backend.predictor, self._backend.cluster.registry.get_load, self._call.size
-        if get_load(self._prefill) > 1 or self._call.path not in COMPLETION_PATHS:
+        if get_load(self._prefill) > 1 or self._call.path not in COMPLETION_PATHS or self._continuation:
             return None, 0.0
         splits = self._backend.splits_prefill and get_load(self._decode) == 1 and predictor.is_shared(self._prefill, size)
         predicted = predictor.early(self._prefill, secrets.token_hex(12), may_share=splits)
@@ -114,23 +125,24 @@ class _Attempt(ProxyAttempt[Monitor]):
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         predictor, now = self._backend.predictor, self._backend.cluster.clock.now
         self._monitors[self._prefill].note_request()
-        started = now()
+        started, body = now(), bodies.for_prefill(self._body, predicted, **self._get_prompt_params())
         try:
-            async with self._open(self._prefill, bodies.for_prefill(self._call.body, predicted)) as response:
-                params = self._held = bodies.params_in(self._feedback.note_prefill(await response.read())) or {}
+            async with self._open(self._prefill, body) as response:
+                params = self._held = bodies.params_in(self._feedback.note_prefill(await read_body(response))) or {}
         except (PeerUnavailableError, EngineCrashedError):
             predictor.failed(self._prefill)
             raise
-        predictor.answered(self._prefill, params, self._call.size, now() - started)
-        self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
+        if not self._continuation:  # Its prompt is longer than the call's.
+            predictor.answered(self._prefill, params, self._call.size, now() - started)
+            self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
         return params
 
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None
         self._monitors[self._decode].handoffs.note_end(self._prefill, is_confirmed=is_confirmed)
 
-    async def _emit(self, output: bytes, *, last: bool) -> None:
-        if self._run.first_token_at is None and self._params:
+    async def _inspect(self, output: bytes, *, last: bool) -> bytes:
+        if not self._has_output and self._params:
             self._report = self._backend.fetch_report(self._monitors[self._prefill], self._params)
             self._feedback.expect_report(self._report)
             if self._report:
@@ -139,14 +151,14 @@ class _Attempt(ProxyAttempt[Monitor]):
                 self._note_handoff(None)
         await self._collect_report(output, last=last)
         if self._is_prefilling:
-            if b'"prompt_tokens"' in output:
+            if b'"prompt_tokens"' in output and has_final_event(output):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_USAGE_WAIT_SECONDS):
                         await self._prefilled.wait()
                 self._is_prefilling = False
-        elif self._run.first_token_at is None:
+        elif not self._has_output:
             self._held = None  # Output that starts after prefill has finished shows that decode has dealt with the KV.
-        await self._run.emit(steps.Decoded(last), output)
+        return output
 
     @contextlib.asynccontextmanager
     async def _report_crash(self, part: Part) -> AsyncIterator[None]:

@@ -1,0 +1,187 @@
+"""Builds the request that continues a stream, and rewrites its events so that the client sees one response.
+
+The new prompt must end with a whole character, because an engine cannot complete one that starts in the prompt. vLLM would even
+stream the prompt's text as output. So trailing tokens that produced no text are generated again.
+
+An engine also ignores stop strings that start in the prompt. For an engine that holds back text for them, the router therefore
+recovers that text and takes over the matching.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
+
+from kvferry.errors import InvalidRequestError, ProtocolError
+from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
+from kvferry.router.backends.proxy.failover.transcript import PARSED, Transcript, format_event, get_text, is_parsed, parse_event
+
+__all__ = ["Continuation"]
+
+_INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
+_DEFAULT_COMPLETION_TOKENS = 16
+_MAX_DETOKENIZED_TOKENS = 2048
+# Prompt tokens that are detokenized with the output, because some decoders drop the first token's leading space.
+_NUM_CONTEXT_TOKENS = 4
+_NUM_COMPARED_CHARS = 16
+_MAX_INCOMPLETE_TOKENS = 32
+_DROPPED_FIELDS = ("max_completion_tokens", "truncate_prompt_tokens", "truncation_side", "prompt_logprobs")
+
+
+class Continuation:
+    """One attempt to continue ``transcript``, which it keeps up to date. Raises InvalidRequestError if it would be inexact.
+
+    Attributes:
+        prompt: The original prompt and the output up to the seam. Set by :meth:`build_body`.
+        has_stopped: The router matched a stop string, so the caller must end the stream.
+    """
+
+    def __init__(
+        self, transcript: Transcript, body: Mapping[str, Any], dialect: Dialect, detokenize: Callable[[list[int]], Awaitable[str]]
+    ) -> None:
+        self.prompt: list[int] = []
+        self.has_stopped = False
+        self._transcript = transcript
+        self._body = body
+        self._dialect = dialect
+        self._detokenize = detokenize
+        self._is_chat = transcript.identity["object"] != "text_completion"
+        self._stops = list_stops(body) if dialect.holds_back_text else []
+        self._includes_stop = bool(body.get("include_stop_str_in_output"))
+        self._max_held_chars = 0 if self._includes_stop else max(map(len, self._stops), default=1) - 1
+        self._min_tokens = int(float(body.get("min_tokens") or 0))
+        self._held = ""
+        self._position = 0  # The index in the whole output of the engine's next token.
+        self._has_confirmed_prompt = False
+
+    async def build_body(self) -> dict[str, Any]:
+        """Find the seam and return the request body. The body of a chat does not contain ``prompt``."""
+        transcript, original = self._transcript, self._body
+        if transcript.tail:
+            await self._find_seam()
+        has_logprobs = original.get("logprobs") if self._is_chat else original.get("logprobs") is not None
+        if not has_logprobs and not original.get("return_token_ids"):  # The client has seen nothing of the tokens after the seam.
+            del transcript.tokens[self._position :]
+        self.prompt = transcript.prompt + transcript.tokens[: self._position]
+        body = {name: value for name, value in original.items() if name not in _DROPPED_FIELDS}
+        if self._is_chat:
+            limit = original.get("max_completion_tokens") or original.get("max_tokens")
+        else:
+            limit, body["prompt"] = original.get("max_tokens") or _DEFAULT_COMPLETION_TOKENS, self.prompt
+        if limit:
+            body["max_tokens"] = int(float(limit)) - self._position
+        if self._min_tokens:
+            body["min_tokens"] = max(self._min_tokens - self._position, 0)
+        if self._stops:
+            del body["stop"]
+        return body
+
+    async def splice(self, raw: bytes) -> bytes:
+        """Return what the client should receive for one event. If this is cancelled, the transcript is unchanged."""
+        try:
+            if (event := parse_event(raw)) is None:
+                self._transcript.is_done |= b"[DONE]" in raw
+                return raw
+            if "error" in event:
+                raise InvalidRequestError("the engine reported an error", why=str(event["error"]["message"]))
+            return await self._rewrite(event)
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise ProtocolError("the engine sent a malformed event", why=type(error).__name__) from None
+
+    async def _find_seam(self) -> None:
+        """Find the last token that completed the client's text, and the text that the failed engine was holding back."""
+        transcript = self._transcript
+        span, text = transcript.last_text_span, ""
+        for index in span[::-1][:_MAX_INCOMPLETE_TOKENS]:
+            self._position = index + 1
+            if not (text := await self._read(transcript.tokens[: self._position])).endswith(_INCOMPLETE):
+                break
+        # vLLM's /detokenize includes the special tokens that streams skip, so only the end of the text is comparable.
+        expected = (transcript.tail if self._max_held_chars else transcript.last_text)[-_NUM_COMPARED_CHARS:]
+        sent, self._held = self._hold_back(text)
+        if text.endswith(_INCOMPLETE) or not sent.endswith(expected):
+            raise InvalidRequestError("the streamed text does not end at a token boundary")
+        unmatched = () if self._stops else list_stops(self._body)
+        if any(transcript.tail.endswith(stop[:size]) for stop in unmatched for size in range(1, len(stop))):
+            raise InvalidRequestError("the streamed text ends with a part of a stop string")
+        transcript.last_text_span = range(span.start, self._position)
+
+    async def _rewrite(self, event: dict[str, Any]) -> bytes:
+        transcript, start = self._transcript, self._position
+        choice = event["choices"][0] if event["choices"] else {}
+        if not self._has_confirmed_prompt and (event.get("prompt_token_ids") or choice.get("prompt_token_ids")) != self.prompt:
+            raise InvalidRequestError("the engine did not continue from the given token IDs")
+        self._has_confirmed_prompt = True
+        if choice and not await self._rewrite_choice(choice):
+            return b""
+        if usage := event.get("usage"):
+            usage |= transcript.count_usage()
+            if (details := usage.get("prompt_tokens_details")) and details.get("cached_tokens"):
+                details["cached_tokens"] = min(details["cached_tokens"], len(transcript.prompt))
+        transcript.add(event, range(start, self._position))
+        return format_event(event | transcript.identity)
+
+    async def _rewrite_choice(self, choice: dict[str, Any]) -> bool:
+        """Rewrite a choice in place, and return whether it has anything new for the client."""
+        if is_parsed(choice):
+            raise InvalidRequestError(PARSED)
+        tokens, ids, text = self._transcript.tokens, choice.get("token_ids") or [], self._held + get_text(choice)
+        repeated = tokens[self._position : self._position + len(ids)]
+        if ids[: len(repeated)] != repeated:
+            raise InvalidRequestError("the engine did not repeat the tokens that the client had received ahead of their text")
+        if found := await self._find_stop(text, ids):
+            stop, end, num_tokens = found
+            text, ids = text[: end if self._includes_stop else max(end - len(stop), 0)], ids[:num_tokens]
+            choice |= {"finish_reason": "stop", "stop_reason": stop}
+            self.has_stopped = True
+        text, self._held = (text, "") if choice.get("finish_reason") else self._hold_back(text)
+        choice["token_ids"] = new_ids = ids[len(repeated) :]
+        tokens += new_ids
+        self._position += len(ids)
+        choice |= {"delta": {"content": text}} if self._is_chat else {"text": text}
+        if choice.get("logprobs"):
+            self._trim_logprobs(choice["logprobs"], slice(len(repeated), len(ids)))
+        for name in ("prompt_token_ids",) if self._body.get("return_token_ids") else ("prompt_token_ids", "token_ids"):
+            if self._dialect.omits_ids:
+                choice.pop(name, None)
+            elif name in choice:
+                choice[name] = None
+        return bool(text or new_ids or choice.get("finish_reason"))
+
+    async def _find_stop(self, text: str, ids: list[int]) -> tuple[str, int, int] | None:
+        """Return the first stop string that ``ids`` complete, its end in ``text``, and the number of ``ids`` up to there."""
+        tail = self._transcript.tail
+        searched = tail + text
+        for end in range(len(self._held) + 1, len(text) + 1) if self._stops else ():
+            if stop := next((each for each in self._stops if searched.endswith(each, 0, len(tail) + end)), None):
+                num_tokens = await self._count_needed(ids, searched[: len(tail) + end], len(stop))
+                if self._position + num_tokens > self._min_tokens:
+                    return stop, end, num_tokens
+        return None
+
+    async def _count_needed(self, ids: list[int], text: str, num_stop_chars: int) -> int:
+        """Return how many of an event's tokens it takes to reach the end of ``text``."""
+        if len(ids) <= 1:
+            return len(ids)
+        before, num_new_chars = self._transcript.tokens[: self._position], len(text) - len(self._transcript.tail + self._held)
+        low, high = 1, len(ids)
+        start = len((await self._read(before)).rstrip(_INCOMPLETE)) + num_new_chars - num_stop_chars
+        while low < high:
+            middle = (low + high) // 2
+            has_stop = text[-num_stop_chars:] in (await self._read(before, ids[:middle])).rstrip(_INCOMPLETE)[max(start, 0) :]
+            low, high = (low, middle) if has_stop else (middle + 1, high)
+        return low
+
+    def _trim_logprobs(self, logprobs: dict[str, Any], kept: slice) -> None:
+        logprobs |= {name: values[kept] for name, values in logprobs.items() if isinstance(values, list)}
+        if (offsets := logprobs.get("text_offset")) and offsets[0] >= 0:  # SGLang always reports -1.
+            logprobs["text_offset"] = [offset - offsets[0] + self._transcript.next_offset for offset in offsets]
+
+    def _hold_back(self, text: str) -> tuple[str, str]:
+        cut = max(len(text) - self._max_held_chars, 0)
+        return text[:cut], text[cut:]
+
+    async def _read(self, output: list[int], more: Sequence[int] = ()) -> str:
+        """Return the text of the end of ``output``, followed by that of ``more``."""
+        context = self._transcript.prompt[-_NUM_CONTEXT_TOKENS:]
+        return await self._detokenize([*(context + output)[-_MAX_DETOKENIZED_TOKENS:], *more])

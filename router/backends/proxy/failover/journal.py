@@ -1,0 +1,82 @@
+"""Records a healthy stream without parsing it, and removes the token IDs that only the router requested. Pure.
+
+The patterns match the compact JSON that engines write. Quotes inside JSON strings are escaped, so generated text cannot match.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
+
+__all__ = ["Journal"]
+
+_MAX_TOKENS_PER_CHAR = 4
+
+_NUM_FIRST_EVENTS = 4
+_NUM_RECENT_EVENTS = 32
+_IDS, _PROMPT_IDS = b',"token_ids":[', b',"prompt_token_ids":['
+# What precedes the IDs of a token that is not the last: in vLLM's chats and completions, and in SGLang's completions.
+_UNFINISHED = (
+    b'"},"logprobs":null,"finish_reason":null',
+    b'},"finish_reason":null',
+    b'"finish_reason":null,"stop_reason":null,"prompt_token_ids":null',
+    b'"finish_reason":null,"matched_stop":null',
+)
+# vLLM sends an event for a token that a parser consumed only if token IDs were requested.
+_EMPTY_DELTA = b'"delta":{},"logprobs":null,"finish_reason":null'
+
+
+class Journal:
+    """The token IDs of a stream, and its first and most recent events.
+
+    Attributes:
+        prompt_ids: Decimal IDs, each followed by a comma, like ``output_ids``.
+        recent: Single events, some of which have HTTP chunk framing.
+    """
+
+    def __init__(self, body: Mapping[str, Any], dialect: Dialect) -> None:
+        self.prompt_ids, self.output_ids = bytearray(), bytearray()
+        self.first: list[bytes] = []
+        max_stop_chars = max(map(len, list_stops(body)), default=0)
+        self.recent: deque[bytes] = deque(maxlen=_NUM_RECENT_EVENTS + _MAX_TOKENS_PER_CHAR * max_stop_chars)
+        self._hides_ids = not body.get("return_token_ids")
+        self._no_ids, self._no_prompt_ids = (b"" if dialect.omits_ids else key[:-1] + b"null" for key in (_IDS, _PROMPT_IDS))
+
+    def record(self, event: bytes) -> bytes:
+        """Record one event, and return what the client should receive."""
+        self.recent.append(event)
+        if len(self.first) < _NUM_FIRST_EVENTS and event.startswith(b"data:"):
+            self.first.append(event)
+        hidden = _move_ids(
+            _move_ids(event, _PROMPT_IDS, self._no_prompt_ids, self.prompt_ids), _IDS, self._no_ids, self.output_ids
+        )
+        return event if not self._hides_ids else b"" if _EMPTY_DELTA in hidden else hidden
+
+    def forward(self, send: Callable[[bytes], bool], chunk: bytes) -> bool:
+        """Offer a framed HTTP chunk to ``send`` if it is one mid-stream event. Record it and return True if it was sent."""
+        head, _, rest = chunk.partition(_IDS)
+        ids, _, tail = rest.partition(b"]")
+        if not ids or not head.endswith(_UNFINISHED) or chunk.find(b"\n\n") != len(chunk) - 4 or not self.output_ids:
+            return False
+        if self._hides_ids:
+            payload = head.partition(b"\n")[2] + self._no_ids + tail
+            if not send(b"%x\r\n%b" % (len(payload) - 2, payload)):
+                return False
+        elif not send(chunk):
+            return False
+        self.output_ids += ids + b","
+        self.recent.append(chunk)
+        if len(self.first) < _NUM_FIRST_EVENTS:
+            self.first.append(chunk)
+        return True
+
+
+def _move_ids(event: bytes, key: bytes, replacement: bytes, target: bytearray) -> bytes:
+    head, found, rest = event.partition(key)
+    ids, _, tail = rest.partition(b"]")
+    if ids:
+        target += ids + b","
+    return head + replacement + tail if found else event

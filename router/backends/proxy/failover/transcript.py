@@ -1,0 +1,101 @@
+"""What a client has received of a stream. It is parsed from the journal only after a failure. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic_core import from_json, to_json
+
+from kvferry.router.backends.proxy.failover.dialect import Dialect
+from kvferry.router.backends.proxy.failover.journal import Journal
+
+__all__ = ["PARSED", "Transcript", "format_event", "get_text", "is_parsed", "parse_event"]
+
+PARSED = "the output went through a reasoning or tool parser"
+
+_DONE = b"data: [DONE]\n\n"
+_MAX_TAIL_CHARS = 256
+
+
+class Transcript:
+    """The state of the client's stream, across all instances that served it.
+
+    Attributes:
+        identity: The fields that are the same in all its events.
+        tail: The end of the text.
+        last_text: The text of the last event that had any. That event carried the tokens at ``last_text_span``.
+        next_offset: The ``text_offset`` of the next token's logprob.
+        obstacle: Why the stream cannot continue, if it cannot.
+    """
+
+    def __init__(self, journal: Journal, body: Mapping[str, Any], dialect: Dialect) -> None:
+        self.identity: dict[str, Any] = {}
+        self.prompt: list[int] = []
+        self.tokens: list[int] = []
+        self.tail = self.last_text = ""
+        self.last_text_span = range(0)
+        self.next_offset = 0
+        self.obstacle: str | None = None
+        self.is_finished = self.is_done = self._owes_usage = False
+        self._dialect = dialect
+        try:
+            self._owes_usage = bool((body.get("stream_options") or {}).get("include_usage"))
+            self._load(journal)
+        except (ValueError, LookupError, TypeError, AttributeError):
+            self.obstacle, self.is_finished = "the engine did not return token IDs", False
+
+    def add(self, event: Mapping[str, Any], span: range) -> None:
+        """Note an event that the client receives, which was generated from the tokens at ``span``."""
+        if event.get("usage"):  # A server can be configured to send usage that the client did not request.
+            self._owes_usage = bool(event["choices"])
+        for choice in event["choices"]:
+            if text := get_text(choice):
+                self.tail, self.last_text, self.last_text_span = (self.tail + text)[-_MAX_TAIL_CHARS:], text, span
+            if (logprobs := choice.get("logprobs")) and logprobs.get("text_offset"):
+                self.next_offset = logprobs["text_offset"][-1] + len(logprobs["tokens"][-1])
+            self.is_finished |= bool(choice.get("finish_reason"))
+
+    def count_usage(self) -> dict[str, int]:
+        num_prompt, num_output = len(self.prompt), len(self.tokens)
+        return {"prompt_tokens": num_prompt, "total_tokens": num_prompt + num_output, "completion_tokens": num_output}
+
+    def build_ending(self) -> bytes:
+        """Return the events that a finished stream still lacks."""
+        usage = format_event({**self.identity, "choices": [], "usage": {**self.count_usage(), **self._dialect.usage}})
+        return b"" if self.is_done else usage + _DONE if self._owes_usage else _DONE
+
+    def _load(self, journal: Journal) -> None:
+        self.prompt = [*map(int, journal.prompt_ids[:-1].split(b","))]
+        self.tokens = [*map(int, journal.output_ids.split(b",")[:-1])]
+        first, recent = ([*filter(None, map(parse_event, events))] for events in (journal.first, journal.recent))
+        self.identity = {name: first[0][name] for name in ("id", "object", "created", "model")}
+        self.is_done = _DONE in journal.recent
+        counts = [sum(len(choice.get("token_ids") or ()) for choice in event["choices"]) for event in recent]
+        position = len(self.tokens) - sum(counts)
+        for event, count in zip(recent, counts, strict=True):
+            self.add(event, range(position, position := position + count))
+        choices = [choice for event in (*first, *recent) for choice in event["choices"]]
+        opening = next((choice for choice in choices if choice.get("token_ids")), {})
+        if opening.get("delta") == {} or any(map(is_parsed, choices)):
+            self.obstacle = PARSED
+        elif not self.tail and len(self.tokens) > sum(counts):
+            self.obstacle = "too many of the last tokens produced no text"
+
+
+def parse_event(raw: bytes) -> dict[str, Any] | None:
+    """Return the JSON object of an event, or None for a comment or ``[DONE]``. Raises ValueError."""
+    data = raw.partition(b"data: ")[2]
+    return from_json(data) if data.startswith(b"{") else None
+
+
+def format_event(event: Mapping[str, Any]) -> bytes:
+    return b"data: %b\n\n" % to_json(event)
+
+
+def get_text(choice: Mapping[str, Any]) -> str:
+    return (choice["delta"].get("content") if "delta" in choice else choice["text"]) or ""
+
+
+def is_parsed(choice: Mapping[str, Any]) -> bool:
+    return any(value for name, value in choice.get("delta", {}).items() if name not in ("role", "content"))

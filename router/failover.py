@@ -1,0 +1,27 @@
+"""The parts of mid-stream failover that all backends share. Pure."""
+
+from __future__ import annotations
+
+from kvferry.errors import KvferryError
+from kvferry.router.instances import Instance
+
+__all__ = ["explain_failure", "has_other_weights"]
+
+
+def has_other_weights(one: Instance, other: Instance) -> bool:
+    """Return whether two instances are known to run different weights. Their KV layouts are irrelevant."""
+    ours, theirs = _describe_weights(one), _describe_weights(other)
+    return any(theirs.get(name, value) != value for name, value in ours.items())
+
+
+def explain_failure(error: KvferryError, obstacle: str) -> KvferryError:
+    """Add to the error that interrupted a stream why the stream did not continue."""
+    why = "; ".join(filter(None, (error.why, f"failover was not possible: {obstacle}")))
+    return type(error)(error.what, where=error.where, why=why, hint=error.hint, field=error.field)
+
+
+def _describe_weights(instance: Instance) -> dict[str, object]:
+    known: dict[str, object] = {name: value for name, value in instance.kv_format.settings if name == "weight_version"}
+    if found := instance.kv_format.fingerprint:
+        known["fingerprint"] = found.model, found.revision, found.quantization, found.rope, found.adapter
+    return known
