@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from kvferry import cli, metrics
-from kvferry.cli import benches, blocks
+from kvferry.cli import benches, blocks, sim
 from kvferry.config import Common, UpConfig
 from kvferry.errors import Reason, Stage
 from kvferry.options import PROCESS_VARIABLES, Option, description_of, grouped_options
@@ -79,6 +79,7 @@ def _commands() -> Iterator[tuple[str, type]]:
     yield "blocks", blocks.StatesConfig
     yield from ((f"blocks {name}", action.config) for name, action in blocks._ACTIONS.items())
     yield from ((f"bench {name}", bench.config) for name, bench in benches._BENCHES.items())
+    yield from ((f"sim {name}", action.config) for name, action in sim.ACTIONS.items())
 
 
 def _options(config: type) -> list[Option]:

@@ -205,9 +205,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "kvferry.cli.bench.serving_client": {"load": "kvferry.bench.vllm.client:run_load"},
     "kvferry.cli.bench.show": {"show_enough": "kvferry.bench.transfer.report:show_recommended_streams"},
     "kvferry.cli.bench.traces": {
-        "Asked": "kvferry.bench.eviction.traces:TraceRequest",
-        "BLOCK_TOKENS": "kvferry.bench.eviction.traces:BLOCK_TOKENS",
-        "read_trace": "kvferry.bench.eviction.traces:read_trace",
+        "Asked": "kvferry.sim.traces:TraceRequest",
+        "BLOCK_TOKENS": "kvferry.sim.traces:BLOCK_TOKENS",
+        "read_trace": "kvferry.sim.traces:read_trace",
     },
     "kvferry.cli.bench.work": {
         "Everything": "kvferry.bench.transfer.workload:Warmup",

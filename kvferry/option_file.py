@@ -16,8 +16,8 @@ from kvferry.text_files import parse_toml, read_file
 
 __all__ = ["COMMANDS", "read_option_file"]
 
-COMMANDS = ("bench", "blocks", "certs", "daemon", "demo", "doctor", "drain", "router", "up", "worker")
-_COMMAND_GROUPS = ("bench", "blocks")
+COMMANDS = ("bench", "blocks", "certs", "daemon", "demo", "doctor", "drain", "router", "sim", "up", "worker")
+_COMMAND_GROUPS = ("bench", "blocks", "sim")
 
 
 def read_option_file(path: Path, command: Sequence[str], fields: Mapping[str, str], lists: Collection[str]) -> dict[str, str]:

@@ -120,6 +120,12 @@ def _bench(arguments: Sequence[str]) -> int:
     return run(arguments)
 
 
+def _sim(arguments: Sequence[str]) -> int:
+    from kvferry.cli.sim import run
+
+    return run(arguments)
+
+
 def _doctor(arguments: Sequence[str]) -> int:
     config = parse(DoctorConfig, arguments, prog="kvferry doctor", examples=_DOCTOR_EXAMPLES)
     config.set_up_tool("doctor")
@@ -218,6 +224,7 @@ _COMMANDS = {
     "doctor": Command("Check this host's memory, network, RDMA devices and packages.", _doctor, config=DoctorConfig),
     "blocks": Command("Inspect and manage cached KV blocks, and explain cache misses.", _blocks),
     "bench": Command("Benchmark transfers, serving, storage and eviction.", _bench),
+    "sim": Command("Plan capacity and compare placement policies by simulation.", _sim, "sim"),
     "drain": Command("Take nodes out of service gracefully.", _drain, config=DrainConfig),
     "certs": Command("Create or renew development certificates for mTLS.", _certs, "certs", config=CertsConfig),
     "router": Command("Serve the OpenAI-compatible API and schedule requests.", _router, "router", config=RouterConfig),

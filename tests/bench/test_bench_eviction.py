@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.bench.eviction.replay import clairvoyant_hits, pool_hits
-from kvferry.bench.eviction.traces import TraceRequest
 from kvferry.cli import main
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import policy_of
+from kvferry.sim.traces import TraceRequest
 from kvferry.types import Eviction
 
 TRACES = os.environ.get("KVFERRY_TEST_TRACES")

@@ -14,9 +14,9 @@ from rich.table import Table
 
 from kvferry.bench.eviction.config import BenchEvictionConfig
 from kvferry.bench.eviction.replay import clairvoyant_hits, fifo_hits, pool_hits
-from kvferry.bench.eviction.traces import BLOCK_TOKENS, TraceRequest, load_trace
 from kvferry.errors import ConfigError
 from kvferry.kvstore.eviction import policy_of
+from kvferry.sim.traces import BLOCK_TOKENS, TraceRequest, load_trace
 from kvferry.types import Eviction
 
 __all__ = ["Row", "run"]

@@ -9,11 +9,11 @@ import heapq
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from kvferry.bench.eviction.traces import TraceRequest
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.pool import BlockPool
+from kvferry.sim.traces import TraceRequest
 from kvferry.types import OwnerId
 
 __all__ = ["clairvoyant_hits", "fifo_hits", "pool_hits"]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from kvferry.bench.transfer.report import format_impl, size_text
 from kvferry.bench.transfer.results import Row
 from kvferry.bench.validation import check_plot_file
-from kvferry.errors import ConfigError
+from kvferry.charts import check_plot_file, write_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -19,8 +19,6 @@ __all__ = ["check_plot_file", "plot"]
 
 _COLORS = {"kvferry": "#0b6bcb", "nixl": "#9ccb86", "nixl-tuned": "#3d7a2a", "mooncake": "#d98c2b"}
 _GRAYS = ("#444444", "#888888", "#bbbbbb")
-# Text stays text in an SVG, which keeps the file small, and element IDs are reproducible.
-_STYLE = {"svg.fonttype": "none", "svg.hashsalt": "kvferry", "font.size": 9}
 
 
 def plot(file: FilePath, rows: Sequence[Row]) -> None:
@@ -29,20 +27,12 @@ def plot(file: FilePath, rows: Sequence[Row]) -> None:
     Raises:
         ConfigError: The file cannot be written.
     """
-    from matplotlib import style
-    from matplotlib.figure import Figure
-
     panels = sorted({(row.path, row.pattern) for row in rows if row.gbps is not None})
     num_panels = max(1, len(panels))
-    with style.context(_STYLE):
-        figure = Figure(figsize=(4.5 * num_panels, 3.2), layout="constrained")
+    with write_figure(file, 4.5 * num_panels, 3.2) as figure:
         for axes, (path, pattern) in zip(figure.subplots(1, num_panels, squeeze=False)[0], panels, strict=False):
             _draw_panel(axes, [row for row in rows if (row.path, row.pattern) == (path, pattern)])
             axes.set_title(f"{path}, {pattern}")
-        try:
-            figure.savefig(file)
-        except OSError as error:
-            raise ConfigError(f"cannot write the chart to {file}", why=error.strerror or str(error)) from error
 
 
 def _draw_panel(axes: Axes, rows: Sequence[Row]) -> None:

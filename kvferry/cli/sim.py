@@ -1,0 +1,50 @@
+"""``kvferry sim``: selects a command of the simulator, parses its options and runs it."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvferry.config import Common
+from kvferry.errors import ConfigError
+from kvferry.options import parse
+from kvferry.redact import redact
+from kvferry.sim.config import CompareConfig, PlanConfig
+from kvferry.values import parse_choice
+
+__all__ = ["ACTIONS", "run"]
+
+
+class _Action(NamedTuple):
+    config: type[Common]
+    module: str
+    examples: tuple[str, ...]
+
+
+ACTIONS = {
+    "plan": _Action(
+        PlanConfig,
+        "kvferry.sim.commands.plan",
+        ("--rate 20 --ttft-objective 1s --plot plan.svg", "--trace trace.jsonl --model qwen3-32b --gpus-per-instance 2"),
+    ),
+    "compare": _Action(
+        CompareConfig, "kvferry.sim.commands.compare", ("--trace trace.jsonl", "--scenarios racks --policies prefix,joint")
+    ),
+}
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run the command that the first argument names (by default, plan) and return its exit status."""
+    name = "plan"
+    if arguments and not arguments[0].startswith("-"):
+        try:
+            name, arguments = parse_choice(arguments[0], ACTIONS), arguments[1:]
+        except ValueError as error:
+            raise ConfigError(f"unknown sim command {redact(arguments[0])!r}", why=str(error)) from None
+    action, prog = ACTIONS[name], f"kvferry sim {name}"
+    examples = "\n".join(["examples:", *(f"  {prog} {example}" for example in action.examples)])
+    config = parse(action.config, arguments, prog=prog, examples=examples)
+    config.set_up_tool("sim")
+    status: int = importlib.import_module(action.module).run(config)
+    return status

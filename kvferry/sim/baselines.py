@@ -1,0 +1,150 @@
+"""Round robin, and our reimplementations of other routers' placement rules. docs/benchmarks.md lists their sources.
+
+They see the same prefix hits as kvferry's policies. Their default parameters are the best that we found on the tuning trace.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from kvferry.router.records import Record
+from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Flight, Forecast, PlacementPolicy, Progress, Rng
+from kvferry.sim.model.spec import EngineSpec
+
+__all__ = ["Dynamo", "LlmD", "Mooncake", "RoundRobin", "Sglang"]
+
+
+def _find_cheapest(records: Sequence[Record], cost: Callable[[Record], float]) -> Record:
+    return min(records, key=lambda each: (cost(each), each.last_chosen))
+
+
+def _get_load(record: Record) -> int:
+    return record.load
+
+
+def _get_hit(demand: Demand, record: Record) -> float:
+    return demand.hit_ratios.get(record.instance.name, 0.0)
+
+
+class RoundRobin(PlacementPolicy):
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
+        return Choice(_find_cheapest(candidates.prefills, lambda _: 0), _find_cheapest(candidates.decodes, lambda _: 0))
+
+
+@dataclass
+class Sglang(PlacementPolicy):
+    """``cache_aware`` in each pool: the longest prefix, unless that is short or the pool is imbalanced, and then the least load."""
+
+    cache_threshold: float = 0.3
+    balance_abs_threshold: int = 4
+    balance_rel_threshold: float = 1.5
+
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
+        return Choice(self._select(demand, candidates.prefills), self._select(demand, candidates.decodes))
+
+    def _select(self, demand: Demand, pool: Sequence[Record]) -> Record:
+        low, high, best = min(map(_get_load, pool)), max(map(_get_load, pool)), max(_get_hit(demand, each) for each in pool)
+        is_imbalanced = high - low > self.balance_abs_threshold and high > low * self.balance_rel_threshold
+        if best > self.cache_threshold and not is_imbalanced:
+            pool = [each for each in pool if _get_hit(demand, each) == best]
+        return _find_cheapest(pool, _get_load)
+
+
+@dataclass
+class _Accounting(PlacementPolicy):
+    """Tracks the work in each prefill queue, when its head started, and the prompt tokens of each decode instance."""
+
+    def __post_init__(self) -> None:
+        self._queues: defaultdict[Record, dict[Flight, float]] = defaultdict(dict)
+        self._head_started: defaultdict[Record, float] = defaultdict(float)
+        self._decode_tokens: Counter[Record] = Counter()
+
+    def observe(self, progress: Progress, flight: Flight, now: float) -> None:
+        queue = self._queues[flight.prefill]
+        if progress is Progress.DISPATCHED:
+            if not queue:
+                self._head_started[flight.prefill] = now
+            queue[flight] = self._measure_work(flight.demand, flight.prefill, flight.num_tokens)
+            self._decode_tokens[flight.decode] += flight.num_tokens
+        elif progress is Progress.PREFILL_DONE:
+            del queue[flight]
+            self._head_started[flight.prefill] = now
+        elif progress is Progress.FINISHED:
+            self._decode_tokens[flight.decode] -= flight.num_tokens
+
+    def _measure_work(self, demand: Demand, record: Record, num_tokens: int) -> float:
+        return num_tokens * (1 - _get_hit(demand, record))
+
+    def _sum_queue(self, record: Record) -> float:
+        return sum(self._queues[record].values())
+
+
+@dataclass
+class Dynamo(_Accounting):
+    """Prefill: the fewest queued tokens, less a credit for cached ones. Decode: the fewest active tokens.
+
+    Attributes:
+        is_topology_aware: Keep the transfer within the prefill instance's rack, if that has a decode instance.
+    """
+
+    overlap_credit: float = 1.0
+    is_topology_aware: bool = False
+
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
+        credit = self.overlap_credit * forecast.num_tokens
+        prefill = _find_cheapest(candidates.prefills, lambda each: self._sum_queue(each) - credit * _get_hit(demand, each))
+        near = [each for each in candidates.decodes if self.is_topology_aware and each.instance.rack == prefill.instance.rack]
+        return Choice(prefill, _find_cheapest(near or candidates.decodes, self._decode_tokens.__getitem__))
+
+
+@dataclass
+class LlmD(_Accounting):
+    """Prefill: the lowest token load, among the instances with a long prefix unless they lag too far. Decode: the least load."""
+
+    profile: EngineSpec
+    affinity_threshold: float = 0.8
+    max_penalty_seconds: float = 18.0
+
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
+        pool = candidates.prefills
+        if sticky := [each for each in pool if _get_hit(demand, each) >= self.affinity_threshold]:
+            lag_tokens = min(map(self._sum_queue, sticky)) - min(map(self._sum_queue, pool))
+            pool = sticky if lag_tokens * self.profile.token_seconds <= self.max_penalty_seconds else pool
+        prefill = _find_cheapest(pool, lambda each: self._sum_queue(each) + self._measure_work(demand, each, forecast.num_tokens))
+        return Choice(prefill, _find_cheapest(candidates.decodes, _get_load))
+
+
+@dataclass
+class Mooncake(_Accounting):
+    """Prefill: the lowest sum of queue, prefix fetch and compute time. Decode: the fewest active tokens.
+
+    Attributes:
+        profile: The engine's exact timings, which stand in for Mooncake's offline profile.
+        balancing_threshold: An instance fetches the longest stored prefix if that exceeds its own by this factor.
+    """
+
+    profile: EngineSpec
+    balancing_threshold: float = 1.0
+
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
+        holder = max(candidates.prefills, key=lambda each: demand.stored_ratios.get(each.instance.name, 0.0))
+
+        def predict_ttft(record: Record) -> float:
+            seconds = max(0.0, self._sum_queue(record) - (now - self._head_started[record]))
+            if nbytes := self._plan_fetch(demand, record) * forecast.num_tokens * self.profile.kv_bytes_per_token:
+                seconds += forecast.network.predict_seconds(holder.instance, record.instance, nbytes, now, now)
+            return seconds + self._measure_work(demand, record, forecast.num_tokens)
+
+        prefill = _find_cheapest(candidates.prefills, predict_ttft)
+        decode = _find_cheapest(candidates.decodes, self._decode_tokens.__getitem__)
+        return Choice(prefill, decode, fetch=self._plan_fetch(demand, prefill) > 0)
+
+    def _plan_fetch(self, demand: Demand, record: Record) -> float:
+        """Return the fraction of the prompt that the instance would fetch."""
+        own, best = _get_hit(demand, record), max(demand.stored_ratios.values(), default=0.0)
+        return best - own if best > own * self.balancing_threshold else 0.0
+
+    def _measure_work(self, demand: Demand, record: Record, num_tokens: int) -> float:
+        return self.profile.time_prefill(num_tokens * (_get_hit(demand, record) + self._plan_fetch(demand, record)), num_tokens)

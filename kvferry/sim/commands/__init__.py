@@ -1,0 +1,1 @@
+"""The commands of ``kvferry sim``, and their tables and charts."""

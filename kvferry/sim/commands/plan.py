@@ -1,0 +1,101 @@
+"""``kvferry sim``: finds how many prefill and decode instances a load needs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+
+from kvferry.charts import check_plot_file
+from kvferry.errors import ConfigError
+from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
+from kvferry.sim.commands.plots import plot_plan
+from kvferry.sim.config import PlanConfig
+from kvferry.sim.inputs import build_cluster, build_routing, load_windows
+from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.results import Summary, summarize
+from kvferry.sim.router import Simulation
+from kvferry.sim.search import find_smallest
+from kvferry.sim.workload import find_prefill_capacity, measure_rate, set_rate
+
+__all__ = ["run"]
+
+_CHAT_RATE, _CHAT_SECONDS = 10.0, 120.0
+_MIN_REQUESTS, _MAX_REQUESTS = 2000, 20_000
+# A workload must last this many mean request latencies. Otherwise it ends before an overloaded pool's queues have grown.
+_MIN_LATENCIES = 10
+
+
+def run(config: PlanConfig) -> int:
+    """Run the search, and return exit status 0 if a cluster meets the objectives, or else 1.
+
+    Raises:
+        ConfigError: An option is invalid.
+        InvalidRequestError: The trace is malformed.
+    """
+    if config.plot:
+        check_plot_file(config.plot)
+    spec, routing = _build_largest(config), build_routing(config, config.placement, config.seed)
+    requests, results = _load_requests(config), dict[tuple[int, int], Summary]()
+    rate = measure_rate(requests)
+
+    def simulate(num_prefills: int, num_decodes: int) -> float:
+        outcomes = Simulation(replace(spec, num_prefills=num_prefills, num_decodes=num_decodes), routing).run(requests)
+        summary = results[num_prefills, num_decodes] = summarize(outcomes, routing.objectives)
+        print_progress(f"run {len(results)}: {num_prefills}P{num_decodes}D has goodput {summary.goodput:.3f}")
+        return summary.goodput
+
+    print_progress(f"simulating {len(requests):,} requests per run")
+    guess = math.ceil(rate * spec.num_prefills / find_prefill_capacity(requests, spec))
+    pools = range(config.prefill or 1, spec.num_prefills + 1), range(config.decode or 1, spec.num_decodes + 1)
+    best = find_smallest(simulate, config.goodput, *pools, guess)
+    warnings = list(_find_warnings(config, spec, requests, results[best] if best else Summary()))
+    sizes = sorted(results, key=lambda size: (sum(size), size))
+    if config.json:
+        rows = {size: {"prefill": size[0], "decode": size[1], **asdict(results[size])} for size in sizes}
+        inputs = {"requests": len(requests), "rate": rate, "engine": spec.engine, "routing": routing}
+        print_json(**inputs, best=best and rows[best], rows=list(rows.values()), warnings=warnings)
+    else:
+        print(f"Workload: {len(requests):,} requests at {rate:.4g} per second, with --placement {routing.policy}.")
+        print_assumptions(spec, routing.objectives)
+        print_table("cluster", (("{}P{}D".format(*size), [results[size]]) for size in sizes))
+        print(_conclude(config, best), *warnings, sep="\nWarning: ")
+    if config.plot:
+        plot_plan(config.plot, results, config.goodput, best)
+    return 0 if best else 1
+
+
+def _build_largest(config: PlanConfig) -> ClusterSpec:
+    spec = build_cluster(
+        config, config.prefill or config.max_instances, config.decode or config.max_instances, config.store_bytes
+    )
+    if unknown := sorted(dict(config.slow_nic).keys() - spec.assign_racks().keys()):
+        raise ConfigError(f"--slow-nic names the unknown instance {unknown[0]!r}", hint="Names start at prefill-0 and decode-0.")
+    return replace(spec, rack_layout=config.rack_layout, oversubscription=config.oversubscription, slow_nics=config.slow_nic)
+
+
+def _load_requests(config: PlanConfig) -> list[Request]:
+    if config.trace:
+        [requests] = load_windows(config, 1, config.requests or _MAX_REQUESTS)
+        return set_rate(requests, config.rate) if config.rate else requests
+    rate = config.rate or _CHAT_RATE
+    [requests] = load_windows(config, 1, config.requests or int(max(_MIN_REQUESTS, min(rate * _CHAT_SECONDS, _MAX_REQUESTS))))
+    return set_rate(requests, rate)
+
+
+def _find_warnings(config: PlanConfig, spec: ClusterSpec, requests: Sequence[Request], best: Summary) -> Iterator[str]:
+    if num_oversized := sum(each.num_prompt_tokens + each.num_output_tokens > spec.engine.kv_tokens for each in requests):
+        yield f"{num_oversized:,} requests do not fit into an instance's KV cache, and count as unserved."
+    if spec.engine.step_seconds > config.tpot_objective:
+        yield "One step of an idle instance exceeds --tpot-objective."
+    if config.trace and not config.requests and len(requests) == _MAX_REQUESTS:
+        yield f"Only the trace's first {_MAX_REQUESTS:,} requests were read. Raise --requests to include later peaks."
+    if (seconds := requests[-1].seconds) < _MIN_LATENCIES * (best.latency_mean or 0):
+        yield f"The workload lasts only {seconds:.3g} s, so a sustained load may need more instances. Simulate more requests."
+
+
+def _conclude(config: PlanConfig, best: tuple[int, int] | None) -> str:
+    if best is None:
+        return f"No simulated cluster reaches a goodput of {config.goodput:g}. Allow more or faster instances, or relax the objectives."
+    num_gpus = sum(best) * config.gpus_per_instance
+    return f"{best[0]} prefill and {best[1]} decode instances ({num_gpus} GPUs) reach a goodput of {config.goodput:g}."

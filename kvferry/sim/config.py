@@ -1,0 +1,199 @@
+"""Options of ``kvferry sim`` and ``kvferry sim compare``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from pathlib import Path
+
+from kvferry import values
+from kvferry.config import Common
+from kvferry.options import option, some_of
+from kvferry.sim.model.spec import RackLayout
+from kvferry.sim.presets import GPUS, MODELS
+from kvferry.values import parse_duration, parse_size
+
+__all__ = ["CompareConfig", "Dispatch", "OfflineOptions", "PlanConfig", "Scenario", "SimOptions"]
+
+
+class Dispatch(Enum):
+    """When the router sends the decode request."""
+
+    VLLM = "vllm"
+    """Shortly before prefill ends on an otherwise idle instance, and otherwise after it."""
+    SGLANG = "sglang"
+    """Together with the prefill request."""
+    SEQUENTIAL = "sequential"
+    """After prefill."""
+
+
+class Scenario(Enum):
+    GOOD = "good"
+    RACKS = "racks"
+    SPLIT_RACKS = "split-racks"
+    SLOW_NIC = "slow-nic"
+    OVERLOAD = "overload"
+
+
+def _parse_fraction(text: str) -> float:
+    text = text.strip()
+    fraction = values.parse_number(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
+    if not 0 < fraction <= 1:
+        raise ValueError("expected a fraction above 0 and up to 1, such as 0.9 or 90%")
+    return fraction
+
+
+def _parse_ratio(text: str) -> float:
+    down, colon, up = text.partition(":")
+    numerator, denominator = values.parse_number(down), values.parse_number(up) if colon else 1.0
+    if not 0 < denominator <= numerator:
+        raise ValueError("expected a ratio of at least 1, such as 3 or 3:1")
+    return numerator / denominator
+
+
+def _parse_parameters(text: str) -> int:
+    text = text.strip()
+    count = round(1e9 * values.parse_number(text[:-1])) if text.endswith(("b", "B")) else values.parse_count(text)
+    if count < 1e6:
+        raise ValueError("expected at least a million parameters, such as 70B or 7e10")
+    return count
+
+
+def _parse_slow_nic(text: str) -> tuple[str, float]:
+    name, fraction = values.parse_pair(text, "prefill-0=25%")
+    return name, _parse_fraction(fraction)
+
+
+_workload = partial(option, group="workload")
+_objective = partial(option, group="objectives", positive=True)
+_model = partial(option, group="model", positive=True)
+_hardware = partial(option, group="hardware", positive=True)
+_measured = partial(option, None, group="measurements", positive=True, default_text="estimated")
+_cluster = partial(option, group="cluster")
+_routing = partial(option, group="routing")
+_fraction = partial(_hardware, parser=_parse_fraction, metavar="FRACTION")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class SimOptions(Common):
+    """The workload, objectives, model and hardware of a simulation."""
+
+    trace: Path | None = _workload(
+        None, "Trace in Mooncake's JSON Lines format or Azure's CSV format.", metavar="FILE", default_text="generated chats"
+    )
+    block_tokens: int = _workload(
+        512, "Tokens per hash ID of the trace, and per simulated cache block.", variable="SIM_BLOCK_TOKENS", positive=True
+    )
+    system_tokens: int = _workload(2048, "Length of the system prompts of generated chats.")
+    user_tokens: int = _workload(2048, "Mean length of their user messages.", positive=True)
+    output_tokens: int = _workload(256, "Mean length of their responses.", positive=True)
+    turns: float = _workload(4.0, "Their mean number of turns.", positive=True)
+    seed: int = _workload(0, "Seed of the generated chats and of the policies' random choices.")
+
+    ttft_objective: float = _objective(2.0, "Maximum time to first token.", parse_duration)
+    ttft_objective_tokens: int = _objective(4096, "Prompt length beyond which --ttft-objective grows in proportion.")
+    tpot_objective: float = _objective(0.05, "Maximum mean time per output token of a request.", parse_duration)
+
+    model: str = _model(
+        "llama-3-70b", "Preset that the other model options override.", variable="SIM_MODEL", choices=list(MODELS), positive=False
+    )
+    parameters: int | None = _model(None, "Number of parameters, such as 70B.", _parse_parameters, metavar="N")
+    active_parameters: int | None = _model(None, "Parameters per token of a mixture of experts.", _parse_parameters, metavar="N")
+    weight_bits: float = _model(16.0, "Bits per parameter.")
+    layers: int | None = _model(None, "Number of layers.", variable="SIM_LAYERS")
+    heads: int | None = _model(None, "Attention heads per layer.", variable="SIM_HEADS")
+    kv_heads: int | None = _model(None, "KV heads per layer.", variable="SIM_KV_HEADS")
+    head_dim: int | None = _model(None, "Dimension of a head.", variable="SIM_HEAD_DIM")
+    kv_bytes_per_token: int | None = _model(None, "KV size per token over all ranks. Set it for MLA or FP8 KV.", parse_size)
+
+    gpu: str = _hardware("h100", "Preset that the other GPU options override.", choices=list(GPUS), positive=False)
+    gpus_per_instance: int = _hardware(4, "Tensor parallel size of both pools.")
+    gpu_tflops: float | None = _hardware(None, "Peak dense TFLOP/s of one GPU at the model's precision.")
+    gpu_memory: int | None = _hardware(None, "Memory of one GPU.", parse_size)
+    gpu_bandwidth: int | None = _hardware(None, "Memory bandwidth of one GPU per second, such as 3.35TB.", parse_size)
+    compute_efficiency: float = _fraction(0.5, "Fraction of the peak FLOP/s that the engine achieves.")
+    memory_efficiency: float = _fraction(0.7, "Fraction of the memory bandwidth that it achieves.")
+    host_bandwidth: int = _hardware(24 << 30, "Bytes per second from host memory to one GPU.", parse_size)
+    nic_gbits: float = _hardware(100.0, "Gigabits per second that one instance has for KV transfers, in each direction.")
+
+    prefill_rate: float | None = _measured("Tokens per second that one instance prefills, for uncached prompts of 4096 tokens.")
+    step_time: float | None = _measured("Time per output token of a lone request with a short prompt.", parse_duration)
+    kv_tokens: int | None = _measured("Size of an instance's KV cache in tokens, which the engine logs at start-up.")
+    request_time: float = option(
+        0.005, "Time that an engine spends on HTTP and tokenization per request.", parse_duration, group="measurements"
+    )
+
+    max_num_batched_tokens: int = _cluster(8192, "Token budget of an engine step.", positive=True)
+    max_num_seqs: int = _cluster(256, "Maximum number of running requests per instance.", positive=True)
+    decode_cache: bool = _cluster(True, "Decode instances cache prefixes, so that a hand-off sends only the rest.")
+    rack_size: int = _cluster(4, "Instances per rack.", positive=True)
+
+    json: bool = option(False, "Print the results as JSON.", group="output")
+
+    def warnings(self) -> Iterator[str]:
+        if self.trace:
+            yield from self._ignored("with --trace", "system_tokens", "user_tokens", "output_tokens", "turns")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class OfflineOptions(SimOptions):
+    """The options that do not apply to live routers."""
+
+    store_bytes: int = _cluster(
+        256 << 30, "KV store per prefill instance, or 0 for none.", parse_size, variable="SIM_STORE_BYTES"
+    )
+    kv_events: bool = _routing(True, "Prefill instances publish KV events, so the router knows what they cache.")
+    dispatch: Dispatch = _routing(
+        Dispatch.VLLM, "Hand-off protocol: vLLM with KvferryConnector, SGLang, or decode strictly after prefill."
+    )
+    plot: Path | None = option(None, "Write a chart to this .png, .svg or .pdf file.", group="output", metavar="FILE")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class PlanConfig(OfflineOptions):
+    """Find how many prefill and decode instances a load needs to meet its latency objectives, by simulation.
+
+    The exit status is 1 if no simulated cluster meets them. To compare placement policies, run ``kvferry sim compare``.
+    """
+
+    rate: float | None = _workload(
+        None,
+        "Mean requests per second. A trace is sped up or slowed down to match.",
+        positive=True,
+        default_text="the trace's, or 10",
+    )
+    requests: int | None = _workload(
+        None,
+        "Requests to simulate.",
+        positive=True,
+        default_text="a trace's first 20,000, or two minutes of chats (2,000 to 20,000)",
+    )
+    goodput: float = _fraction(0.95, "Fraction of the requests that must meet both objectives.", group="objectives")
+    prefill: int | None = _cluster(None, "Fix the number of prefill instances.", variable="SIM_PREFILL", positive=True)
+    decode: int | None = _cluster(None, "Fix the number of decode instances.", variable="SIM_DECODE", positive=True)
+    max_instances: int = _cluster(256, "Largest pool that the search tries.", positive=True)
+    rack_layout: RackLayout = _cluster(RackLayout.MIXED, "mixed: each rack has both roles. split: each pool fills its own racks.")
+    oversubscription: float = _cluster(1.0, "Oversubscription of the rack uplinks, such as 3:1.", _parse_ratio, metavar="RATIO")
+    slow_nic: tuple[tuple[str, float], ...] = _cluster(
+        (),
+        "Bandwidth that an instance's NIC has left (prefill-0=0.25).",
+        values.list_of(_parse_slow_nic),
+        metavar="NAME=FRACTION",
+    )
+    placement: str = _routing("joint", "A placement of the router, a plug-in, or a rule of kvferry sim compare.", metavar="NAME")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class CompareConfig(OfflineOptions):
+    """Compare kvferry's placement policies with reimplementations of other routers' rules, by simulation."""
+
+    requests: int = _workload(2000, "Maximum number of requests per round.", positive=True)
+    rounds: int = _workload(3, "Number of disjoint windows of the trace, or of seeds for generated chats.", positive=True)
+    prefill: int = _cluster(8, "Number of prefill instances.", variable="SIM_PREFILL", positive=True)
+    decode: int = _cluster(8, "Number of decode instances.", variable="SIM_DECODE", positive=True)
+    scenarios: tuple[Scenario, ...] = _cluster(tuple(Scenario), "Scenarios to run.", some_of(*Scenario))
+    policies: tuple[str, ...] = _routing(
+        (), "Policies to run, including plug-ins.", values.name_list, metavar="NAME", default_text="all built-in ones"
+    )

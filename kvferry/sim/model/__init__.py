@@ -1,0 +1,1 @@
+"""The simulated hardware: engines, caches and links. It knows nothing about routing."""

@@ -1,0 +1,125 @@
+"""Connects the engines to their stores and to each other. The simulated router and the live mock engines both drive it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from simpy import Environment, Event
+
+from kvferry.sim.model.cache import KvCache
+from kvferry.sim.model.engine import Engine, Job
+from kvferry.sim.model.fabric import Fabric
+from kvferry.sim.model.spec import ClusterSpec, Request
+
+__all__ = ["Cluster", "Handoff"]
+
+# These follow the sidecar's rule for peer reads: its time budget, the weight of a new timing, and the decay of a skipped peer's.
+_FETCH_SECONDS, _WEIGHT, _DECAY = 4.0, 0.25, 0.98
+
+
+@dataclass(slots=True)
+class Handoff:
+    """The transfer of one prompt's KV. Its prefill and decode requests may arrive in either order.
+
+    Attributes:
+        is_bootstrapped: As in SGLang, prefill starts once decode has allocated memory, and a chunk is sent after its step.
+            Otherwise a chunk's layers are sent during its step.
+        offered: Triggered with the prefill job.
+        granted: Triggered when the decode instance has allocated memory.
+        ended: Triggered when the KV has arrived and the remaining fields are final. They are those of a HandoffReport.
+    """
+
+    is_bootstrapped: bool
+    offered: Event
+    granted: Event
+    ended: Event
+    prefilled_at: float = 0.0
+    num_tokens: int = 0
+    transfer_seconds: float = 0.0
+    tail_seconds: float = 0.0
+
+
+class Cluster:
+    """The engines, stores and links of one simulation."""
+
+    def __init__(self, env: Environment, spec: ClusterSpec) -> None:
+        self.env, self.spec = env, spec
+        self.engines = {name: Engine(env, name, spec.engine) for name in spec.prefills}
+        self.engines |= {name: Engine(env, name, spec.engine, caches_prefixes=spec.has_decode_cache) for name in spec.decodes}
+        self.stores = {name: KvCache(spec.store_tokens, spec.engine.block_tokens) for name in spec.prefills if spec.store_tokens}
+        self._fabric = Fabric(env, spec)
+        self._read_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)  # Per token, by peer and reader.
+
+    def create_handoff(self, *, is_bootstrapped: bool) -> Handoff:
+        return Handoff(is_bootstrapped, self.env.event(), self.env.event(), self.env.event())
+
+    def prefill(self, name: str, request: Request, handoff: Handoff, *, may_fetch: bool = True) -> Job:
+        """Send a prefill request. With ``may_fetch``, the instance reads from other stores where that has been faster."""
+        job = Job(self.engines[name], request, is_prefill_only=True)
+        if self.stores:
+            job.load = lambda _: self._find_stored(job, self.stores if may_fetch else [name])
+        self.env.process(self._prefill(job, handoff))
+        return job
+
+    def decode(self, name: str, request: Request, handoff: Handoff | None) -> Job:
+        """Send a decode request. Without a hand-off, the instance computes the prompt itself."""
+        job = Job(self.engines[name], request)
+        if handoff:
+            job.load = lambda _: self.env.process(self._receive(job, handoff))
+        job.engine.submit(job)
+        return job
+
+    def _prefill(self, job: Job, handoff: Handoff) -> Generator[Event, Any, None]:
+        handoff.offered.succeed(job)
+        if handoff.is_bootstrapped:
+            yield handoff.granted
+        job.engine.submit(job)
+        yield job.first_token
+        handoff.prefilled_at = self.env.now
+        if self.stores:
+            self.stores[job.engine.name].save(job.keys)
+
+    def _receive(self, job: Job, handoff: Handoff) -> Generator[Event, Any, int]:
+        env, position, end, granted_at = self.env, job.num_cached, job.request.num_prompt_tokens, self.env.now
+        handoff.granted.succeed()
+        source: Job = yield handoff.offered
+        while position < end:
+            available = source.num_computed if handoff.is_bootstrapped else source.num_scheduled
+            if available <= position:
+                source.progressed = env.event()
+                yield source.progressed
+                continue
+            started, nbytes = env.now, (available - position) * self.spec.engine.kv_bytes_per_token
+            yield self._fabric.transfer(source.engine.name, job.engine.name, nbytes)
+            handoff.transfer_seconds += env.now - started
+            position = available
+        yield source.first_token
+        handoff.num_tokens, handoff.tail_seconds = end - job.num_cached, env.now - max(handoff.prefilled_at, granted_at)
+        source.engine.release(source)
+        handoff.ended.succeed()
+        return end
+
+    def _find_stored(self, job: Job, names: Iterable[str]) -> Event | None:
+        """Start loading a prefix from the named stores, if one has more of it than the engine."""
+        if len(job.allocation.keys) == len(job.keys):
+            return None
+        matches = {name: self.stores[name].match(job.keys) for name in names}
+        return self.env.process(self._load_stored(job, matches)) if max(matches.values()) > job.num_cached else None
+
+    def _load_stored(self, job: Job, matches: dict[str, int]) -> Generator[Event, Any, int]:
+        spec, reader, costs = self.spec.engine, job.engine.name, self._read_seconds
+        length = max(job.num_cached, matches[reader])
+        peer = max(matches, key=lambda name: (matches[name], -costs[name, reader]))
+        if (num_remote := matches[peer] - length) > 0:
+            if costs[peer, reader] * num_remote < spec.time_tokens(length, matches[peer]):
+                started = self.env.now
+                unsent = yield self._fabric.transfer(peer, reader, num_remote * spec.kv_bytes_per_token, _FETCH_SECONDS)
+                costs[peer, reader] += _WEIGHT * ((self.env.now - started) / num_remote - costs[peer, reader])
+                length = length if unsent else matches[peer]
+            else:
+                costs[peer, reader] *= _DECAY
+        yield self.env.timeout((length - job.num_cached) * spec.kv_bytes_per_token / spec.host_bandwidth)
+        return length

@@ -1,0 +1,100 @@
+"""The inputs of the hardware model. Times are in seconds, and bandwidths in bytes per second."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import Enum
+
+__all__ = ["ClusterSpec", "EngineSpec", "RackLayout", "Request"]
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request that arrives at ``seconds``. ``keys`` identify the full blocks of its prompt, if it may share a prefix."""
+
+    number: int
+    seconds: float
+    num_prompt_tokens: int
+    num_output_tokens: int
+    keys: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineSpec:
+    """One instance, with all its GPUs. The duration of a step is the sum of the first four terms.
+
+    Attributes:
+        step_seconds: Fixed time per step, mostly for reading the weights.
+        token_seconds: Time per token that the step computes.
+        attention_seconds: Time per pair of a prefilled token and a token before it.
+        context_seconds: Time per context token of the decoding sequences, for reading its KV.
+        request_seconds: Time before a request reaches the scheduler, for HTTP and tokenization.
+        host_bandwidth: Rate of copies from the store to the GPUs.
+    """
+
+    step_seconds: float
+    token_seconds: float
+    attention_seconds: float
+    context_seconds: float
+    request_seconds: float
+    kv_bytes_per_token: int
+    kv_tokens: int
+    block_tokens: int
+    max_batched_tokens: int
+    max_sequences: int
+    host_bandwidth: float
+
+    def time_tokens(self, start: float, end: float) -> float:
+        """Return the time to compute a prompt from position ``start`` to ``end``, without the fixed time of its steps."""
+        return (end - start) * (self.token_seconds + self.attention_seconds * (start + end) / 2)
+
+    def time_prefill(self, start: float, end: float) -> float:
+        """Return the time to compute a prompt from position ``start`` to ``end`` on an idle instance."""
+        return self.time_tokens(start, end) + self.step_seconds * math.ceil((end - start) / self.max_batched_tokens)
+
+
+class RackLayout(Enum):
+    """How instances are assigned to racks."""
+
+    MIXED = "mixed"
+    """Each pool is spread over all racks."""
+    SPLIT = "split"
+    """The prefill pool fills the first racks, and the decode pool the rest."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterSpec:
+    """The instances and the fabric between them.
+
+    Attributes:
+        store_tokens: Capacity of each prefill instance's KV store.
+        has_decode_cache: Decode instances cache prefixes, so that a hand-off transfers only the rest.
+        oversubscription: The bandwidth of a full rack's NICs, divided by that of its uplink.
+        slow_nics: Names of instances, each with the fraction of ``nic_bandwidth`` that its NIC achieves.
+    """
+
+    engine: EngineSpec
+    num_prefills: int
+    num_decodes: int
+    nic_bandwidth: float
+    store_tokens: int = 0
+    has_decode_cache: bool = True
+    rack_size: int = 4
+    rack_layout: RackLayout = RackLayout.MIXED
+    oversubscription: float = 1.0
+    slow_nics: tuple[tuple[str, float], ...] = ()
+
+    @property
+    def prefills(self) -> list[str]:
+        return [f"prefill-{number}" for number in range(self.num_prefills)]
+
+    @property
+    def decodes(self) -> list[str]:
+        return [f"decode-{number}" for number in range(self.num_decodes)]
+
+    def assign_racks(self) -> dict[str, str]:
+        """Return each instance's rack."""
+        names = self.prefills + self.decodes
+        num_racks, is_mixed = math.ceil(len(names) / self.rack_size), self.rack_layout is RackLayout.MIXED
+        return {name: f"rack-{index % num_racks if is_mixed else index // self.rack_size}" for index, name in enumerate(names)}

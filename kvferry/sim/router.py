@@ -1,0 +1,164 @@
+"""Runs requests through the production scheduler and a simulated cluster.
+
+This module stands in for the router's HTTP backends. It gives the scheduler only what they can observe, when they observe it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from random import Random
+from typing import Any
+
+from simpy import Environment, Event
+
+from kvferry.router.backends.vllm.prediction import Ahead
+from kvferry.router.instances import VLLM, Instance, KvFormat
+from kvferry.router.registry import Registry
+from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
+from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
+from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.sim.config import Dispatch
+from kvferry.sim.model.cluster import Cluster, Handoff
+from kvferry.sim.model.engine import Job
+from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.policies import create_policy
+from kvferry.sim.results import Objectives, Outcome
+from kvferry.sim.workload import TOKEN_CHARS, render_prompt
+from kvferry.types import Role
+
+__all__ = ["Routing", "Simulation"]
+
+_MODEL = "simulated"
+_HIT_WEIGHT = 4.0
+_SCRAPE_SECONDS = 2.0
+_CONNECTOR: dict[str, Any] = {"remote_other_ranks": []}  # Identifies KvferryConnector in a prefill response.
+
+
+@dataclass(frozen=True, slots=True)
+class Routing:
+    """The settings of the simulated router."""
+
+    policy: str
+    objectives: Objectives
+    dispatch: Dispatch = Dispatch.VLLM
+    has_kv_events: bool = True
+    seed: int = 0
+
+
+class Simulation:
+    """One run. ``policy`` replaces the one that ``routing`` names, as for a parameter sweep."""
+
+    def __init__(self, spec: ClusterSpec, routing: Routing, policy: PlacementPolicy | None = None) -> None:
+        self._env, self._spec, self._routing = Environment(), spec, routing
+        self.cluster = Cluster(self._env, spec)
+        self.scheduler = Scheduler(_register(spec), policy or create_policy(routing.policy, spec.engine, routing.objectives))
+        self._history = None if routing.policy == "load" else RoutingHistory()
+        self._predictor, self._rng = Ahead(), Random(routing.seed)
+        self._prefills = spec.prefills
+        self._outcomes: dict[int, Outcome] = {}
+
+    def run(self, requests: Sequence[Request]) -> list[Outcome | None]:
+        """Serve requests that are in arrival order, and return their outcomes. None stands for an unserved request."""
+        self._env.process(self._arrive(requests))
+        self._env.run()
+        return [self._outcomes.get(each.number) for each in requests]
+
+    def _arrive(self, requests: Sequence[Request]) -> Generator[Event, Any, None]:
+        env = self._env
+        for request in requests:
+            # Only the latest scrape before an arrival matters, so a gap in the trace costs no events.
+            if (scraped_at := request.seconds - request.seconds % _SCRAPE_SECONDS) > env.now:
+                yield env.timeout(scraped_at - env.now)
+                self._scrape()
+            yield env.timeout(max(0.0, request.seconds - env.now))
+            if request.num_prompt_tokens + request.num_output_tokens <= self._spec.engine.kv_tokens:
+                env.process(self._serve(request))
+
+    def _scrape(self) -> None:
+        for name, engine in self.cluster.engines.items():
+            self.scheduler.report_engine_load(
+                name, engine.num_running + len(engine.waiting), self._env.now, engine.spec.kv_tokens
+            )
+
+    def _serve(self, request: Request) -> Generator[Event, Any, None]:
+        env, prefixes = self._env, _hash_prompt(request, self._spec.engine.block_tokens)
+        flight = self.scheduler.place(self._build_demand(request, prefixes), Failures(), env.now, self._rng)
+        if flight is None:
+            return
+        if self._history:
+            self._history.record(prefixes, flight.pair.key)
+        handoff, prefill = None, None
+        if not flight.pair.is_aggregated:
+            handoff = self.cluster.create_handoff(is_bootstrapped=self._routing.dispatch is Dispatch.SGLANG)
+            prefill = self.cluster.prefill(flight.pair.prefill.name, request, handoff, may_fetch=flight.fetch)
+            yield self._time_decode_request(flight, env.process(self._await_prefill(flight, prefill, handoff)))
+        decode = self.cluster.decode(flight.pair.decode.name, request, handoff)
+        yield decode.first_token
+        ttft = env.now - request.seconds
+        flight.first_token(env.now)
+        if handoff:
+            nbytes = handoff.num_tokens * self._spec.engine.kv_bytes_per_token
+            flight.transfer_done(env.now, handoff.num_tokens, nbytes, handoff.transfer_seconds, handoff.tail_seconds)
+        yield decode.finished
+        flight.finish(env.now, request.num_output_tokens)
+        num_cached = (prefill or decode).num_cached
+        self._outcomes[request.number] = Outcome(request, ttft, env.now - request.seconds, num_cached, handoff is None)
+
+    def _build_demand(self, request: Request, prefixes: Sequence[tuple[int, float]]) -> Demand:
+        """Estimate hits from the routing history. KV events and stores make those of prefill instances exact."""
+        length, stores, has_events = request.num_prompt_tokens, self.cluster.stores, self._routing.has_kv_events
+        hits, stored = self._history.match(prefixes) if self._history else {}, {}
+        is_tokenized = (
+            self._history and (has_events or stores) and len(self._prefills) > 1 and self._routing.dispatch is not Dispatch.SGLANG
+        )
+        for name in self._prefills if is_tokenized else ():
+            if has_events:
+                hits[name] = self.cluster.engines[name].cache.match(request.keys) / length
+            if stores and (ratio := stores[name].match(request.keys) / length):
+                stored[name], hits[name] = ratio, max(ratio, hits.get(name, 0.0))
+        return Demand(
+            _MODEL,
+            hit_ratios=hits,
+            hit_weight=_HIT_WEIGHT,
+            engine=VLLM,
+            needs_handoff=self._routing.dispatch is Dispatch.SGLANG,
+            prompt_tokens=length if is_tokenized else 0,
+            prompt_bytes=length * TOKEN_CHARS,
+            stored_ratios=stored,
+            fetchers=stores.keys(),
+        )
+
+    def _await_prefill(self, flight: Flight, job: Job, handoff: Handoff) -> Generator[Event, Any, None]:
+        started = self._env.now
+        yield handoff.ended if handoff.is_bootstrapped else job.first_token
+        flight.prefill_done(self._env.now, job.request.num_prompt_tokens, job.num_cached)
+        if self._routing.dispatch is Dispatch.VLLM:
+            self._predictor.answered(job.engine.name, _CONNECTOR, flight.demand.prompt_bytes, self._env.now - started)
+
+    def _time_decode_request(self, flight: Flight, prefilled: Event) -> Event:
+        name = flight.pair.prefill.name
+        if self._routing.dispatch is Dispatch.SGLANG:
+            return self._env.timeout(0)
+        if flight.prefill.load == 1 and self._predictor.early(name, ""):
+            return prefilled | self._env.timeout(self._predictor.seconds(name, flight.demand.prompt_bytes))
+        return prefilled
+
+
+def _register(spec: ClusterSpec) -> Registry:
+    """Return a registry in which every instance has passed its health check."""
+    registry, racks = Registry(), spec.assign_racks()
+    roles = dict.fromkeys(spec.prefills, Role.PREFILL) | dict.fromkeys(spec.decodes, Role.DECODE)
+    kv_format = KvFormat(engine=VLLM)
+    registry.set_instances(
+        [Instance(name, roles[name], (_MODEL,), kv_format, standalone=True, rack=racks[name]) for name in roles], 0
+    )
+    for status in registry.statuses():
+        registry.record_probe(status.pair, None, 0)
+    return registry
+
+
+@lru_cache(maxsize=4096)  # Consecutive runs serve the same requests.
+def _hash_prompt(request: Request, block_tokens: int) -> list[tuple[int, float]]:
+    return hash_prefixes(_MODEL, render_prompt(request, block_tokens).encode()) if request.keys else []

@@ -1,0 +1,33 @@
+"""The conditions under which policies are compared. They depend on the workload and the hardware, but not on any policy."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from kvferry.sim.config import Scenario
+from kvferry.sim.model.spec import ClusterSpec, RackLayout, Request
+from kvferry.sim.workload import find_prefill_capacity, set_rate
+
+__all__ = ["DESCRIPTIONS", "apply_scenario"]
+
+_LOAD, _OVERLOAD = 0.8, 1.1  # Relative to the capacity of the prefill pool.
+
+DESCRIPTIONS = {
+    Scenario.GOOD: "non-blocking fabric",
+    Scenario.RACKS: "3:1 uplinks, both roles in each rack",
+    Scenario.SPLIT_RACKS: "3:1 uplinks, each pool in its own racks",
+    Scenario.SLOW_NIC: "one prefill NIC at a quarter of its speed",
+    Scenario.OVERLOAD: f"{_OVERLOAD:.0%} of the prefill pool's capacity",
+}
+
+
+def apply_scenario(scenario: Scenario, spec: ClusterSpec, requests: Sequence[Request]) -> tuple[ClusterSpec, list[Request]]:
+    """Return the cluster with the scenario's fabric, and the requests at the scenario's rate."""
+    fabrics = {
+        Scenario.RACKS: replace(spec, oversubscription=3.0),
+        Scenario.SPLIT_RACKS: replace(spec, oversubscription=3.0, rack_layout=RackLayout.SPLIT),
+        Scenario.SLOW_NIC: replace(spec, slow_nics=((spec.prefills[0], 0.25),)),
+    }
+    load = _OVERLOAD if scenario is Scenario.OVERLOAD else _LOAD
+    return fabrics.get(scenario, spec), set_rate(requests, load * find_prefill_capacity(requests, spec))
