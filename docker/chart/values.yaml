@@ -85,6 +85,20 @@ rdma:
   enabled: false
   resources: {} # required if enabled: the device plugin's resource, such as {rdma/hca_shared_devices_a: 1}
   allowTcpFallback: false
+  # The sidecars' --rdma-* flags. An empty value keeps the default.
+  devices: "" # as for NCCL_IB_HCA, such as ^mlx5_8, or a list
+  gidIndex: ""
+  trafficClass: "" # such as 106 for DSCP 26
+  serviceLevel: ""
+  pkey: ""
+  pkeyIndex: ""
+  mtu: ""
+  timeout: ""
+  retries: ""
+  queueDepth: ""
+  chainLength: ""
+  maxWindows: ""
+  protection: "" # region for NICs without memory windows
 
 redis:
   image: redis:7.4-alpine

@@ -13,6 +13,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Sequence
 from pathlib import Path as FilePath
 from typing import Any, Protocol
@@ -38,6 +39,7 @@ def wait_until(condition: Any) -> None:
     end = clock.now() + PATIENCE
     while not condition():
         assert clock.now() < end, "what was waited for did not happen"
+        time.sleep(0.001)  # Spinning would keep the GIL from those threads.
 
 
 class FarEnd(Protocol):

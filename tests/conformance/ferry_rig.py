@@ -34,6 +34,7 @@ from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.verbs.adapters import allowed_ports
 from kvferry.transfer.wire import Identity
 from kvferry.types import BlockId, Epoch, GrantId, NodeAddress, Path, RequestId
+from tests.conformance.devices import PORTS
 from tests.conformance.far_end import wait_until
 from tests.conformance.target_rig import FINGERPRINT, HOST, LAYOUT, PATIENCE, SharedArena, TableGate, Target, address, pages
 
@@ -117,7 +118,7 @@ class Rig:
     ) -> Source:
         """``private``: the arena is told of as memory of this process, without its descriptor."""
         arena = SharedArena(layout.pool_bytes, seed=seed)
-        regions = Regions(ports=allowed_ports(policy, arena.bytes))
+        regions = Regions(ports=PORTS if PORTS and Path.RDMA in policy.paths else allowed_ports(policy, arena.bytes))
         regions.register(arena.bytes, None if private else arena.fd)
         clock, ours = clock or SystemClock(), address("source")
         paths = transports(Identity(ours, layout, fingerprint), regions, clock, tcp or TcpOptions())

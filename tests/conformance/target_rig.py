@@ -62,7 +62,7 @@ class SharedArena:
         self.fd = os.memfd_create("test-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         os.ftruncate(self.fd, nbytes)
         fcntl.fcntl(self.fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
-        self.mapping = mmap.mmap(self.fd, nbytes)
+        self.mapping = mmap.mmap(self.fd, nbytes, mmap.MAP_SHARED | (0 if seed is None else mmap.MAP_POPULATE))
         self.bytes: npt.NDArray[np.uint8] = np.frombuffer(self.mapping, dtype=np.uint8)
         if seed is not None:
             self.bytes[:] = np.random.default_rng(seed).integers(0, 256, nbytes, dtype=np.uint8)

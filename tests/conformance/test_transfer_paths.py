@@ -930,7 +930,7 @@ def test_ten_thousand_hand_offs_leave_nothing(rig: Rig, path: Path) -> None:
         for told in (target.gate.arrivals, target.gate.completed, target.gate.failed):
             told.clear()
 
-    some(1000)
+    some(count // 10)
     before = held_bytes()
     with nothing_left():
         some(count)

@@ -29,6 +29,11 @@ args:
   - --metrics-listen={{ $host }}:9410
   {{- /* Pods cannot reach each other's sockets, so shared memory is not an option. */}}
   - --path={{ $rdma.enabled | ternary ($rdma.allowTcpFallback | ternary "allow=rdma,tcp" "rdma") "tcp" }}
+  {{- range $name, $value := omit $rdma "enabled" "resources" "allowTcpFallback" }}
+  {{- with and $rdma.enabled (join "," $value) }}
+  - {{ printf "--rdma-%s=%s" (kebabcase $name) . | quote }}
+  {{- end }}
+  {{- end }}
   {{- with .sidecar.storeBytes }}
   - --store-bytes={{ include "kvferry.text" . }}
   {{- end }}

@@ -22,9 +22,10 @@ from kvferry.bench.transfer.memory import Regions, WrongBytesError
 from kvferry.bench.transfer.plot import check_plot_file, plot
 from kvferry.bench.transfer.posting import measure_posting_costs
 from kvferry.bench.transfer.processes import PairError
-from kvferry.bench.transfer.report import show, show_costs, show_recommended_streams
+from kvferry.bench.transfer.report import show, show_costs, show_recommended_streams, show_sweep
 from kvferry.bench.transfer.results import Row, ratios, recommend_streams
 from kvferry.bench.transfer.runner import Runner, list_contenders
+from kvferry.bench.transfer.sweep import measure_gains, recommend_flags
 from kvferry.bench.transfer.workload import region_bytes
 from kvferry.bench.validation import require_values
 from kvferry.errors import ConfigError, InternalError
@@ -40,7 +41,8 @@ def run(config: BenchConfig) -> int:
     """Run the transfer benchmark.
 
     Returns:
-        Exit status 1 if kvferry or a baseline failed, otherwise 0. A third-party contender's failure is only reported.
+        Exit status 1 if kvferry or a baseline failed, otherwise 0. The failure of a third-party contender or of a sweep's
+        variant is only reported.
 
     Raises:
         ConfigError: An option is invalid or a dependency is missing. Both are checked before measuring.
@@ -70,28 +72,32 @@ def _run(config: BenchConfig) -> int:
                 else []
             )
     _print_results(config, rows, costs)
-    failed = {(Impl(row.impl), row.path, row.error): None for row in rows if row.error is not None}
-    for impl, path, why in failed:
-        console.print(f"{impl.label} over {path} failed: {why}", style="red", markup=False, soft_wrap=True)
-    return EXIT_FAILED if any(not impl.is_peer for impl, _, _ in failed) else 0
+    failed = {(Impl(row.impl), row.path, row.variant, row.error): None for row in rows if row.error is not None}
+    for impl, path, variant, why in failed:
+        setting = f" with {variant}" if variant else ""
+        console.print(f"{impl.label} over {path}{setting} failed: {why}", style="red", markup=False, soft_wrap=True)
+    return EXIT_FAILED if any(not impl.is_peer and not variant for impl, _, variant, _ in failed) else 0
 
 
 def _print_results(config: BenchConfig, rows: Sequence[Row], costs: Sequence[Cost]) -> None:
     comparisons = [] if config.sweep else ratios(rows)
     recommended = recommend_streams(rows) if config.sweep else {}
+    flags = recommend_flags(rows, config.rdma) if config.sweep else {}
+    base_rows = [row for row in rows if not row.variant]
     if config.json:
         output: dict[str, object] = {"rows": [asdict(row) for row in rows], "ratios": [asdict(ratio) for ratio in comparisons]}
         output |= {"costs": [asdict(cost) for cost in costs]} if config.cost else {}
-        print(json.dumps(output | ({"enough_streams": recommended} if config.sweep else {})))
+        print(json.dumps(output | ({"enough_streams": recommended, "flags": flags} if config.sweep else {})))
     else:
         console = Console()
         console = console if console.is_terminal else Console(width=_FILE_WIDTH)
-        show(console, rows, comparisons)
+        show(console, base_rows, comparisons)
         if costs:
             show_costs(console, costs)
         show_recommended_streams(console, recommended)
+        show_sweep(console, measure_gains(rows), flags)
     if config.plot is not None:
-        plot(config.plot, rows)
+        plot(config.plot, base_rows)
 
 
 def _check_config(config: BenchConfig) -> None:
@@ -107,7 +113,7 @@ def _check_config(config: BenchConfig) -> None:
     if config.perftest and Path.RDMA not in config.paths:
         raise ConfigError("--perftest requires the rdma path", hint="Add --paths rdma.")
     for path in config.paths:
-        find_ports(path, config.devices)
+        find_ports(path, config.devices, config.rdma)
     for impl in dict.fromkeys(contender.impl for contender in list_contenders(config)):
         if (error := check_dependencies(impl)) is not None:
             raise error

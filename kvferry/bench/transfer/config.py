@@ -8,7 +8,7 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 
-from kvferry.config import Common
+from kvferry.config.rdma import RdmaOptions
 from kvferry.options import option, some_of
 from kvferry.types import Path as DataPath
 from kvferry.values import name_list, parse_duration, parse_size, size_list
@@ -38,7 +38,7 @@ class BenchPattern(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class BenchConfig(Common):
+class BenchConfig(RdmaOptions):
     """Measure the throughput, latency and CPU cost of page transfers between two processes on this host."""
 
     sizes: tuple[int, ...] = _workload((4096, 65536, 1 << 20), "Page sizes.", size_list, positive=True)
@@ -59,7 +59,11 @@ class BenchConfig(Common):
     )
     threads: int = _transport(0, "Number of kvferry copy threads on the shm path. 0 uses one per core, up to 4.")
     streams: int = _transport(2, "TCP connections or RDMA queue pairs for kvferry, the baseline and perftest.", positive=True)
-    sweep: bool = _transport(False, "Measure only kvferry, with 1, 2, 4 and 8 streams, and recommend a count per page size.")
+    sweep: bool = _transport(
+        False,
+        "Measure only kvferry, varying the streams and, on RDMA, the queue depth, chain length and MTU. "
+        "Print the sidecar flags to use for each page size.",
+    )
     devices: tuple[str, ...] = _transport(
         (),
         "RDMA devices of the initiator and the target. By default, two on one subnet or one in loopback.",
@@ -78,7 +82,7 @@ class BenchConfig(Common):
         if BenchPattern.LAYERS not in self.patterns:
             yield from self._ignored("without --patterns layers", "compute_ms")
         if DataPath.RDMA not in self.paths:
-            yield from self._ignored("without --paths rdma", "devices")
+            yield from self._ignored("without --paths rdma", "devices", *self.get_rdma_options())
         if DataPath.SHM not in self.paths:
             yield from self._ignored("without --paths shm", "threads")
         if set(self.paths) == {DataPath.RDMA}:

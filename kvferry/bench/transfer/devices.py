@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from kvferry.config import PathPolicy
+from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.adapters import allowed_ports
 from kvferry.transfer.verbs.device import Gid, GidKind, Port
@@ -38,18 +39,19 @@ class RdmaPort:
         return socket.create_server((self.host, 0), family=socket.AF_INET6 if ":" in self.host else socket.AF_INET)
 
 
-def find_ports(path: Path, names: Sequence[str]) -> tuple[RdmaPort, ...]:
+def find_ports(path: Path, names: Sequence[str], settings: RdmaSettings = DEFAULT_RDMA) -> tuple[RdmaPort, ...]:
     """Return the initiator's and the target's port for the rdma path, or () for other paths. Raises if RDMA is unavailable."""
     if path is not Path.RDMA:
         return ()
     probe = np.zeros(mmap.PAGESIZE, np.uint8)
-    return choose_ports(allowed_ports(PathPolicy((path,)), probe), names)
+    return choose_ports(allowed_ports(PathPolicy((path,)), probe, settings), names)
 
 
 def choose_ports(ports: Sequence[Port], names: Sequence[str]) -> tuple[RdmaPort, RdmaPort]:
     """Choose the initiator's and the target's port.
 
     Uses the devices in ``names`` if given, otherwise two ports on one subnet, otherwise a single port in loopback.
+    Faster ports come first.
 
     Raises:
         ConfigError: No suitable pair of ports exists.
@@ -61,6 +63,7 @@ def choose_ports(ports: Sequence[Port], names: Sequence[str]) -> tuple[RdmaPort,
         pairs = [(a, b) for a, b in [named] if a and b]
     else:
         pairs = [*itertools.permutations(ports, 2), *((port, port) for port in ports)]
+        pairs.sort(key=lambda pair: -min(port.gbps for port in pair))
     for one, other in pairs:
         ends = _match_gids(one, other)
         if ends is not None and (names or _share_subnet(*ends)):
@@ -73,7 +76,9 @@ def choose_ports(ports: Sequence[Port], names: Sequence[str]) -> tuple[RdmaPort,
 
 
 def _match_gids(one: Port, other: Port) -> tuple[RdmaPort, RdmaPort] | None:
-    for gid in other.gids:
+    if one.link_layer is not other.link_layer:
+        return None
+    for gid in sorted(other.gids, key=lambda gid: not gid.is_local):
         if gid.kind is not GidKind.INFINIBAND and gid.address.is_link_local:
             continue  # Connecting to a link-local address would require an interface name.
         with contextlib.suppress(ConfigError):

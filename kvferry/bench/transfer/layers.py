@@ -9,7 +9,6 @@ from pathlib import Path as FilePath
 
 from kvferry.bench.transfer.config import BenchConfig, BenchPattern
 from kvferry.bench.transfer.contenders.registry import Impl, count_data_threads
-from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.transfer.handoff import HandoffTiming, LayerPair, build_layout
 from kvferry.bench.transfer.memory import WrongBytesError
 from kvferry.bench.transfer.processes import PairError, Usage
@@ -72,6 +71,7 @@ def _measure_row(config: BenchConfig, directory: FilePath, contender: Contender,
         streams=contender.streams,
         tail_ms=statistics.median(timing.tail for timing in layerwise) * 1e3 if measured else None,
         whole_ms=statistics.median(timing.whole for timing in whole) * 1e3 if measured else None,
+        variant=str(contender.variant) if contender.variant else None,
         detail=DETAIL,
         error=error,
         data_threads=count_data_threads(Impl.KVFERRY, path, config.threads, contender.streams),
@@ -90,7 +90,7 @@ def _measure(
     layout = build_layout(size, config.total)
     if layout is None:
         raise PairError(f"the layers pattern needs a page size that is a multiple of 64 and divides half of --total, got {size}")
-    ends = find_ports(contender.path, config.devices)
+    ends = contender.find_ports(config)
     streams = contender.streams or 1
     with contextlib.closing(LayerPair(contender.path, layout, directory, config.threads, streams, ends)) as pair:
         pair.handoff(config.total, 0, at_once=True)  # Warm-up: connects and pays the one-time costs.

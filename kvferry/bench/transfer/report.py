@@ -12,7 +12,7 @@ from kvferry.bench.transfer.contenders.registry import Impl
 from kvferry.bench.transfer.cost import Cost
 from kvferry.bench.transfer.results import Ratio, Row
 
-__all__ = ["format_impl", "show", "show_costs", "show_recommended_streams", "size_text"]
+__all__ = ["format_impl", "show", "show_costs", "show_recommended_streams", "show_sweep", "size_text"]
 
 _PAGE = ["page"]
 
@@ -83,6 +83,18 @@ def show_recommended_streams(console: Console, enough: Mapping[str, Mapping[int,
     for path, streams in enough.items():
         figures = ", ".join(f"{count} for {size_text(size)} pages" for size, count in streams.items())
         console.print(f"{path}: recommended --streams: {figures}", markup=False, soft_wrap=True)
+
+
+def show_sweep(console: Console, gains: Mapping[tuple[int, str], float], flags: Mapping[str, Mapping[int, str]]) -> None:
+    """Print each RDMA variant's relative throughput, and the sidecar flags for each path and page size."""
+    if gains:
+        table = _build_table("RDMA writes, relative to the base settings", ["setting"], [*_PAGE, "throughput"])
+        for (size, flag), gain in gains.items():
+            table.add_row(flag, size_text(size), _format_number(gain, 2))
+        console.print(table)
+    for path, by_size in flags.items():
+        for size, text in by_size.items():
+            console.print(f"{path}, {size_text(size)} pages: kvferry daemon {text}", markup=False, soft_wrap=True)
 
 
 def _show_layers(console: Console, rows: Sequence[Row]) -> None:

@@ -57,6 +57,7 @@ class Row:
         detail: Whether kvferry used the native core or the pure-Python fallback.
         error: The failure that prevented some or all rounds.
         data_threads: Threads per process that move data or busy-poll for it.
+        variant: In a sweep, the flag by which this row differs from the base settings.
     """
 
     impl: str
@@ -81,6 +82,7 @@ class Row:
     detail: str | None = None
     error: str | None = None
     data_threads: int | None = None
+    variant: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +136,7 @@ def recommend_streams(rows: Sequence[Row]) -> dict[str, dict[int, int]]:
     """
     rates: dict[tuple[str, int], dict[int, list[float]]] = {}
     for row in rows:
-        if row.streams and row.gbps:
+        if row.streams and row.gbps and not row.variant:
             rates.setdefault((row.path, row.size), {}).setdefault(row.streams, []).append(row.gbps)
     result: dict[str, dict[int, int]] = {}
     for (path, size), by_streams in rates.items():

@@ -13,11 +13,12 @@ from pathlib import Path as FilePath
 from kvferry.bench.transfer.child import ChildSpec
 from kvferry.bench.transfer.config import BenchConfig, BenchPattern
 from kvferry.bench.transfer.contenders.registry import Impl, count_data_threads, peer_impl
-from kvferry.bench.transfer.devices import find_ports
+from kvferry.bench.transfer.devices import RdmaPort, find_ports
 from kvferry.bench.transfer.memory import Regions, WrongBytesError
 from kvferry.bench.transfer.perftest import Perftest
 from kvferry.bench.transfer.processes import Pair, PairError
 from kvferry.bench.transfer.results import Row, Sample, SampleSet, summarize_samples
+from kvferry.bench.transfer.sweep import Variant, list_variants
 from kvferry.bench.transfer.workload import BATCHES, Op, Task, Timing, Warmup, Workload
 from kvferry.transfer.native import DETAIL
 from kvferry.types import Path
@@ -37,6 +38,10 @@ class Contender:
     impl: Impl
     path: Path
     streams: int | None = None
+    variant: Variant | None = None
+
+    def find_ports(self, config: BenchConfig) -> tuple[RdmaPort, ...]:
+        return find_ports(self.path, config.devices, self.variant.apply(config.rdma) if self.variant else config.rdma)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,11 +56,15 @@ class Measurement:
 def list_contenders(config: BenchConfig) -> list[Contender]:
     """List kvferry and the requested peers and baselines, once for each requested path that they support.
 
-    A sweep lists only kvferry, once per stream count, on the paths that have streams.
+    A sweep lists only kvferry, once per stream count on the paths that have streams, and once per RDMA variant.
     """
     if config.sweep:
         paths = [path for path in config.paths if Impl.KVFERRY.takes_streams(path)]
-        return [Contender(Impl.KVFERRY, path, streams) for path in paths for streams in _SWEEP_STREAMS]
+        variants = list_variants(config.rdma) if Path.RDMA in paths else []
+        return [
+            *(Contender(Impl.KVFERRY, path, streams) for path in paths for streams in sorted({*_SWEEP_STREAMS, config.streams})),
+            *(Contender(Impl.KVFERRY, Path.RDMA, config.streams, variant) for variant in variants),
+        ]
     impls = [Impl.KVFERRY, *map(peer_impl, config.peer)]
     if config.perftest:
         impls.append(Impl.PERFTEST)
@@ -133,7 +142,7 @@ class Runner:
                 pair.close()
 
     def _start(self, contender: Contender) -> None:
-        ends = find_ports(contender.path, self._config.devices)
+        ends = contender.find_ports(self._config)
         if contender.impl is Impl.PERFTEST:
             self._pairs[contender] = Perftest(ends, contender.streams or 1)
             return
@@ -219,6 +228,7 @@ class Runner:
             own_mib=None,
             threads=threads if contender.path is Path.SHM else None,
             streams=contender.streams,
+            variant=str(contender.variant) if contender.variant else None,
             detail=DETAIL if is_kvferry else None,
             error=self.errors.get(contender),
             data_threads=count_data_threads(contender.impl, contender.path, self._config.threads, contender.streams),

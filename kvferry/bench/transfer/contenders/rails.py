@@ -45,6 +45,7 @@ class Rails:
             number, info = channel.recv()
             queue.connect(info.queue, route.gid)
             remote = [(address, self._size, key, True) for address, key in info.keys]
+            link.set_limits(route.adapter.port.settings.max_rail_bytes, route.adapter.port.settings.chain_length)
             link.add_rail(stream.fileno(), queue.qp, [region.mr.lkey for region in route.regions if region], info.mailbox, remote)
         return number
 
@@ -57,5 +58,5 @@ class Rails:
         with self._adapters.toward(ip_address(stream.getpeername()[0])) as route:
             rail = ServedRail(route, queue)
         self._resources.append(rail)
-        number, _ = serve_verbs(endpoint, number, stream.fileno(), rail.pair, rail.regions, rail.mailbox)
+        number, _ = serve_verbs(endpoint, number, stream.fileno(), rail.pair, rail.regions, rail.mailbox, rail.key_policy)
         channel.send((number, rail.info()))  # The initiator sends nothing until it receives this.
