@@ -19,7 +19,7 @@ KV = np.random.default_rng(0).random((4, 2, len(BLOCKS), 16, 2, 64)).astype(np.f
 
 
 def scrape(url):
-    with urllib.request.urlopen(url, timeout=30) as response:
+    with urllib.request.urlopen(url, timeout=30) as response:  # noqa: S310
         families = text_string_to_metric_families(response.read().decode())
     return {(s.name.removeprefix("kvferry_sidecar_"), *sorted(s.labels.values())): s.value for f in families for s in f.samples}
 

@@ -41,6 +41,9 @@ args:
   - --disk-dir=/var/cache/kvferry/blocks
   - --disk-bytes={{ include "kvferry.text" . }}
   {{- end }}
+  {{- with .sidecar.maxSendRate }}
+  - {{ print "--max-send-rate=" (include "kvferry.text" .) | quote }}
+  {{- end }}
   {{- with .sidecar.objectUrl }}
   - {{ print "--object-url=" . | quote }}
   {{- end }}

@@ -1,0 +1,34 @@
+"""The port counters and fabric checks on a real kernel's sysfs."""
+
+import asyncio
+import contextlib
+
+from kvferry.cli.checks import fabric
+from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
+from kvferry.transfer.fabric.diagnosis import Signal
+from kvferry.transfer.verbs.connection import Adapter
+from kvferry.transfer.verbs.gid import choose_gid
+from kvferry.transfer.verbs.trial import write_and_read
+
+
+async def test_counters_follow_traffic(port):
+    monitor, samples = FabricMonitor("127.0.0.1"), []
+    monitor.on_sample = samples.append
+    monitor.watch_ports([port])
+    await monitor.refresh()
+    with contextlib.closing(Adapter(port)) as adapter:
+        write_and_read(adapter, choose_gid(port, min(port.gids, key=lambda gid: gid.address.version).address))
+    await asyncio.sleep(0.1)  # The kernel caches hw_counters for 10 ms.
+    await monitor.refresh()
+    assert {Signal.SEQUENCE_ERRORS, Signal.RNR_NAKS, Signal.LINK_DOWNED} <= set(samples[-1].ports[str(port)].deltas)
+    if port.driver == "rxe":  # A NIC's port counters may omit loopback traffic.
+        assert monitor.get_deltas(600, port=str(port))[Signal.SENT_PACKETS] > 0
+
+
+def test_checks_agree_with_the_device(port):
+    rows = {row.what.split()[0]: row for row in fabric.examine([port])}
+    assert "PCIe" in rows
+    if port.driver == "rxe":
+        with contextlib.closing(Adapter(port)) as adapter:
+            assert rows["MTU"].why.endswith(f"RDMA MTU of {adapter.mtu}")
+        assert all(rows[name].why.startswith("cannot tell") for name in ("PCIe", "PFC", "ECN"))

@@ -1,0 +1,60 @@
+import pytest
+
+from kvferry.transfer.rate_limit import Pacer, RateLimiter
+from kvferry.values import parse_rate
+
+RATE = 10**9
+
+
+def simulate(background, limiter=None, start=0.0):
+    """Return the fraction of the cap that each saturated link gets in 2 s, if its thread wakes up 1 ms late."""
+    limiter = limiter or RateLimiter(RATE)
+    pacers, due, sent = [Pacer(limiter) for _ in background], [start] * len(background), [0] * len(background)
+    while (now := min(due)) < start + 2:
+        link = due.index(now)
+        while (when := pacers[link].schedule(limiter.max_frame_bytes, now, is_background=background[link])) <= now:
+            pacers[link].consume(limiter.max_frame_bytes)
+            sent[link] += limiter.max_frame_bytes
+        due[link] = when + 0.001
+    return [each / 2 / RATE for each in sent]
+
+
+@pytest.mark.parametrize("background", [[False], [True], [False] * 8, [True] * 4])
+def test_links_share_the_cap_equally(background):
+    assert simulate(background) == pytest.approx([1 / len(background)] * len(background), abs=0.005)
+
+
+def test_background_links_yield_without_starving():
+    handoff, *others = simulate([False] + [True] * 8)
+    assert (handoff, sum(others)) == pytest.approx((15 / 16, 1 / 16), abs=0.01)
+
+
+def test_idle_time_is_not_saved_up_or_counted_as_throttled():
+    limiter = RateLimiter(RATE)
+    simulate([False] * 3, limiter)
+    assert simulate([False], limiter, start=100) == pytest.approx([1], abs=0.005)
+    assert 2 < limiter.throttled_seconds < 4.1
+
+
+def test_retries_reserve_once():
+    pacer = Pacer(RateLimiter(RATE))
+    pacer.limiter.reserve(RATE, 0, is_background=False)
+    assert {pacer.schedule(RATE, now, is_background=False) for now in (0, 0.5, 1, 2)} == {0.995}
+
+
+@pytest.mark.parametrize(
+    ("spellings", "rate"),
+    [
+        ("100Gbit|100gbit|100 Gbit/s|100Gbps|100gbps|100Gb/s|100 Gbits/sec|100GBit|12.5GB/s| 12.5GB |12.5GBps|1.25e+10", 12.5e9),
+        ("1GiB/s|1024MiB|8Gibit|1 GiByte/s", 2**30),
+        ("0||off|Unlimited|0Gbit", 0),
+    ],
+)
+def test_rate_spellings(spellings, rate):
+    assert {parse_rate(each) for each in spellings.split("|")} == {rate}
+
+
+@pytest.mark.parametrize("text", ["100G", "100", "-1Gbit", "fast", "1GB/min", "nan", "1e99GB", "/s"])
+def test_ambiguous_and_invalid_rates_are_refused(text):
+    with pytest.raises(ValueError, match=r"bit|negative|too large"):
+        parse_rate(text)
