@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from typing import NewType
@@ -21,6 +21,7 @@ from kvferry.layout import FieldDifference, known_fields, select_stored_fields
 
 __all__ = [
     "KEY_BYTES",
+    "NAMED_SALT",
     "NO_NAMESPACE",
     "BlockKey",
     "Fingerprint",
@@ -29,9 +30,13 @@ __all__ = [
     "derive_namespace",
     "fingerprint_differences",
     "get_tenant",
+    "hash_names",
     "is_derived",
     "namespace_label",
 ]
+
+NAMED_SALT = "named:"
+"""Starts the key salt of blocks that are stored by name instead of by tokens. The rest is the seed of their keys, in hex."""
 
 Namespace = NewType("Namespace", str)
 """A tenant's cache salt. Treat it as a secret: any client that knows it can get hits on the tenant's cached prefixes."""
@@ -164,3 +169,13 @@ def _hash(*parts: bytes) -> bytes:
         state.update(struct.pack("<I", len(part)))
         state.update(part)
     return state.digest()
+
+
+def hash_names(salt: str, names: Iterable[str | bytes]) -> list[BlockKey]:
+    """Return the key of each named block, which does not depend on the others. ``salt`` starts with NAMED_SALT."""
+    root, keys = hashlib.blake2b(bytes.fromhex(salt.removeprefix(NAMED_SALT)), digest_size=KEY_BYTES), []
+    for name in names:
+        state = root.copy()
+        state.update(name.encode(errors="surrogatepass") if isinstance(name, str) else name)
+        keys.append(BlockKey(state.digest()))
+    return keys

@@ -219,8 +219,11 @@ class ReserveRequest(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
+    KEY_SALT_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     namespace: _builtins.str
+    key_salt: _builtins.str
+    """As in AcquireRequest, or "named:" and a seed in hex if the keys are hashes of names."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -229,10 +232,11 @@ class ReserveRequest(_message.Message):
         owner: _builtins.str = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         namespace: _builtins.str = ...,
+        key_salt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -510,7 +514,7 @@ class GetStatusResponse(_message.Message):
     replicas: _builtins.int
     """Number of hot prefixes replicated to peers since the daemon started."""
     key_salt: _builtins.str
-    """The latest AcquireRequest.key_salt."""
+    """The key_salt of the latest Acquire or Reserve."""
     engine_managed: _builtins.bool
     """An engine that allocates its own blocks is attached. `info.worker` is absent for such an engine."""
     @_builtins.property

@@ -41,6 +41,10 @@ def build_sglang_processes(config: UpConfig, run_dir: Path, model_dir: Path, por
             store = json.dumps(_STORE | {"interface_v1": 1, "socket_dir": str(sidecar.socket_dir)})
             flags += ["--enable-hierarchical-cache", "--hicache-storage-backend=dynamic"]
             flags += [f"--hicache-storage-backend-extra-config={store}"]
+        if sidecar.store_bytes and role.prefills:  # Like HiCache, events make SGLang compile its hash extension.
+            # The dashboard maps SGLang's cache from its events. They contain token IDs, so they stay off the network.
+            events = {"publisher": "zmq", "endpoint": f"ipc://{run_dir}/{sidecar.node}.events"}
+            flags.append(f"--kv-events-config={json.dumps(events)}")
         flags += shlex.split(arguments or options.sglang_args)
         staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES", str(config.pool_bytes))
         environment = {"KVFERRY_SOCKET_DIR": str(sidecar.socket_dir), "KVFERRY_STAGING_BYTES": staging_bytes}

@@ -56,7 +56,8 @@ def _read_lease(message: daemon_pb2.LeaseRequest) -> Lease:
 
 
 def _read_reserve(message: daemon_pb2.ReserveRequest) -> Acquire:
-    return Acquire(OwnerId(read_name(message.owner)), read_keys(message.keys), len(message.keys), Namespace(message.namespace))
+    keys = read_keys(message.keys)
+    return Acquire(OwnerId(read_name(message.owner)), keys, len(keys), Namespace(message.namespace), message.key_salt)
 
 
 def _write_pull(value: Pull) -> worker_pb2.PullRequest:
@@ -105,7 +106,9 @@ LEASED: Wire[tuple[BlockId, ...]] = Wire(
 )
 RESERVE: Wire[Acquire] = Wire(
     daemon_pb2.ReserveRequest,
-    lambda value: daemon_pb2.ReserveRequest(owner=value.owner, keys=value.keys, namespace=value.namespace),
+    lambda value: daemon_pb2.ReserveRequest(
+        owner=value.owner, keys=value.keys, namespace=value.namespace, key_salt=value.key_salt
+    ),
     _read_reserve,
 )
 RESERVED: Wire[Acquired] = Wire(

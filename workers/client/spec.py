@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from kvferry.errors import InvalidRequestError
-from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint, Namespace, block_keys
+from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names
 from kvferry.layout import DType, Kind, Layout
 
 __all__ = ["KVSpec", "KeySpace", "get_dtype_name"]
@@ -125,9 +125,9 @@ class KeySpace:
         self._spec = spec
         layout = spec.layout
         shard = [layout.first_layer, layout.layers, layout.tensors, layout.held_heads.start, layout.heads, layout.head_dim]
-        self._scope = json.dumps(["client", shard, weight_version]).encode()
-        root = json.dumps([namespace, spec.fingerprint.to_json(), spec.block_tokens]).encode() + self._scope
-        self._root = hashlib.blake2b(hashlib.sha256(root).digest(), digest_size=KEY_BYTES)
+        self.token_salt = json.dumps(["client", shard, weight_version])
+        root = json.dumps([namespace, spec.fingerprint.to_json(), spec.block_tokens]).encode() + self.token_salt.encode()
+        self.name_salt = NAMED_SALT + hashlib.sha256(root).hexdigest()
 
     def hash_tokens(self, tokens: Sequence[int]) -> tuple[BlockKey, ...]:
         """Return the key of each full block."""
@@ -136,18 +136,14 @@ class KeySpace:
             struct.pack(f"<{len(tokens)}I", *tokens)
         except (struct.error, TypeError):
             raise InvalidRequestError("tokens must be a flat sequence of integers from 0 to 2**32 - 1", field="tokens") from None
-        return tuple(block_keys(self.namespace, spec.fingerprint, spec.block_tokens, tokens, [self._scope]))
+        return tuple(block_keys(self.namespace, spec.fingerprint, spec.block_tokens, tokens, [self.token_salt.encode()]))
 
     def hash_names(self, names: Iterable[str | bytes]) -> tuple[BlockKey, ...]:
         """Return the block key for each of the caller's keys. It does not depend on the keys before it."""
         if isinstance(names, str):
             raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
-        keys = []
         try:
-            for name in names:
-                state = self._root.copy()
-                state.update(name.encode(errors="surrogatepass") if isinstance(name, str) else name)
-                keys.append(BlockKey(state.digest()))
+            keys = hash_names(self.name_salt, names)
         except TypeError:
             raise InvalidRequestError("keys must be a sequence of strings or bytes", field="keys") from None
         if len(set(keys)) < len(keys):

@@ -70,8 +70,8 @@ class StoreSession(PoolSession):
         await super().close()
         self._disconnect()
 
-    async def put(self, keys: tuple[BlockKey, ...], tensors: KVTensors, blocks: Indices) -> int:
-        """Store all blocks or none, and return their number."""
+    async def put(self, keys: tuple[BlockKey, ...], tensors: KVTensors, blocks: Indices, key_salt: str = "") -> int:
+        """Store all blocks or none, and return their number. ``key_salt`` lets operators find them by their prompt."""
         attachment = await self.use()
         if len(keys) > (limit := _get_max_keys(attachment)):
             hint = "Store fewer blocks per call, or raise the sidecar's --store-bytes."
@@ -79,7 +79,7 @@ class StoreSession(PoolSession):
         if not keys:
             return 0
         with Hold(self.context.jobs, attachment, keys, self._namespace) as hold:
-            if (first := await hold.reserve()) < len(keys):
+            if (first := await hold.reserve(key_salt)) < len(keys):
                 await _copy(attachment, hold.blocks[first:], tensors, blocks[first:], to_pool=True)
                 await hold.commit(first)
         return len(keys)

@@ -61,9 +61,10 @@ class Hold:
         self._may_hold = bool(self.blocks)
         return self.blocks
 
-    async def reserve(self) -> int:
+    async def reserve(self, key_salt: str = "") -> int:
         """Hold one block per key for writing, and return the length of the cached prefix, which must not be written."""
-        reserved = await self._ask_until_admitted(api.RESERVE, Acquire(self._owner, self.keys, len(self.keys), self._namespace))
+        request = Acquire(self._owner, self.keys, len(self.keys), self._namespace, key_salt)
+        reserved = await self._ask_until_admitted(api.RESERVE, request)
         self.blocks = reserved.blocks
         return reserved.cached_blocks
 

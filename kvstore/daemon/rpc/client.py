@@ -46,12 +46,14 @@ class ClientService:
 
     async def reserve(self, request: Acquire, _: rpc.Call) -> Acquired:
         self._node.require_allocator(engine=False)
+        self._node.links.salt = request.key_salt
         return self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
 
     async def commit(self, request: Seal, _: rpc.Call) -> Empty:
         store = self._node.generation.store
         store.seal(request.owner, request.blocks, request.keys)
-        self._node.pushes.release(request.owner, self._node.generation)
+        # This runs after the response, while the client prepares its next call.
+        asyncio.get_running_loop().call_soon(self._node.pushes.release, request.owner, self._node.generation)
         return Empty()
 
     async def _pull(self, request: Lease, seconds: float) -> None:

@@ -10,13 +10,14 @@ from functools import cache
 
 from kvferry.control import FindBlocks, ListPrompts
 from kvferry.errors import InvalidRequestError, KvferryError, ProtocolError, UnknownModelError
-from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys, is_derived
+from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names, is_derived
 from kvferry.kvstore.block_map import merge_slots
 from kvferry.kvstore.placements import Replica, replicas
 from kvferry.node import NodeInfo
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
 from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
+from kvferry.router.admin.control.sglang_pages import name_pages
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.engine_cache import hash_blocks
 from kvferry.stored import LocateBlocks, LocatedBlocks
@@ -108,6 +109,8 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
 
     @cache
     def compute_keys(namespace: Namespace, fingerprint: Fingerprint, size: int, salt: str) -> asyncio.Task[list[BlockKey]]:
+        if re.fullmatch(NAMED_SALT + "[0-9a-f]{64}", salt):
+            return asyncio.create_task(asyncio.to_thread(hash_names, salt, name_pages(tokens, size, namespace)))
         extra_keys = [salt.encode()] if salt else []
         return asyncio.create_task(asyncio.to_thread(block_keys, namespace, fingerprint, size, tokens, extra_keys))
 

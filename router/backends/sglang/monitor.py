@@ -1,4 +1,4 @@
-"""Watches one SGLang instance: its readiness, bootstrap port, weight version, load and progress.
+"""Watches one SGLang instance: its readiness, bootstrap port, weight version, load, progress and cached blocks.
 
 ``/health`` runs a forward pass and takes at least a second, so it is used only until the instance has started. After that, the
 timestamps in ``/v1/loads`` show whether the schedulers are running.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
@@ -16,6 +17,7 @@ from pydantic_core import from_json
 
 from kvferry.errors import KvferryError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import SGLANG
@@ -25,6 +27,7 @@ __all__ = ["Monitor"]
 
 _CHECK_SECONDS = 5.0
 _FIRST_CHECK_SECONDS = 30.0
+_DEFAULT_EVENTS_ENDPOINT = "tcp://*:5557"
 _SHARED_SETTINGS = ("page_size", "disaggregation_transfer_backend")
 
 
@@ -38,8 +41,14 @@ class Monitor(ProxyMonitor):
         self._stall_seconds = stall_seconds
         self._settings: list[tuple[str, str]] = []  # Empty after a failure, because the instance may restart with others.
         self._model = ""
+        self._mirror: CacheMirror | None = None
         self._load_timestamp = 0.0
         self._alive_at = cluster.clock.now()
+
+    def close(self) -> None:
+        if self._mirror is not None:
+            self._mirror.close()
+            self._mirror = None
 
     async def check(self) -> None:
         """Run one health check. Raises KvferryError if the instance is down, hung or in the wrong mode."""
@@ -93,6 +102,19 @@ class Monitor(ProxyMonitor):
         self.bootstrap_port, self.cache.block_tokens = int(info["disaggregation_bootstrap_port"]), int(info["page_size"])
         self._model = str(info["served_model_name"])
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
+        self._subscribe(info)
+
+    def _subscribe(self, info: Mapping[str, Any]) -> None:
+        """Follow the instance's KV events if it has one publisher, and a prefix cache to report on."""
+        endpoint = ""
+        with suppress(ValueError, AttributeError, LookupError, TypeError):
+            events = from_json(info["kv_events_config"])
+            num_publishers = max(info.get(name) or 1 for name in ("dp_size", "attn_dp_size"))
+            if events["publisher"] == "zmq" and num_publishers == 1 and not info.get("disable_radix_cache"):
+                endpoint = resolve_endpoint(events.get("endpoint", _DEFAULT_EVENTS_ENDPOINT), self.client.name)
+        if self._mirror is None or self._mirror.endpoint != endpoint:
+            self.close()
+            self._mirror = CacheMirror(endpoint, self.cache) if endpoint else None
 
     def _read_loads(self, loads: list[dict[str, Any]], *, is_paused: bool) -> None:
         """Apply the load of each DP rank."""

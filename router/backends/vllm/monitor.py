@@ -13,18 +13,16 @@ import contextlib
 import math
 import re
 from dataclasses import replace
-from urllib.parse import urlsplit
 
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
-from kvferry.router.backends.vllm.kv_events import CacheMirror
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM
-from kvferry.security import is_loopback
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -124,15 +122,11 @@ class Monitor(ProxyMonitor):
             await self._send_canary()
 
     def _subscribe(self, sources: bytes) -> None:
-        """Follow the instance's KV events if it has one publisher. For TCP its host is used, because vLLM reports a wildcard."""
-        endpoint, host = "", urlsplit(self.client.name).hostname or ""
-        host = f"[{host}]" if ":" in host else host
+        """Follow the instance's KV events if it has one publisher."""
+        endpoint = ""
         with contextlib.suppress(ValueError, AttributeError, LookupError, TypeError):
             [source] = from_json(sources).values()
-            if source["endpoint"].startswith("ipc://") and is_loopback(f"{host}:0"):
-                endpoint = source["endpoint"]
-            elif port := urlsplit(source["endpoint"]).port:
-                endpoint = f"tcp://{host}:{port}"
+            endpoint = resolve_endpoint(source["endpoint"], self.client.name)
         if self.mirror is None or self.mirror.endpoint != endpoint:
             self.close()
             self.mirror = CacheMirror(endpoint, self.cache) if endpoint else None

@@ -1,4 +1,4 @@
-"""Mirrors a vLLM instance's prefix cache from the KV events that it publishes over ZeroMQ."""
+"""Mirrors a vLLM or SGLang instance's prefix cache from the KV events that it publishes over ZeroMQ."""
 
 from __future__ import annotations
 
@@ -8,15 +8,26 @@ import time
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Any
+from urllib.parse import urlsplit
 
 from kvferry.keys import Namespace
 from kvferry.router.engine_cache import EngineCache, hash_blocks
+from kvferry.security import is_loopback
 
-__all__ = ["CacheMirror"]
+__all__ = ["CacheMirror", "resolve_endpoint"]
 
 log = logging.getLogger(__name__)
 
 _MAX_SOCKETS = 1 << 14
+
+
+def resolve_endpoint(bound: str, url: str) -> str:
+    """Return where to reach a publisher of the instance at ``url``, or "". For TCP its host replaces the bound wildcard."""
+    host = urlsplit(url).hostname or ""
+    host = f"[{host}]" if ":" in host else host
+    if bound.startswith("ipc://"):
+        return bound if is_loopback(f"{host}:0") else ""
+    return f"tcp://{host}:{port}" if (port := urlsplit(bound).port) else ""
 
 
 class CacheMirror:
@@ -35,7 +46,7 @@ class CacheMirror:
         self._task = asyncio.create_task(self._subscribe())
 
     def count_cached(self, hashes: Sequence[int]) -> int:
-        """Return the number of leading blocks that are cached. vLLM evicts a sequence from its end."""
+        """Return the number of leading blocks that are cached. Engines evict a sequence from its end."""
         return bisect_left(hashes, True, key=lambda each: each not in self._cached)
 
     def close(self) -> None:
@@ -78,16 +89,19 @@ class CacheMirror:
         if event["type"] == "AllBlocksCleared":
             self._clear(is_complete=True)
         elif event.get("medium") not in ("GPU", None) or event.get("group_idx"):
-            return  # vLLM calls its own cache "GPU" on every device. The directory covers KV stores.
+            return  # Engines call their own cache "GPU" on every device. The directory covers KV stores.
         elif event["type"] == "BlockRemoved":
             self._cached.remove(event["block_hashes"])
         elif event["type"] == "BlockStored":
             self.block_size, previous = event["block_size"], event["parent_block_hash"]
-            # The extra keys of a prompt's first block are its adapter name and its cache salt.
-            extra_keys = (event.get("extra_keys") or [None])[0] or ()
+            # The extra keys of a prompt's first block are its adapter name and its cache salt. SGLang has fields for them.
+            named = [event[name] for name in ("lora_name", "cache_salt") if event.get(name)]
+            extra_keys = (event.get("extra_keys") or [None])[0] or named
             scope = tuple(map(str, extra_keys))
             parent = scope if previous is None else self._cached.translate(previous)
-            hashes = hash_blocks(parent, event["token_ids"], self.block_size)
+            if (tokens := event["token_ids"]) and isinstance(tokens[0], list):  # With EAGLE, SGLang pairs each with the next.
+                tokens = [pair[0] for pair in tokens]
+            hashes = hash_blocks(parent, tokens, self.block_size)
             if parent is None or len(hashes) != len(event["block_hashes"]):  # Sliding-window layers skip blocks.
                 self.is_complete = False
             else:
