@@ -20,6 +20,7 @@ from kvferry.control import OpenRank
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import BlockKey, Namespace
 from kvferry.node import WorkerInfo
+from kvferry.priority import go_first
 from kvferry.types import Role
 from kvferry.values import parse_name, parse_size
 from kvferry.workers.client.arrays import Array, record_events, require_writable
@@ -143,7 +144,7 @@ class BaseClient:
         ids = np.arange(tensors.num_blocks) if blocks is None else tensors.check_blocks(blocks, distinct=not put)
         if len(ids) != len(keys):
             raise InvalidRequestError(f"got {len(keys)} keys for {len(ids)} blocks", field="keys")
-        work = partial(store.put if put else store.get_into, keys, tensors, ids)
+        work = partial(store.put, keys, tensors, ids, space.name_salt) if put else partial(store.get_into, keys, tensors, ids)
         return Job(self._jobs, "put_blocks" if put else "get_blocks", work, timeout)
 
     def _lookup_blocks(self, names: Keys, timeout: float | None) -> Job[int]:
@@ -163,6 +164,8 @@ class BaseClient:
         async def register() -> PagedCache:
             if self._transfer is not None:
                 raise InvalidRequestError("this client already has a registered cache", field="cache")
+            if engine.kind != Engine().kind:
+                go_first()  # A serving engine keeps its cores busy.
             session = self._transfer = TransferSession(self._context, worker, rank, pages)
             session.count_requests = engine.count_requests
             try:

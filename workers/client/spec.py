@@ -125,8 +125,8 @@ class KeySpace:
         self._spec = spec
         layout = spec.layout
         shard = [layout.first_layer, layout.layers, layout.tensors, layout.held_heads.start, layout.heads, layout.head_dim]
-        self.token_salt = json.dumps(["client", shard, weight_version])
-        root = json.dumps([namespace, spec.fingerprint.to_json(), spec.block_tokens]).encode() + self.token_salt.encode()
+        self._scope = json.dumps(["client", shard, weight_version]).encode()
+        root = json.dumps([namespace, spec.fingerprint.to_json(), spec.block_tokens]).encode() + self._scope
         self.name_salt = NAMED_SALT + hashlib.sha256(root).hexdigest()
 
     def hash_tokens(self, tokens: Sequence[int]) -> tuple[BlockKey, ...]:
@@ -136,7 +136,7 @@ class KeySpace:
             struct.pack(f"<{len(tokens)}I", *tokens)
         except (struct.error, TypeError):
             raise InvalidRequestError("tokens must be a flat sequence of integers from 0 to 2**32 - 1", field="tokens") from None
-        return tuple(block_keys(self.namespace, spec.fingerprint, spec.block_tokens, tokens, [self.token_salt.encode()]))
+        return tuple(block_keys(self.namespace, spec.fingerprint, spec.block_tokens, tokens, [self._scope]))
 
     def hash_names(self, names: Iterable[str | bytes]) -> tuple[BlockKey, ...]:
         """Return the block key for each of the caller's keys. It does not depend on the keys before it."""
