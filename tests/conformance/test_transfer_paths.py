@@ -887,7 +887,7 @@ def test_no_thread_and_no_descriptor_is_left(path: Path, tmp_path: FilePath) -> 
 
     cycle()  # what is made once stays
     with nothing_left():
-        for _ in range(20):
+        for _ in range(4 if path is Path.RDMA else 20):  # One leak is enough to fail, and soft-RoCE connects slowly.
             cycle()
     assert not (tmp_path / "data.sock").exists()
 

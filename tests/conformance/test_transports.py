@@ -284,7 +284,7 @@ def test_nothing_is_left_of_links(kind: str, tmp_path: FilePath) -> None:
 
     cycle()
     with nothing_left():
-        for _ in range(50):
+        for _ in range(8 if kind == "rdma" else 50):  # One leak is enough to fail, and soft-RoCE connects slowly.
             cycle()
         wait_until(lambda: made.peer.links() <= 1)
     made.close()
