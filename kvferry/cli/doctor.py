@@ -19,7 +19,7 @@ from kvferry.types import Path
 
 __all__ = ["examine", "run"]
 
-_STYLES = {State.OK: "green", State.SLOW: "yellow", State.MISSING: "red"}
+_STYLES = {State.OK: "green", State.SLOW: "yellow", State.MISSING: "red", State.UNKNOWN: "dim"}
 
 
 def run(config: DoctorConfig) -> int:

@@ -15,7 +15,7 @@ engine:
   resources: {limits: {memory: 64Gi}}
 sidecar: {storeBytes: 8589934592, hugePages: 28Gi, envFrom: [{secretRef: {name: s3}}]}
 prefill:
-  sidecar: {diskBytes: 100Gi, objectUrl: "s3://bucket/prefix"}
+  sidecar: {diskBytes: 100Gi, maxSendRate: 100Gbit, objectUrl: "s3://bucket/prefix"}
 decode:
   replicas: 0
   engine: {tensorParallelSize: 4, runAsRoot: false, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}

@@ -20,17 +20,17 @@ _NUM_PRIORITIES = 8
 _ON_HOST = "Run kvferry doctor on the host, or in a pod with hostNetwork."
 
 
-def examine(ports: Iterable[Port], traffic_class: int = 0, service_level: int = 0, root: Path = _ROOT) -> list[Row]:
-    """Return the rows of the active ports, for queue pairs with the given traffic class and service level."""
+def examine(ports: Iterable[Port], root: Path = _ROOT) -> list[Row]:
+    """Return the rows of the active ports, for the traffic class, service level and MTU in their settings."""
     rows = []
     for port in (port for port in ports if port.active):
         rows.append(check_pcie(port, root))
         if port.link_layer is LinkLayer.ETHERNET and not port.iwarp:
-            rows += _check_roce(port, traffic_class, service_level, root)
+            rows += _check_roce(port, root)
     return rows
 
 
-def _check_roce(port: Port, traffic_class: int, service_level: int, root: Path) -> list[Row]:
+def _check_roce(port: Port, root: Path) -> list[Row]:
     folders = {root / "sys/class/net" / gid.netdev for gid in port.gids if gid.netdev}
     mtus = {folder: int(mtu) for folder in sorted(folders) if (mtu := read_attribute(folder / "mtu"))}
     if not mtus:
@@ -38,13 +38,13 @@ def _check_roce(port: Port, traffic_class: int, service_level: int, root: Path) 
         return [Row(f"{name} {port}", State.UNKNOWN, why, _ON_HOST) for name in ("MTU", "PFC", "ECN")]
     pfc, ecn = [], []
     for netdev in sorted({lowest for folder in mtus for lowest in _list_lowest(folder)}):
-        dcb, priority = read_dcb(netdev.name), service_level % _NUM_PRIORITIES
+        dcb, priority = read_dcb(netdev.name), port.settings.service_level % _NUM_PRIORITIES
         if dcb and dcb.dscp_priorities:
-            priority = dcb.dscp_priorities.get(traffic_class >> 2, 0)
+            priority = dcb.dscp_priorities.get(port.settings.traffic_class >> 2, 0)
         pfc.append(_check_pfc(f"PFC {port}", netdev.name, dcb, priority))
         ecn.append(_check_ecn(port, netdev, [priority] if dcb else range(_NUM_PRIORITIES)))
     worst = [min(rows, key=lambda row: (State.SLOW, State.UNKNOWN, State.OK).index(row.state)) for rows in (pfc, ecn)]
-    return [_check_mtu(f"MTU {port}", mtus), *worst]
+    return [_check_mtu(f"MTU {port}", mtus, port.settings.mtu), *worst]
 
 
 def _list_lowest(netdev: Path) -> list[Path]:
@@ -53,11 +53,11 @@ def _list_lowest(netdev: Path) -> list[Path]:
     return [lowest for each in lower for lowest in _list_lowest(each)] or [netdev]
 
 
-def _check_mtu(what: str, mtus: dict[Path, int]) -> Row:
+def _check_mtu(what: str, mtus: dict[Path, int], wanted: int) -> Row:
     netdev = min(mtus, key=lambda each: mtus[each])
     rdma_mtu = next((each for each in _RDMA_MTUS if each + _ROCE_HEADER_BYTES <= mtus[netdev]), 0)
     why = f"{netdev.name} has MTU {mtus[netdev]}, which allows an RDMA MTU of {rdma_mtu}"
-    if rdma_mtu == _RDMA_MTUS[0]:
+    if rdma_mtu >= wanted:
         return Row(what, State.OK, why)
     command = "; ".join(f"ip link set {quote(each.name)} mtu 9000" for each in dict.fromkeys([*_list_lowest(netdev), netdev]))
     return Row(

@@ -7,6 +7,7 @@ import resource
 from ipaddress import IPv4Address
 from pathlib import Path
 
+from kvferry.cli.checks import fabric
 from kvferry.cli.checks.row import Row, State, missing, shown_bytes
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
@@ -53,7 +54,7 @@ def _check_all(pool_bytes: int, needed: bool, root: Path, settings: RdmaSettings
         verdict = Row(what, State.OK, f"usable ports: {', '.join(usable)}", needed=needed)
     else:
         verdict = Row(what, State.MISSING, "no usable port; see the checks above", needed=needed)
-    return [*rows, *port_rows.values(), verdict]
+    return [*rows, *port_rows.values(), *fabric.examine(ports, root), verdict]
 
 
 def _check_core() -> Row:
@@ -137,8 +138,8 @@ def _check_port(port: Port) -> Row:
     if port.driver == _SOFT_ROCE:
         hint = "Soft-RoCE does not enforce memory window bounds. Use it only for tests or with trusted peers."
         return Row(what, State.SLOW, why, hint)
-    if port.link_layer is LinkLayer.ETHERNET and adapter.mtu < port.settings.mtu:
-        hint = f"For a larger RDMA MTU, run `ip link set {gids[0].netdev} mtu 9000` and match it on switches and peers."
+    if port.link_layer is LinkLayer.INFINIBAND and adapter.mtu < port.settings.mtu:  # RoCE has its own MTU check.
+        hint = "Check the switch port's MtuCap with `smpquery portinfo LID PORT`, and the subnet manager's MTU limit."
         return Row(what, State.SLOW, why, hint)
     return Row(what, State.OK, why)
 

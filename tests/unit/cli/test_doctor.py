@@ -52,7 +52,7 @@ def test_this_machine_which_runs_these_tests_can_serve(capsys: pytest.CaptureFix
     status, found = run_json(capsys)
     assert (status, found["serves"]) == (0, True)
     assert {"what", "state", "why", "hint", "needed"} == set(found["rows"][0])
-    assert {row["state"] for row in found["rows"]} <= {"ok", "slow", "missing"}
+    assert {row["state"] for row in found["rows"]} <= {"ok", "slow", "missing", "unknown"}
     assert all(row["why"] for row in found["rows"])
     for what in ("shared memory", "memory", "unix sockets", "TCP on loopback", "port 0"):
         assert row_of(found, what)["state"] == "ok"

@@ -1,12 +1,17 @@
 """The doctor's fabric checks, on a modelled 400G RoCE NIC behind a PCIe switch."""
 
+import re
 import shutil
+from functools import partial
 
 import pytest
 
-from kvferry.cli.checks import fabric
+from kvferry.cli import main
+from kvferry.cli.checks import fabric, rdma
+from kvferry.config.rdma_settings import RdmaSettings
 from kvferry.transfer.fabric.netlink import Dcb, parse_dcb, read_dcb
 from kvferry.transfer.verbs.device import discover
+from kvferry.transfer.verbs.selection import select_ports
 from tests.unit.transfer.rdma_machine import add_device, write
 
 ROOT_PORT = "sys/devices/pci0000:00/0000:00:01.0"
@@ -33,7 +38,7 @@ def examine(tmp_path, monkeypatch):
     def examine(files, dcb=LOSSLESS, traffic_class=106):
         write(tmp_path, files)
         monkeypatch.setattr(fabric, "read_dcb", {"eth1": dcb}.get)
-        rows = fabric.examine(discover(tmp_path), traffic_class, root=tmp_path)
+        rows = fabric.examine(select_ports(discover(tmp_path), RdmaSettings(traffic_class=traffic_class)), tmp_path)
         assert rows
         return [f"{row.state.value}: {row.why}. {row.hint}" for row in rows if row.state.value != "ok"]
 
@@ -93,6 +98,14 @@ def test_pfc_must_cover_the_priority_of_kv_traffic(examine, dcb, traffic_class, 
 def test_pod_cannot_tell(examine, tmp_path, hidden, num_rows):
     shutil.rmtree(tmp_path / hidden)
     assert [row[:20] for row in examine({}, dcb=None)] == ["unknown: cannot tell"] * num_rows
+
+
+def test_doctor_prints_the_checks_for_its_flags(examine, tmp_path, monkeypatch, capsys):
+    examine({"proc/self/status": "CapEff: 0", f"{NIC}/current_link_speed": "Unknown"})
+    monkeypatch.setattr(rdma, "examine", partial(rdma.examine, root=tmp_path))
+    assert main(["doctor", "--port=0", "--pool-bytes=64KiB", "--rdma-traffic-class=106"]) == 0
+    rows = re.findall(r"^(\w+) +(PCIe|PFC) mlx5_0/1", capsys.readouterr().out, re.MULTILINE)
+    assert rows == [("unknown", "PCIe"), ("ok", "PFC")]
 
 
 def test_dcb_response_is_parsed():
