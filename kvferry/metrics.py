@@ -73,6 +73,15 @@ TABLE: tuple[Metric, ...] = (
     Metric("handoff_bytes", Kind.COUNTER, ("path",), "KV bytes transferred by hand-offs."),
     Metric("handoff_seconds", Kind.HISTOGRAM, ("path",), "Time during which a hand-off had data in flight.", _SECONDS),
     Metric("checksum_mismatches", Kind.COUNTER, ("path",), "Hand-offs that failed checksum verification."),
+    Metric("links", Kind.GAUGE, ("state",), "Probed links, one per rail and direction: healthy, suspect or degraded."),
+    Metric("link_incidents", Kind.COUNTER, ("scope", "cause"), "Link incidents that this router has opened."),
+    Metric(
+        "link_incident_bandwidth_ratio",
+        Kind.GAUGE,
+        ("scope", "sender", "receiver", "path", "port", "cause"),
+        "Fraction of the expected bandwidth that is left. There is one series per open link incident.",
+    ),
+    Metric("rails_avoided", Kind.GAUGE, (), "Rails that this router steers KV off, for all peers or for one."),
     Metric("nodes", Kind.GAUGE, ("role", "state"), "Nodes known to the router, by role and readiness."),
     Metric(
         "pool_blocks",

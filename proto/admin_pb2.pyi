@@ -217,6 +217,281 @@ class Link(_message.Message):
 Global___Link: _TypeAlias = Link  # noqa: Y015
 
 @_typing.final
+class GetLinksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    MAX_INSTANCES_FIELD_NUMBER: _builtins.int
+    max_instances: _builtins.int
+    """0 selects 16, and the maximum is 64."""
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Sidecars to include. A single one comes with its peers. By default, those with incidents come first."""
+
+    def __init__(
+        self,
+        *,
+        instances: _abc.Iterable[_builtins.str] | None = ...,
+        max_instances: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "max_instances", b"max_instances"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLinksRequest: _TypeAlias = GetLinksRequest  # noqa: Y015
+
+@_typing.final
+class GetLinksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MATRIX_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def matrix(self) -> Global___LinkMatrix: ...
+    def __init__(
+        self,
+        *,
+        matrix: Global___LinkMatrix | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["matrix", b"matrix"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["matrix", b"matrix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLinksResponse: _TypeAlias = GetLinksResponse  # noqa: Y015
+
+@_typing.final
+class ProbeLinksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    MAX_INSTANCES_FIELD_NUMBER: _builtins.int
+    NUM_PEERS_FIELD_NUMBER: _builtins.int
+    max_instances: _builtins.int
+    num_peers: _builtins.int
+    """Peers that each sidecar probes. 0 selects 7, and the maximum is 16."""
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in GetLinksRequest."""
+
+    def __init__(
+        self,
+        *,
+        instances: _abc.Iterable[_builtins.str] | None = ...,
+        max_instances: _builtins.int = ...,
+        num_peers: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "max_instances", b"max_instances", "num_peers", b"num_peers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProbeLinksRequest: _TypeAlias = ProbeLinksRequest  # noqa: Y015
+
+@_typing.final
+class ProbeLinksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MATRIX_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def matrix(self) -> Global___LinkMatrix: ...
+    def __init__(
+        self,
+        *,
+        matrix: Global___LinkMatrix | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["matrix", b"matrix"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["matrix", b"matrix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProbeLinksResponse: _TypeAlias = ProbeLinksResponse  # noqa: Y015
+
+@_typing.final
+class LinkMatrix(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    NUM_INSTANCES_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
+    INCIDENTS_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    PROBE_INTERVAL_SECONDS_FIELD_NUMBER: _builtins.int
+    STEERING_FIELD_NUMBER: _builtins.int
+    num_instances: _builtins.int
+    probe_interval_seconds: _builtins.float
+    """0 if monitoring is off."""
+    steering: _builtins.bool
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The selected sidecars, out of `num_instances`."""
+
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___RailLink]:
+        """The probed links between them."""
+
+    @_builtins.property
+    def incidents(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkIncident]:
+        """For the whole fleet. Open incidents come first, then the last 100 closed ones."""
+
+    @_builtins.property
+    def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceFailure]: ...
+    def __init__(
+        self,
+        *,
+        instances: _abc.Iterable[_builtins.str] | None = ...,
+        num_instances: _builtins.int = ...,
+        links: _abc.Iterable[Global___RailLink] | None = ...,
+        incidents: _abc.Iterable[Global___LinkIncident] | None = ...,
+        failures: _abc.Iterable[Global___InstanceFailure] | None = ...,
+        probe_interval_seconds: _builtins.float = ...,
+        steering: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "incidents", b"incidents", "instances", b"instances", "links", b"links", "num_instances", b"num_instances", "probe_interval_seconds", b"probe_interval_seconds", "steering", b"steering"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LinkMatrix: _TypeAlias = LinkMatrix  # noqa: Y015
+
+@_typing.final
+class RailLink(_message.Message):
+    """The latest probe of one rail in one direction."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SENDER_FIELD_NUMBER: _builtins.int
+    RECEIVER_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    RAIL_FIELD_NUMBER: _builtins.int
+    SENDER_PORT_FIELD_NUMBER: _builtins.int
+    RECEIVER_PORT_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    EXPECTED_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    CROSS_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    LATENCY_SECONDS_FIELD_NUMBER: _builtins.int
+    AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    AVOIDED_FIELD_NUMBER: _builtins.int
+    sender: _builtins.str
+    receiver: _builtins.str
+    path: _builtins.str
+    """"rdma", "tcp" or "shm"."""
+    rail: _builtins.str
+    """A name that corresponding rails of all senders share, such as "rdma mlx5_0/1" or "tcp rail 0"."""
+    sender_port: _builtins.str
+    """An RDMA port or a --data-from address, if there is one."""
+    receiver_port: _builtins.str
+    state: _builtins.str
+    """"healthy", "busy" (other traffic made the probe inconclusive), "suspect" or "degraded"."""
+    bytes_per_second: _builtins.float
+    expected_bytes_per_second: _builtins.float
+    cross_bytes_per_second: _builtins.float
+    """Other traffic on the two ports during the probe."""
+    latency_seconds: _builtins.float
+    """Round-trip time of a small write."""
+    age_seconds: _builtins.float
+    error: _builtins.str
+    avoided: _builtins.bool
+    """Whether this router steers KV off the rail."""
+    def __init__(
+        self,
+        *,
+        sender: _builtins.str = ...,
+        receiver: _builtins.str = ...,
+        path: _builtins.str = ...,
+        rail: _builtins.str = ...,
+        sender_port: _builtins.str = ...,
+        receiver_port: _builtins.str = ...,
+        state: _builtins.str = ...,
+        bytes_per_second: _builtins.float = ...,
+        expected_bytes_per_second: _builtins.float = ...,
+        cross_bytes_per_second: _builtins.float = ...,
+        latency_seconds: _builtins.float = ...,
+        age_seconds: _builtins.float = ...,
+        error: _builtins.str = ...,
+        avoided: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "avoided", b"avoided", "bytes_per_second", b"bytes_per_second", "cross_bytes_per_second", b"cross_bytes_per_second", "error", b"error", "expected_bytes_per_second", b"expected_bytes_per_second", "latency_seconds", b"latency_seconds", "path", b"path", "rail", b"rail", "receiver", b"receiver", "receiver_port", b"receiver_port", "sender", b"sender", "sender_port", b"sender_port", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RailLink: _TypeAlias = RailLink  # noqa: Y015
+
+@_typing.final
+class LinkIncident(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
+    SENDER_PORT_FIELD_NUMBER: _builtins.int
+    RECEIVER_FIELD_NUMBER: _builtins.int
+    RECEIVER_PORT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    FACTOR_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    time: _builtins.float
+    end_time: _builtins.float
+    """0 while it is open."""
+    state: _builtins.str
+    """"open", "recovered", "superseded" (by a better attribution) or "unmonitored" (its links are no longer probed)."""
+    scope: _builtins.str
+    """"sender", "receiver", "path", "fabric" (most links) or "unknown" (cannot tell)."""
+    path: _builtins.str
+    sender: _builtins.str
+    """Empty if the incident affects all senders, and likewise for receivers."""
+    sender_port: _builtins.str
+    receiver: _builtins.str
+    receiver_port: _builtins.str
+    cause: _builtins.str
+    """"congestion", "loss", "flapping", "unreachable" or "unknown"."""
+    factor: _builtins.float
+    """The fraction of the expected bandwidth that is left."""
+    summary: _builtins.str
+    @_builtins.property
+    def evidence(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        time: _builtins.float = ...,
+        end_time: _builtins.float = ...,
+        state: _builtins.str = ...,
+        scope: _builtins.str = ...,
+        path: _builtins.str = ...,
+        sender: _builtins.str = ...,
+        sender_port: _builtins.str = ...,
+        receiver: _builtins.str = ...,
+        receiver_port: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        factor: _builtins.float = ...,
+        summary: _builtins.str = ...,
+        evidence: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "end_time", b"end_time", "evidence", b"evidence", "factor", b"factor", "id", b"id", "path", b"path", "receiver", b"receiver", "receiver_port", b"receiver_port", "scope", b"scope", "sender", b"sender", "sender_port", b"sender_port", "state", b"state", "summary", b"summary", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LinkIncident: _TypeAlias = LinkIncident  # noqa: Y015
+
+@_typing.final
 class ListInstancesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -49,6 +49,16 @@ class AdminServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.GetClusterRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_admin__pb2.GetClusterResponse.FromString,
                 _registered_method=True)
+        self.GetLinks = channel.unary_unary(
+                '/kvferry.v1.AdminService/GetLinks',
+                request_serializer=kvferry_dot_proto_dot_admin__pb2.GetLinksRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_admin__pb2.GetLinksResponse.FromString,
+                _registered_method=True)
+        self.ProbeLinks = channel.unary_unary(
+                '/kvferry.v1.AdminService/ProbeLinks',
+                request_serializer=kvferry_dot_proto_dot_admin__pb2.ProbeLinksRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_admin__pb2.ProbeLinksResponse.FromString,
+                _registered_method=True)
         self.ListInstances = channel.unary_unary(
                 '/kvferry.v1.AdminService/ListInstances',
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.ListInstancesRequest.SerializeToString,
@@ -158,6 +168,20 @@ class AdminServiceServicer(object):
 
     def GetCluster(self, request, context):
         """Return the warnings and the prefill-to-decode links.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetLinks(self, request, context):
+        """Return the latest bandwidth and latency between sidecars on each rail, and the link incidents.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ProbeLinks(self, request, context):
+        """As GetLinks, after new probes, which take up to 25 s. Admin only.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -301,6 +325,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetCluster,
                     request_deserializer=kvferry_dot_proto_dot_admin__pb2.GetClusterRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_admin__pb2.GetClusterResponse.SerializeToString,
+            ),
+            'GetLinks': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLinks,
+                    request_deserializer=kvferry_dot_proto_dot_admin__pb2.GetLinksRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_admin__pb2.GetLinksResponse.SerializeToString,
+            ),
+            'ProbeLinks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ProbeLinks,
+                    request_deserializer=kvferry_dot_proto_dot_admin__pb2.ProbeLinksRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_admin__pb2.ProbeLinksResponse.SerializeToString,
             ),
             'ListInstances': grpc.unary_unary_rpc_method_handler(
                     servicer.ListInstances,
@@ -452,6 +486,60 @@ class AdminService(object):
             '/kvferry.v1.AdminService/GetCluster',
             kvferry_dot_proto_dot_admin__pb2.GetClusterRequest.SerializeToString,
             kvferry_dot_proto_dot_admin__pb2.GetClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLinks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AdminService/GetLinks',
+            kvferry_dot_proto_dot_admin__pb2.GetLinksRequest.SerializeToString,
+            kvferry_dot_proto_dot_admin__pb2.GetLinksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ProbeLinks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AdminService/ProbeLinks',
+            kvferry_dot_proto_dot_admin__pb2.ProbeLinksRequest.SerializeToString,
+            kvferry_dot_proto_dot_admin__pb2.ProbeLinksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,10 @@ class AdminServiceStub:
     """Return the caller's identity and rights."""
     GetCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetClusterRequest, _admin_pb2.GetClusterResponse]
     """Return the warnings and the prefill-to-decode links."""
+    GetLinks: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetLinksRequest, _admin_pb2.GetLinksResponse]
+    """Return the latest bandwidth and latency between sidecars on each rail, and the link incidents."""
+    ProbeLinks: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ProbeLinksRequest, _admin_pb2.ProbeLinksResponse]
+    """As GetLinks, after new probes, which take up to 25 s. Admin only."""
     ListInstances: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListInstancesRequest, _admin_pb2.ListInstancesResponse]
     """List instances with their health and block counts, prefill first."""
     GetTimeSeries: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetTimeSeriesRequest, _admin_pb2.GetTimeSeriesResponse]
@@ -93,6 +97,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Return the caller's identity and rights."""
     GetCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetClusterRequest, _admin_pb2.GetClusterResponse]  # type: ignore[assignment]
     """Return the warnings and the prefill-to-decode links."""
+    GetLinks: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetLinksRequest, _admin_pb2.GetLinksResponse]  # type: ignore[assignment]
+    """Return the latest bandwidth and latency between sidecars on each rail, and the link incidents."""
+    ProbeLinks: _aio.UnaryUnaryMultiCallable[_admin_pb2.ProbeLinksRequest, _admin_pb2.ProbeLinksResponse]  # type: ignore[assignment]
+    """As GetLinks, after new probes, which take up to 25 s. Admin only."""
     ListInstances: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListInstancesRequest, _admin_pb2.ListInstancesResponse]  # type: ignore[assignment]
     """List instances with their health and block counts, prefill first."""
     GetTimeSeries: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetTimeSeriesRequest, _admin_pb2.GetTimeSeriesResponse]  # type: ignore[assignment]
@@ -153,6 +161,22 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetClusterResponse, _abc.Awaitable[_admin_pb2.GetClusterResponse]]:
         """Return the warnings and the prefill-to-decode links."""
+
+    @_abc_1.abstractmethod
+    def GetLinks(
+        self,
+        request: _admin_pb2.GetLinksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetLinksResponse, _abc.Awaitable[_admin_pb2.GetLinksResponse]]:
+        """Return the latest bandwidth and latency between sidecars on each rail, and the link incidents."""
+
+    @_abc_1.abstractmethod
+    def ProbeLinks(
+        self,
+        request: _admin_pb2.ProbeLinksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ProbeLinksResponse, _abc.Awaitable[_admin_pb2.ProbeLinksResponse]]:
+        """As GetLinks, after new probes, which take up to 25 s. Admin only."""
 
     @_abc_1.abstractmethod
     def ListInstances(

@@ -17,6 +17,7 @@ from kvferry.kvstore.directory import Directory
 from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import page, views
+from kvferry.router.admin.link_reports import export_link_metrics
 from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
@@ -78,6 +79,7 @@ class Router:
         """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
         async with asyncio.TaskGroup() as tasks:
             _ = tasks.create_task(self.admin.run())
+            _ = tasks.create_task(self.admin.links.run())
             await self.cluster.run(self.backend)
 
     async def serve(self, listener: socket.socket) -> None:
@@ -136,6 +138,7 @@ class Router:
     async def _get_metrics(self, _: web.Request) -> web.Response:
         await self._watch.answers()
         self.cluster.gate.update_gauges()
+        export_link_metrics(self.admin.links.tracker, self.cluster.metrics)
         views.count_nodes(self.cluster.registry, self.cluster.metrics)
         return web.Response(body=generate_latest(self.cluster.metrics.registry), headers={"content-type": CONTENT_TYPE_LATEST})
 

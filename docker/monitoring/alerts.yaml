@@ -125,6 +125,17 @@ groups:
           summary: "The {{ $labels.tier }} tier of {{ $labels.pool }} returned corrupt blocks."
           description: The blocks were not used. Check the disk or the object store.
 
+      - alert: KvferryLinkDegraded
+        expr: min without (instance, pod, cause) (kvferry_link_incident_bandwidth_ratio)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.path }} links from {{ or $labels.sender "any sender" }} to {{ or $labels.receiver "any receiver" }}
+            have {{ $value | humanizePercentage }} of their bandwidth.
+          description: kvferry links shows the port, the cause and the evidence.
+
       - alert: KvferryCertificateExpiring
         expr: |
           (kvferry_certificate_expiry_timestamp_seconds or kvferry_sidecar_certificate_expiry_timestamp_seconds)

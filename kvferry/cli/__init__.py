@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from kvferry import __version__, tracing
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
+from kvferry.config.links import LinksConfig
 from kvferry.config.mtls import CertsConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
@@ -142,6 +143,14 @@ def _drain(arguments: Sequence[str]) -> int:
     return run(config)
 
 
+def _links(arguments: Sequence[str]) -> int:
+    config = parse(LinksConfig, arguments, prog="kvferry links", examples=_LINKS_EXAMPLES)
+    config.set_up_tool("links")
+    from kvferry.cli.links import run
+
+    return run(config)
+
+
 def _certs(arguments: Sequence[str]) -> int:
     config = parse(CertsConfig, arguments, prog="kvferry certs", examples=_CERTS_EXAMPLES)
     config.set_up_tool("certs")
@@ -205,6 +214,10 @@ _DRAIN_EXAMPLES = """examples:
   kvferry drain decode-0
   kvferry drain prefill-0 prefill-1 --timeout 5m --router http://router:8000
   kvferry drain 10.0.0.7:7100"""
+_LINKS_EXAMPLES = """examples:
+  kvferry links --router http://router:8000
+  kvferry links --node decode-3 --probe --json
+  kvferry links --daemon 10.0.0.7:7100,10.0.0.8:7100"""
 _CERTS_EXAMPLES = """examples:
   kvferry certs ./certs
   kvferry certs ./certs --hosts router.example.com,redis --days 30"""
@@ -223,6 +236,7 @@ _COMMANDS = {
     "demo": Command("Run two disaggregated requests and verify their tokens.", _demo, "router,worker", config=DemoConfig),
     "doctor": Command("Check this host's memory, network, RDMA devices and packages.", _doctor, config=DoctorConfig),
     "blocks": Command("Inspect and manage cached KV blocks, and explain cache misses.", _blocks),
+    "links": Command("Show bandwidth, latency and incidents of the links between sidecars.", _links, config=LinksConfig),
     "bench": Command("Benchmark transfers, serving, storage and eviction.", _bench),
     "sim": Command("Plan capacity and compare placement policies by simulation.", _sim, "sim"),
     "drain": Command("Take nodes out of service gracefully.", _drain, config=DrainConfig),

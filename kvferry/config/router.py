@@ -27,6 +27,13 @@ from kvferry.values import parse_duration, parse_size
 _file_option = partial(option, None, group="security", metavar="FILE")
 
 
+def _parse_probe_interval(text: str) -> float:
+    seconds = parse_timeout(text)
+    if 0 < seconds < 1:
+        raise ValueError("expected at least 1s, or 0 to turn link monitoring off")
+    return 0.0 if seconds >= NO_TIMEOUT_SECONDS else seconds
+
+
 def _parse_router_directory(text: str) -> str:
     if text.strip().lower() in ("", "embedded"):
         return "embedded"
@@ -105,6 +112,14 @@ class RouterConfig(AdmissionOptions):
     max_failovers: int = routing_option(
         2, "How often a stream may continue on another instance after its decode instance fails. 0 disables failover."
     )
+    link_probe_interval: float = routing_option(
+        20.0,
+        "How often each sidecar measures its links to four peers on other hosts. It grows in fleets of more than 250. "
+        "0 or none turns link monitoring off.",
+        _parse_probe_interval,
+        metavar="DURATION",
+    )
+    link_steering: bool = routing_option(True, "Steer requests and rails away from links with an open incident.")
     http_cert_file: Path | None = _file_option("Serve HTTPS with this PEM certificate chain. Reloaded when it changes.")
     http_key_file: Path | None = _file_option("PEM private key for --http-cert-file, unless that file contains it.")
     api_keys_file: Path | None = _file_option(

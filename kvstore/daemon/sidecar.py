@@ -26,6 +26,8 @@ from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPoo
 from kvferry.errors import ConfigError, PeerUnavailableError, Stage, Where
 from kvferry.kvstore.daemon.attachment.socket_dir import SocketDir
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
+from kvferry.kvstore.daemon.links.prober import Prober
+from kvferry.kvstore.daemon.links.service import LinkService
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
 from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.monitoring.exporter import Exporter
@@ -85,6 +87,7 @@ class Sidecar:
         self._fabric = FabricMonitor(self._data_port.bound_host, limiter)
         self._exporter = Exporter()
         self._exporter.add_fabric(self._fabric)
+        self._links = LinkService(config)
         self._drain: Drain
 
     @contextlib.asynccontextmanager
@@ -96,8 +99,11 @@ class Sidecar:
         node.annotate = lambda info: self._add_engine(replace(info, rack=self._config.rack))
         self._drain = Drain(node, primary.migration, SystemClock(), self._connector.count_requests)
         async with self._servers:
+            prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
+            self._servers.push_async_callback(prober.close)
             routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(_PRIMARY, primary)]
-            server = await rpc.new_server([routed, self._connector.inbound_handlers()], node.refusals.at(Port.CONTROL))
+            services = [routed, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
+            server = await rpc.new_server(services, node.refusals.at(Port.CONTROL))
             node.control = rpc.bind(server, config.listen, config.advertise)
             await server.start()
             self._servers.push_async_callback(server.stop, _STOP_SECONDS)
@@ -108,6 +114,7 @@ class Sidecar:
             async with self._group:
                 self._spawn(primary.run())
                 self._spawn(self._drain.run())
+                self._spawn(self._links.run(prober))
                 self._spawn(self._fabric.run())
                 self._spawn(self._data_port.run(lambda: [pool.node for pool in self._pools.values()]))
                 yield node
@@ -187,7 +194,7 @@ class Sidecar:
     async def _create_pool(self, name: str, config: DaemonConfig) -> Pool:
         async with contextlib.AsyncExitStack() as stack:
             sockets = stack.enter_context(contextlib.closing(SocketDir(resolve_socket_dir(config.socket_dir) / name)))
-            allocation = in_own_thread(lambda: PoolMemory(config, config.pool_bytes, self._fabric))
+            allocation = in_own_thread(lambda: PoolMemory(config, config.pool_bytes, self._fabric, self._links.tcp_rails))
             try:
                 memory = stack.enter_context(contextlib.closing(await asyncio.shield(allocation)))
             except asyncio.CancelledError:
@@ -198,6 +205,7 @@ class Sidecar:
             if self._config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES:
                 pool.allow_growth()
             self._exporter.add_pool(pool.node)
+            self._links.add_pool(pool.node, memory)
             self._stack.push_async_exit(stack.pop_all())
         return pool
 

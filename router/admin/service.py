@@ -20,11 +20,13 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin import overview
 from kvferry.router.admin.control.explain import explain_request
 from kvferry.router.admin.control.fleet import Fleet
+from kvferry.router.admin.control.links import get_links, probe_links
 from kvferry.router.admin.control.memo import Memo
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.admin.control.plane import ACTIONS, ControlPlane
 from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.health import HealthTracker
+from kvferry.router.admin.link_reports import create_link_monitor
 from kvferry.router.admin.privacy import conceal, needs_admin
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.series import TimeSeries
@@ -37,7 +39,7 @@ __all__ = ["AdminService", "Reply"]
 
 audit = logging.getLogger("kvferry.audit")
 
-_POLLED_METHODS = ("GetBlockMap", "GetCluster", "ListHolds", "ListInstances", "ListPrefixes", "ListTenants")
+_POLLED_METHODS = ("GetBlockMap", "GetCluster", "GetLinks", "ListHolds", "ListInstances", "ListPrefixes", "ListTenants")
 _MAX_CACHED_REPLIES = 64
 _TRACK_SECONDS = 0.5
 _TRACK_SECONDS_PER_INSTANCE = 0.002
@@ -62,6 +64,7 @@ class AdminService:
         cluster = self._cluster = admission.cluster
         self.grpc_address = ""
         self.events = EventLog()
+        self.links = create_link_monitor(config, cluster, self.events)
         self.fleet = Fleet(
             cluster.channels,
             lambda: {node.address.node: node.control for node in cluster.registry.nodes()},
@@ -108,6 +111,11 @@ class AdminService:
                 response = await self._describe_cluster()
             case "ListInstances":
                 response = await self._list_instances(request)
+            case "GetLinks":
+                response = get_links(self.links, request)
+            case "ProbeLinks":
+                response = await probe_links(self.links, request)
+                self._replies.clear()
             case "GetTimeSeries":
                 response = self._series.sample(request.window_seconds, time.time())
             case "ListRequests":
@@ -137,7 +145,8 @@ class AdminService:
         self._track_health()
         config, members = self._config, await self.fleet.select()
         addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
-        notices = (*list_warnings(addresses), *list_http_warnings(config))
+        incidents = (each.summary for each in self.links.tracker.incidents.open.values())
+        notices = (*list_warnings(addresses), *list_http_warnings(config), *incidents)
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices)
         response.num_requests_running, response.refresh_seconds = len(self._admission.running), self.fleet.get_refresh_seconds()
         return response

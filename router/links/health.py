@@ -1,11 +1,11 @@
-"""What link monitoring gives the scheduler: health factors and observed transfers. Pure. Names are sidecars' node names."""
+"""The health factors that link monitoring gives the scheduler. Pure. Names are sidecars' node names."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-__all__ = ["LinkHealth", "ObservedTransfer"]
+__all__ = ["LinkHealth"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,20 +21,3 @@ class LinkHealth:
 
     def get_factor(self, sender: str, receiver: str) -> float:
         return min(self.senders.get(sender, 1.0), self.receivers.get(receiver, 1.0), self.paths.get((sender, receiver), 1.0))
-
-
-@dataclass(frozen=True, slots=True)
-class ObservedTransfer:
-    """One rank's completed transfer.
-
-    Attributes:
-        seconds: Time with data in flight, which excludes waiting for layers to be computed.
-        concurrency: Mean number of transfers, including this one, that shared its sender or its receiver, whichever is larger.
-    """
-
-    sender: str
-    receiver: str
-    path: str
-    bytes: int
-    seconds: float
-    concurrency: float

@@ -15,6 +15,7 @@ from kvferry.transfer.regions import Regions
 from kvferry.transfer.sockets import close_all
 from kvferry.transfer.transports.native_link import NativeTransport
 from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
+from kvferry.transfer.transports.tcp_rails import TcpRails
 from kvferry.transfer.wire import Hello, Identity
 from kvferry.types import NodeAddress, Path
 
@@ -31,11 +32,13 @@ class TcpOptions:
         streams: Number of connections per peer.
         sources: Local addresses, one per NIC, assigned to streams round-robin. If empty, the kernel chooses.
         on_connect: Called with the peer's node name and the socket of each new stream.
+        rails: Replaces ``sources`` with addresses that can be steered while links are open.
     """
 
     streams: int = 2
     sources: tuple[str, ...] = ()
     on_connect: Callable[[str, socket.socket], None] | None = None
+    rails: TcpRails | None = None
 
     def __post_init__(self) -> None:
         """Raise ConfigError if the stream count is out of range."""
@@ -58,17 +61,18 @@ class TcpTransport(NativeTransport):
     def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> ReconnectingLink:
         token = secrets.token_hex(8)
         native_link = self._regions.endpoint.connect_tcp()
-        sources = self._options.sources or ("",)
+        sources = (self._options.rails or TcpRails(self._options.sources)).open_link(target.node)
         resolved: dict[str, DataEndpoint] = {}  # source address -> last peer address that worked
 
         def connect_stream(stream: int, timeout: float) -> None:
             hello = Hello(self._identity, Path.TCP, token, stream, ())
-            source = sources[stream % len(sources)]
+            source = sources.choose(stream)
             with dial(resolved.pop(source, endpoint), target, Path.TCP, timeout, source) as sock:
                 _, unexpected_fds = greet(sock, hello, [], target, timeout)
                 close_all(unexpected_fds)
                 resolved[source] = reached(endpoint, sock)
                 native_link.add_stream(sock.fileno())
+                sources.add(sock, source)
                 if self._options.on_connect:
                     self._options.on_connect(target.node, sock)
 

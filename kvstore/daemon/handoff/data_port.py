@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from kvferry import security
 from kvferry.errors import ConfigError, KvferryError, Reason
@@ -43,6 +43,7 @@ class DataPort:
             self._socket.close()
             raise ConfigError(f"cannot listen on {listen}", why=error.strerror or str(error), hint=_HINT) from error
         self.bound_host, port = self._socket.getsockname()[:2]
+        self.services: dict[str, Callable[[socket.socket], None]] = {}  # targets that are not pools, by node name
         self.listen = f"{listen.rpartition(':')[0]}:{port}"
         name, _, wanted = (advertise or listen).rpartition(":")
         self.advertised = f"{name}:{port if wanted == '0' else wanted}"
@@ -62,20 +63,20 @@ class DataPort:
                     await asyncio.sleep(_RETRY_SECONDS)
                     continue
                 nodes = list_nodes()
-                if len(nodes) == 1:
+                if len(nodes) == 1 and not self.services:
                     _deliver(sock, nodes[0])
                 elif len(pending) >= _MAX_PENDING:
                     nodes[0].refusals.add(Port.DATA, Reason.OVERLOADED)
                     sock.close()
                 else:
-                    pending.add(task := group.create_task(_route(sock, nodes)))
+                    pending.add(task := group.create_task(_route(sock, nodes, self.services)))
                     task.add_done_callback(pending.discard)
 
     def close(self) -> None:
         self._socket.close()
 
 
-async def _route(sock: socket.socket, nodes: Sequence[Node]) -> None:
+async def _route(sock: socket.socket, nodes: Sequence[Node], services: Mapping[str, Callable[[socket.socket], None]]) -> None:
     """Deliver a connection with its first frame unread. The primary pool rejects and counts those that name no pool."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(sock)
@@ -89,6 +90,9 @@ async def _route(sock: socket.socket, nodes: Sequence[Node]) -> None:
             nodes[0].refusals.add(Port.DATA, Refusal.INCOMPLETE)
             return
         stack.pop_all()
+    if isinstance(frame, Hello | StartTls) and frame.target in services:
+        services[frame.target](sock)
+        return
     _deliver(sock, next((node for node in nodes if isinstance(frame, Hello | StartTls) and _is_target(node, frame)), nodes[0]))
 
 

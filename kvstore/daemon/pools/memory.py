@@ -27,7 +27,8 @@ from kvferry.transfer.paths import transports
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transports.tcp import TcpOptions
-from kvferry.transfer.verbs.adapters import allowed_ports
+from kvferry.transfer.transports.tcp_rails import TcpRails
+from kvferry.transfer.verbs.adapters import Adapters, allowed_ports
 from kvferry.transfer.verbs.device import Port as RdmaPort
 from kvferry.transfer.verbs.device import locate_pci_device
 from kvferry.transfer.verbs.steering import Steering
@@ -45,12 +46,17 @@ _REGION = 0  # The arena is the only region.
 class PoolMemory:
     """Owns one arena. Construction and :meth:`grow` zero and pin all of it, so call them off the event loop."""
 
-    def __init__(self, config: DaemonConfig, nbytes: int, fabric: FabricMonitor) -> None:
+    def __init__(self, config: DaemonConfig, nbytes: int, fabric: FabricMonitor, tcp_rails: TcpRails) -> None:
         self._config = config
         self._fabric = fabric
+        self._tcp_rails = tcp_rails
         self._steering = Steering()
         self._numbers = GrantNumbers(SystemRandom())
         self.arena, self._regions = self._allocate(nbytes)
+
+    @property
+    def adapters(self) -> Adapters:
+        return self._regions.adapters
 
     def grow(self, nbytes: int) -> int:
         """Replace the arena with an empty one of at least ``nbytes``, and return its size. No generation may be open."""
@@ -99,9 +105,10 @@ class PoolMemory:
         self, node: Node, identity: Identity, regions: Regions, policy: PathPolicy, checks: Checksummer | None
     ) -> Engine:
         config, clock = self._config, SystemClock()
-        sources = tuple(source.strip() for source in config.data_from.split(",") if source.strip())
         self._fabric.watch_ports(regions.adapters.ports)
-        paths = transports(identity, regions, clock, TcpOptions(config.streams, sources, self._fabric.watch_connection))
+        paths = transports(
+            identity, regions, clock, TcpOptions(config.streams, (), self._fabric.watch_connection, self._tcp_rails)
+        )
         weights = {each.namespace: each.weight for each in config.bandwidth}
         return Engine(
             node.address,

@@ -153,6 +153,17 @@ tests:
         eval_time: 35m
         exp_samples: [{labels: '{alertname="KvferryTierCorruption", job="bad"}', value: 1}]
 
+  - name: KvferryLinkDegraded
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_link_incident_bandwidth_ratio{job="bad", instance="r0", sender="p", cause="loss"}', values: "0.2x40"}
+      - {series: 'kvferry_link_incident_bandwidth_ratio{job="bad", instance="r1", sender="p", cause="unknown"}', values: "0.3x40"}
+      - {series: 'kvferry_link_incident_bandwidth_ratio{job="good", instance="r0", sender="p"}', values: "_x34 0.2 0.2 stale"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryLinkDegraded", job="bad"}', value: 1}]
+
   - name: KvferryCertificateExpiring
     interval: 1m
     input_series:

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from kvferry.errors import KvferryError, Stage, StaleGrantError, Where
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
-from kvferry.proto.codec import api
+from kvferry.proto.codec import api, links
 from kvferry.proto.codec.rpc import Wire
 from kvferry.proto.codec.shared import write_layout
 from kvferry.transfer import wire
@@ -43,6 +43,7 @@ _SPECIAL: dict[str, Any] = {
     "CommitRequest.keys": b"a key of 16 byte",
     "FetchBlocksRequest.keys": b"a key of 16 byte",
 }
+_RPCS = [getattr(module, name) for module in (api, links) for name in sorted(module.__all__)]
 _TYPES: dict[int, str] = {number: name.removeprefix("TYPE_").lower() for name, number in FieldDescriptorProto.Type.items()}
 
 
@@ -57,8 +58,7 @@ class Kind:
 
 def kinds() -> Iterator[Kind]:
     """All that the control API and the greeting of the data port say."""
-    for name in sorted(api.__all__):
-        rpc = getattr(api, name)
+    for rpc in _RPCS:
         for side, message in (("request", rpc.request), ("response", rpc.response)):
             example = _filled(message.message()).SerializeToString(deterministic=True)
             yield Kind(f"{rpc.method}.{side}", example, partial(_read_message, message))
@@ -83,7 +83,7 @@ def schema() -> dict[str, dict[str, str]]:
 
 
 def _files() -> set[FileDescriptor]:
-    ours = {getattr(api, name).request.message.DESCRIPTOR.file for name in api.__all__}
+    ours = {rpc.request.message.DESCRIPTOR.file for rpc in _RPCS}
     return ours | {needed for file in ours for needed in file.dependencies}
 
 
@@ -127,6 +127,8 @@ def _filled(message: Message) -> Message:
         inner = field.message_type
         if inner is not None and inner.name == "Layout":
             getattr(message, field.name).CopyFrom(write_layout(LAYOUT))
+        elif inner is not None and inner.GetOptions().map_entry:
+            getattr(message, field.name)[_scalar(inner.fields[0])] = _scalar(inner.fields[1])
         elif inner is not None and field.is_repeated:
             _filled(getattr(message, field.name).add())
         elif inner is not None:

@@ -1,0 +1,144 @@
+"""The records of LinkService, through which routers have sidecars measure the network between them.
+
+A rail is a sidecar's way into the network: an RDMA port, a ``--data-from`` address, or "" if the kernel chooses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from kvferry.handoff import DataEndpoint
+from kvferry.types import NodeAddress
+
+__all__ = [
+    "MAX_ORDERS",
+    "AvoidedRail",
+    "CloseProbe",
+    "LinkReport",
+    "PortActivity",
+    "Probe",
+    "ProbeGrant",
+    "ProbeOrder",
+    "ReportLinks",
+    "SentTransfer",
+    "format_rate",
+]
+
+MAX_ORDERS = 64
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeOrder:
+    """A request to probe a peer once per interval for ``lease_seconds``. With no lease, it covers the current interval only.
+
+    Attributes:
+        control: The peer's gRPC target.
+        interval_seconds: 0 requests a new probe however recent the last one is.
+        rail: The local rail to probe, or "" for all.
+    """
+
+    peer: str
+    control: str
+    interval_seconds: float = 0.0
+    lease_seconds: float = 0.0
+    rail: str = ""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class AvoidedRail:
+    """A local rail that should carry no KV to the sidecar ``peer``, or to any if that is empty."""
+
+    rail: str
+    peer: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ReportLinks:
+    """A router's poll. ``after`` is the cursor of the last report that it received from this incarnation."""
+
+    after: int = 0
+    orders: tuple[ProbeOrder, ...] = ()
+    avoided_rails: tuple[AvoidedRail, ...] = ()
+    avoid_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """One measurement of one rail to a peer.
+
+    Attributes:
+        path: "rdma", "tcp" or "shm". Empty if the probe could not start.
+        unreachable: It could not start because the peer's control port did not respond.
+        latency_seconds: Round-trip time of a small write.
+        cross_bytes_per_second: Other traffic during the probe, in the busiest direction of the two ports.
+        counters: Recent increases of both ports' error and congestion counters.
+    """
+
+    peer: str
+    path: str
+    rail: str = ""
+    peer_rail: str = ""
+    bytes_per_second: float = 0.0
+    latency_seconds: float = 0.0
+    cross_bytes_per_second: float = 0.0
+    counters: Mapping[str, int] = field(default_factory=dict)
+    error: str = ""
+    unreachable: bool = False
+    age_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class SentTransfer:
+    """A KV transfer to the pool ``peer`` that ended ``age_seconds`` ago. ``seconds`` counts only time with data in flight."""
+
+    peer: str
+    path: str
+    bytes: int
+    seconds: float
+    failed: bool = False
+    age_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class LinkReport:
+    """A sidecar's latest observations, oldest first. ``num_pending`` counts the orders without an interval that are not done."""
+
+    cursor: int
+    probes: tuple[Probe, ...] = ()
+    transfers: tuple[SentTransfer, ...] = ()
+    num_pending: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeGrant:
+    """Permission to write to a sidecar's scratch buffer for a few seconds."""
+
+    target: NodeAddress
+    endpoint: DataEndpoint
+    window: int
+    has_rdma: bool
+
+
+@dataclass(frozen=True, slots=True)
+class CloseProbe:
+    """Ends a probe that wrote ``bytes`` to the receiver's ``rail``."""
+
+    window: int
+    path: str
+    rail: str
+    bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class PortActivity:
+    """One end's part of a probe's cross traffic and counters."""
+
+    cross_bytes_per_second: float = 0.0
+    counters: Mapping[str, int] = field(default_factory=dict)
+
+
+def format_rate(bytes_per_second: float) -> str:
+    """Format a rate in decimal units, such as ``48.2 GB/s``."""
+    power = next((power for power in (3, 2, 1) if bytes_per_second >= 1000**power), 0)
+    return f"{bytes_per_second / 1000**power:.1f} {('B', 'kB', 'MB', 'GB')[power]}/s"

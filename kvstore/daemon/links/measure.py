@@ -1,0 +1,108 @@
+"""Times writes over one rail into a peer's scratch buffer. Everything here blocks, for a few seconds at most."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import time
+from collections import Counter
+from dataclasses import dataclass, field
+from statistics import median
+
+import numpy as np
+
+from kvferry.clock import SystemClock
+from kvferry.errors import KvferryError, Where
+from kvferry.kvstore.daemon.links.scratch import EPOCH, SCRATCH_BYTES, Scratch
+from kvferry.links import ProbeGrant
+from kvferry.transfer.fabric.diagnosis import Signal
+from kvferry.transfer.fabric.tcp_info import TcpConnections
+from kvferry.transfer.native.status import Status
+from kvferry.transfer.transport import Batch, Op, Scope, TransportLink, error_of
+from kvferry.transfer.transports.shm import ShmTransport
+from kvferry.transfer.transports.tcp import TcpOptions, TcpTransport
+from kvferry.transfer.transports.verbs import RdmaTransport
+from kvferry.types import GrantId, Path
+
+__all__ = ["Measurement", "measure"]
+
+# Long enough for one retransmission of a SYN.
+_CONNECT_SECONDS = 1.5
+_WRITE_SECONDS = 1.0
+_NUM_PINGS, _PING_BYTES = 5, 64
+_MIN_ROUND_BYTES, _MAX_GROWTH = 64 << 10, 4
+_NUM_ROUNDS, _ROUND_SECONDS = 3, 0.04
+# No further write starts after this time, so a slow link is loaded no longer than a fast one.
+_BUDGET_SECONDS = 0.3
+
+
+@dataclass(slots=True)
+class Measurement:
+    """The result of :func:`measure`. ``bytes`` counts acknowledged writes, and ``counters`` come from TCP_INFO."""
+
+    peer_rail: str = ""
+    local_address: str = ""
+    latency_seconds: float = 0.0
+    bytes_per_second: float = 0.0
+    bytes: int = 0
+    counters: Counter[Signal] = field(default_factory=Counter)
+    error: KvferryError | None = None
+
+
+def measure(scratch: Scratch, grant: ProbeGrant, path: Path, rail: str) -> Measurement:
+    """Connect one stream or queue pair, measure it and disconnect, so that probes hold no resources in between."""
+    result, connections = Measurement(), TcpConnections()
+
+    def watch(peer: str, sock: socket.socket) -> None:
+        result.local_address = sock.getsockname()[0]
+        connections.add(peer, sock)
+
+    local, remote = (scratch.identity, scratch.regions), (grant.endpoint, grant.target, _CONNECT_SECONDS)
+    link: TransportLink
+    try:
+        if path is Path.RDMA:
+            link = rdma = RdmaTransport(*local, 1, SystemClock()).connect_rail(*remote, rail)
+            result.peer_rail = rdma.peer_port
+        elif path is Path.TCP:
+            link = TcpTransport(*local, TcpOptions(1, (rail,), on_connect=watch), SystemClock()).connect(*remote)
+        else:
+            link = ShmTransport(*local).connect(*remote)
+        try:
+            _time_writes(link, grant.window, result)
+        finally:
+            try:
+                result.counters = sum((each.deltas for each in connections.sample()), Counter())
+            finally:
+                link.end()
+    except KvferryError as error:
+        result.error = error
+    return result
+
+
+def _time_writes(link: TransportLink, window: int, result: Measurement) -> None:
+    ids, origin = itertools.count(1), np.zeros(1, np.uint64)
+
+    def write(nbytes: int) -> float:
+        # A batch's own deadline would close the connection before its counters are read.
+        link.submit(Batch(next(ids), Op.WRITE, origin, origin, np.array([nbytes], np.uint64), Scope(GrantId(window), EPOCH)))
+        deadline = time.monotonic() + _WRITE_SECONDS
+        while not (done := link.poll(max(0.0, deadline - time.monotonic()))):
+            if time.monotonic() >= deadline:
+                raise error_of(Status.DEADLINE, Where())
+        if done[0].status != Status.OK:
+            raise error_of(done[0].status, Where())
+        result.bytes += nbytes
+        return max(done[0].seconds, 1e-9)
+
+    pings = [write(_PING_BYTES)]
+    while len(pings) < _NUM_PINGS and sum(pings) < _ROUND_SECONDS:
+        pings.append(write(_PING_BYTES))
+    result.latency_seconds = min(pings)
+    nbytes, rates, end = _MIN_ROUND_BYTES, list[float](), time.monotonic() + _BUDGET_SECONDS
+    while len(rates) < _NUM_ROUNDS and (not rates or time.monotonic() < end):
+        seconds = write(nbytes)
+        if seconds >= _ROUND_SECONDS / 2 or nbytes == SCRATCH_BYTES:
+            rates.append(nbytes / seconds)
+        else:  # Too short to count. It has opened the congestion window, and shows that any slower round was an outlier.
+            nbytes, rates = min(int(nbytes * min(_ROUND_SECONDS / seconds, _MAX_GROWTH)), SCRATCH_BYTES), []
+    result.bytes_per_second = median(rates)

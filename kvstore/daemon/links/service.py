@@ -1,0 +1,149 @@
+"""LinkService: runs the routers' probe orders, applies their steering, and keeps recent observations for all of them to read."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TypeVar
+
+from kvferry import logs
+from kvferry.clock import SystemClock
+from kvferry.config import DaemonConfig
+from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
+from kvferry.handoff import HandoffReport
+from kvferry.kvstore.daemon.links.prober import Prober, describe_error
+from kvferry.kvstore.daemon.links.schedule import ProbeSchedule
+from kvferry.kvstore.daemon.pool import Handlers
+from kvferry.kvstore.daemon.pools.memory import PoolMemory
+from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks, SentTransfer
+from kvferry.proto.codec import links, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.transfer.transport import TrafficClass
+from kvferry.transfer.transports.tcp_rails import TcpRails
+from kvferry.transfer.verbs.device import Port
+from kvferry.types import is_probe
+from kvferry.values import name_list
+
+__all__ = ["LinkService"]
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T", Probe, SentTransfer)
+
+_MAX_PROBES, _MAX_TRANSFERS = 256, 32
+_MAX_AGE_SECONDS = 300.0
+_MAX_LEASE_SECONDS = 600.0
+_IDLE_CHANNEL_SECONDS = 120.0
+_CHECK_SECONDS = 1.0
+_NETWORK_ERRORS = (PeerUnavailableError, DeadlineExceededError)
+
+
+class LinkService:
+    """Does nothing until a router polls it, and stops when the leases of the last poll expire. Event loop only."""
+
+    def __init__(self, config: DaemonConfig) -> None:
+        self.tcp_rails = TcpRails(name_list(config.data_from))
+        self._memories: list[PoolMemory] = []
+        self._schedule = ProbeSchedule(config.node)
+        self._polled = asyncio.Event()
+        self._cursor = 0
+        self._probes: deque[tuple[int, float, Probe]] = deque(maxlen=_MAX_PROBES)
+        self._transfers: deque[tuple[int, float, SentTransfer]] = deque(maxlen=_MAX_TRANSFERS)
+        self._leases: dict[AvoidedRail, float] = {}
+        self._avoided: set[AvoidedRail] = set()
+
+    def build_handlers(self, prober: Prober) -> Handlers:
+        return [
+            (links.REPORT_LINKS, self._report),
+            (links.OPEN_PROBE, prober.open_probe),
+            (links.CLOSE_PROBE, prober.close_probe),
+        ]
+
+    def list_ports(self) -> tuple[Port, ...]:
+        """Return the RDMA ports that any pool uses."""
+        return tuple({str(port): port for memory in self._memories for port in memory.adapters.ports}.values())
+
+    def add_pool(self, node: Node, memory: PoolMemory) -> None:
+        """Observe a pool's transfers, except background copies, which wait for all other traffic."""
+        self._memories.append(memory)
+        notify = node.pushes.on_end
+
+        def observe(traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:
+            notify(traffic, report, error)
+            failed = isinstance(error, _NETWORK_ERRORS)
+            if failed or not (error or traffic is TrafficClass.BACKGROUND or is_probe(report.request)):
+                sent = SentTransfer(report.target.node, report.path.value, report.bytes, report.transfer_seconds, failed)
+                self._append(self._transfers, sent)
+
+        node.pushes.on_end = observe
+
+    async def run(self, prober: Prober) -> None:
+        """Probe one rail at a time until cancelled."""
+        channels = Channels(SystemClock(), _IDLE_CHANNEL_SECONDS)
+        try:
+            while True:
+                self._polled.clear()
+                self._steer()
+                await channels.close_idle(())
+                if due := self._schedule.list_due(time.monotonic()):
+                    await self._carry_out(due[0], prober, channels)
+                    continue
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_CHECK_SECONDS if self._schedule or self._leases else _IDLE_CHANNEL_SECONDS):
+                        await self._polled.wait()
+        finally:
+            await channels.close()
+
+    async def _carry_out(self, order: ProbeOrder, prober: Prober, channels: Channels) -> None:
+        try:
+            async for probe in prober.probe(order, channels.to(order.control)):
+                self._append(self._probes, probe)
+        except KvferryError as error:
+            probe = Probe(order.peer, "", error=describe_error(error), unreachable=isinstance(error, _NETWORK_ERRORS))
+            self._append(self._probes, probe)
+        except Exception:  # Monitoring must not end the sidecar.
+            log.exception("internal error in a link probe: %s", logs.shown(peer=order.peer))
+        self._schedule.mark_done(order, time.monotonic())
+        await asyncio.sleep(_CHECK_SECONDS / 20)  # An order that fails at once must not spin.
+
+    async def _report(self, request: ReportLinks, _: rpc.Call) -> LinkReport:
+        now = time.monotonic()
+        self._schedule.add(
+            (replace(each, lease_seconds=min(each.lease_seconds, _MAX_LEASE_SECONDS)) for each in request.orders), now
+        )
+        for rail in request.avoided_rails:
+            if rail in self._leases or len(self._leases) < 2 * MAX_ORDERS:
+                self._leases[rail] = now + min(request.avoid_seconds, _MAX_LEASE_SECONDS)
+        if request.orders or request.avoided_rails:
+            self._polled.set()
+        probes, transfers = _list_after(self._probes, request.after, now), _list_after(self._transfers, request.after, now)
+        return LinkReport(self._cursor, probes, transfers, self._schedule.count_pending(now))
+
+    def _append(self, entries: deque[tuple[int, float, T]], observation: T) -> None:
+        self._cursor += 1
+        entries.append((self._cursor, time.monotonic(), observation))
+
+    def _steer(self) -> None:
+        """Apply the current leases. This repeats while there are any, so that it also reaches new pools."""
+        self._leases = {rail: until for rail, until in self._leases.items() if until > time.monotonic()}
+        before, self._avoided = self._avoided, set(self._leases)
+        for each in self._avoided - before:
+            log.warning("avoiding a degraded rail: %s", logs.shown(rail=each.rail, peer=each.peer or None))
+        for each in before - self._avoided:
+            log.info("readmitting a rail: %s", logs.shown(rail=each.rail, peer=each.peer or None))
+        self.tcp_rails.avoid(self._avoided)
+        for peer in {each.peer for each in before | self._avoided}:
+            for adapters in (memory.adapters for memory in self._memories if memory.adapters):
+                adapters.avoid([each.rail for each in self._avoided if each.peer == peer], peer)
+
+
+def _list_after(entries: Iterable[tuple[int, float, T]], after: int, now: float) -> tuple[T, ...]:
+    return tuple(
+        replace(each, age_seconds=now - at) for cursor, at, each in entries if cursor > after and now - at < _MAX_AGE_SECONDS
+    )

@@ -1,0 +1,49 @@
+"""Connects link monitoring to a router: its scheduler, log, events, warnings and metrics."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+
+from kvferry.config import RouterConfig
+from kvferry.logs import shown
+from kvferry.metrics import Metrics
+from kvferry.router.admin.events import EventLog
+from kvferry.router.cluster import Cluster
+from kvferry.router.links.incidents import Incident
+from kvferry.router.links.monitor import LinkMonitor
+from kvferry.router.links.tracker import LinkTracker
+
+__all__ = ["create_link_monitor", "export_link_metrics"]
+
+log = logging.getLogger(__name__)
+
+
+def create_link_monitor(config: RouterConfig, cluster: Cluster, events: EventLog) -> LinkMonitor:
+    def publish(incident: Incident) -> None:
+        message = f"{incident.summary} ({incident.resolution})" if incident.resolution else incident.summary
+        end = incident.culprit.sender or incident.culprit.receiver
+        events.add("link", "info" if incident.resolution else "warning", end.sidecar if end else "", message)
+        if incident.resolution:
+            log.info("link incident closed: %s", shown(id=incident.id, summary=message))
+        else:
+            log.warning("link incident: %s", shown(id=incident.id, summary=message, evidence=" | ".join(incident.evidence)))
+            cluster.metrics.counter("link_incidents").labels(incident.culprit.scope.value, incident.cause).inc()
+
+    tracker = LinkTracker(config.link_probe_interval, steers=config.link_steering)
+    monitor = LinkMonitor(tracker, cluster.registry.nodes, cluster.channels, cluster.clock)
+    monitor.on_incident, monitor.on_health = publish, cluster.set_link_health
+    return monitor
+
+
+def export_link_metrics(tracker: LinkTracker, metrics: Metrics) -> None:
+    """Set the gauges for a scrape. Only open incidents have series of their own, which bounds the cardinality."""
+    states = Counter("degraded" if link.is_degraded else "suspect" for link in tracker.matrix.unsettled)
+    states["healthy"] = tracker.matrix.num_links.total() - states.total()
+    for state in ("healthy", "suspect", "degraded"):
+        metrics.gauge("links").labels(state).set(states[state])
+    metrics.gauge("rails_avoided").set(sum(map(len, tracker.avoided_rails.values())))
+    (ratios := metrics.gauge("link_incident_bandwidth_ratio")).clear()
+    for (scope, path, sender, receiver), incident in tracker.incidents.open.items():
+        names, end = (each.sidecar if each else "" for each in (sender, receiver)), sender or receiver
+        ratios.labels(scope.value, *names, path, end.rail if end else "", incident.cause).set(incident.factor)

@@ -1,0 +1,111 @@
+"""The sparse matrix of probed links, and the choice of which to sample. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from statistics import median_high
+
+from kvferry.links import Probe
+from kvferry.router.links.polish import MIN_PEERS, End
+from kvferry.router.links.series import LinkSeries
+
+__all__ = ["LinkMatrix", "order_ring", "sample_peers"]
+
+_MAX_LINKS = 100_000
+_MAX_LINKS_PER_SENDER = 256
+_MAX_SKIPPED_PEERS = 32
+# A restarted directory lists nothing at first, so the links of an unlisted sidecar are kept for a while.
+_UNLISTED_SECONDS = 60.0
+
+
+def order_ring(names: Iterable[str]) -> list[str]:
+    """Order sidecars in a way that all routers agree on, and that mixes roles and racks."""
+    return sorted(names, key=lambda name: hashlib.blake2b(name.encode(), digest_size=8).digest())
+
+
+def sample_peers(hosts: Mapping[str, str], num_peers: int) -> dict[str, list[str]]:
+    """Return each sidecar's successors on the ring, except those on its own host. ``hosts`` maps sidecars to their hosts."""
+    ring, peers = order_ring(hosts), dict[str, list[str]]()
+    for index, name in enumerate(ring):
+        chosen = peers[name] = []
+        for step in range(1, min(len(ring), num_peers + _MAX_SKIPPED_PEERS)):
+            if hosts[peer := ring[(index + step) % len(ring)]] != hosts[name]:
+                chosen.append(peer)
+            if len(chosen) == num_peers:
+                break
+    return peers
+
+
+class LinkMatrix:
+    """All probed links, indexed by both ends.
+
+    Attributes:
+        unsettled: The links that are suspect or degraded, as an ordered set.
+        num_links: Links by data path.
+    """
+
+    def __init__(self) -> None:
+        self.unsettled: dict[LinkSeries, None] = {}
+        self.num_links: Counter[str] = Counter()
+        self._from: dict[str, dict[tuple[str, str, str], LinkSeries]] = {}
+        self._to: dict[str, dict[LinkSeries, None]] = {}
+        self._fleet_rates: dict[str, float] = {}
+
+    def __iter__(self) -> Iterator[LinkSeries]:
+        return (link for links in self._from.values() for link in links.values())
+
+    def list_from(self, sidecar: str) -> Collection[LinkSeries]:
+        return self._from.get(sidecar, {}).values()
+
+    def list_to(self, sidecar: str) -> Collection[LinkSeries]:
+        return self._to.get(sidecar, {}).keys()
+
+    def list_row(self, sender: End) -> list[LinkSeries]:
+        return [link for link in self.list_from(sender.sidecar) if link.sender == sender]
+
+    def list_column(self, receiver: End) -> list[LinkSeries]:
+        return [link for link in self.list_to(receiver.sidecar) if link.receiver == receiver]
+
+    def list_adjacent(self, link: LinkSeries) -> list[LinkSeries]:
+        """Return the other links that use one of this link's two ports in the same direction."""
+        return [each for each in (*self.list_row(link.sender), *self.list_column(link.receiver)) if each is not link]
+
+    def add(self, sender: str, probe: Probe, now: float) -> None:
+        """Record a probe. It is dropped if its link is new and the matrix is full."""
+        key, receiver = (probe.peer, probe.path, probe.rail), End(probe.peer, probe.path, probe.peer_rail)
+        if (link := self._from.get(sender, {}).get(key)) is None:
+            if len(self.list_from(sender)) >= _MAX_LINKS_PER_SENDER or self.num_links.total() >= _MAX_LINKS:
+                return
+            link = self._from.setdefault(sender, {})[key] = LinkSeries(End(sender, probe.path, probe.rail), receiver, probe)
+            self._to.setdefault(probe.peer, {})[link] = None
+            self.num_links[probe.path] += 1
+        elif probe.peer_rail:  # A probe that cannot connect does not learn the peer's port.
+            link.receiver = receiver
+        link.add(probe, now - probe.age_seconds, self._fleet_rates.get(probe.path, 0.0))
+        if link.is_unsettled:
+            self.unsettled[link] = None
+        else:
+            self.unsettled.pop(link, None)
+
+    def sweep(self, sidecars: Collection[str], max_age_seconds: float, now: float) -> None:
+        """Forget links that are no longer probed, and update the fleet's median rates. This visits every link."""
+        rates = defaultdict(list)
+        for link in list(self):
+            is_listed = link.sender.sidecar in sidecars and link.receiver.sidecar in sidecars
+            if now - link.probed_at > (max_age_seconds if is_listed else _UNLISTED_SECONDS):
+                self._remove(link)
+            elif rate := link.usual_rate:
+                rates[link.sender.path].append(rate)
+        self._fleet_rates = {path: median_high(each) for path, each in rates.items() if len(each) >= MIN_PEERS}
+
+    def _remove(self, link: LinkSeries) -> None:
+        (sender, path, rail), receiver = link.sender, link.receiver.sidecar
+        del self._from[sender][receiver, path, rail], self._to[receiver][link]
+        if not self._from[sender]:
+            del self._from[sender]
+        if not self._to[receiver]:
+            del self._to[receiver]
+        self.unsettled.pop(link, None)
+        self.num_links[path] -= 1

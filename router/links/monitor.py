@@ -1,0 +1,101 @@
+"""Makes a tracker's polls, and passes on what it finds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Sequence
+
+from kvferry.clock import Clock
+from kvferry.errors import KvferryError
+from kvferry.links import LinkReport, ReportLinks
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import links, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.router.links.health import LinkHealth
+from kvferry.router.links.incidents import Incident
+from kvferry.router.links.matrix import sample_peers
+from kvferry.router.links.tracker import TICK_SECONDS, LinkTracker, PolledSidecar
+
+__all__ = ["LinkMonitor"]
+
+log = logging.getLogger(__name__)
+
+_POLL_TIMEOUT_SECONDS = 3.0
+# Shorter than the timeouts of the dashboard and the CLI.
+_MEASURE_SECONDS = 25.0
+
+
+class LinkMonitor:
+    """Set the ``on_*`` callbacks, and keep :meth:`run` running. ``list_nodes`` returns the same object until it changes."""
+
+    def __init__(
+        self, tracker: LinkTracker, list_nodes: Callable[[], Sequence[NodeInfo]], channels: Channels, clock: Clock
+    ) -> None:
+        self.tracker = tracker
+        self.clock = clock
+        self.on_incident: Callable[[Incident], None] = lambda _: None
+        self.on_health: Callable[[LinkHealth], None] = lambda _: None
+        self._list_nodes = list_nodes
+        self._nodes: Sequence[NodeInfo] = ()
+        self._channels = channels
+
+    async def run(self) -> None:
+        """Poll until cancelled. A tick's polls are spread over half of it, so that they do not delay requests."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                try:
+                    polls = self._tick()
+                except Exception:  # Monitoring must not end the router.
+                    log.exception("internal error in link monitoring")
+                    polls = []
+                for index, (sidecar, request) in enumerate(polls):
+                    _ = tasks.create_task(self._poll(sidecar, request, index * TICK_SECONDS / 2 / len(polls)))
+                await asyncio.sleep(TICK_SECONDS)
+
+    def refresh_nodes(self) -> None:
+        if (nodes := self._list_nodes()) is not self._nodes:
+            self._nodes = nodes
+            self.tracker.set_nodes(nodes)
+
+    async def measure(self, names: Sequence[str], num_peers: int) -> dict[str, str]:
+        """Have each of these sidecars probe up to ``num_peers`` of the others now. Return the errors by sidecar."""
+        sidecars = {name: self.tracker.sidecars[name] for name in names}
+        for name, peers in sample_peers({name: name for name in names if sidecars[name].is_supported}, num_peers).items():
+            sidecars[name].requested.update(peers)
+        started = self.clock.now()
+
+        def list_unfinished() -> list[str]:
+            return [name for name, each in sidecars.items() if each.is_supported and (each.requested or each.num_pending)]
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_MEASURE_SECONDS):
+                while list_unfinished():  # noqa: ASYNC110 - results arrive once per tick
+                    await asyncio.sleep(TICK_SECONDS / 10)
+        errors = {name: each.peer_error for name, each in sidecars.items() if each.peer_failed_at >= started}
+        errors |= dict.fromkeys(list_unfinished(), f"its probes did not finish in {_MEASURE_SECONDS:g} s")
+        return errors | {name: each.error for name, each in sidecars.items() if each.error}
+
+    def _tick(self) -> list[tuple[PolledSidecar, ReportLinks]]:
+        self.refresh_nodes()
+        health = self.tracker.health
+        incidents = self.tracker.update(self.clock.now())
+        if self.tracker.health != health:
+            self.on_health(self.tracker.health)
+        for incident in incidents:
+            self.on_incident(incident)
+        return self.tracker.take_polls(self.clock.now())
+
+    async def _poll(self, sidecar: PolledSidecar, request: ReportLinks, delay_seconds: float) -> None:
+        await asyncio.sleep(delay_seconds)
+        result: LinkReport | KvferryError
+        try:
+            channel = self._channels.to(sidecar.node.control)
+            result = await rpc.call(channel, links.REPORT_LINKS, request, _POLL_TIMEOUT_SECONDS, sidecar.name)
+        except KvferryError as error:
+            result = error
+        try:
+            self.tracker.record(sidecar, result, self.clock.now())
+        except Exception:
+            log.exception("internal error in link monitoring")

@@ -1,0 +1,132 @@
+"""Detects a drop in one link's bandwidth, and its recovery, from a series of probes. Pure."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from statistics import median, median_high
+from typing import NamedTuple
+
+from kvferry.links import Probe
+from kvferry.router.links.polish import End
+from kvferry.transfer.fabric.diagnosis import Cause, Diagnosis, Signal, classify
+
+__all__ = ["LinkSeries", "diagnose"]
+
+_MIN_BASELINE, _MAX_BASELINE = 3, 15
+# A probe is slow below half of the prediction. On a noisy link it must also be three standard deviations below it.
+_MAX_SLOW_RATIO, _MIN_SLOW_RATIO, _NUM_SIGMAS = 0.5, 0.25, 3
+_SIGMAS_PER_MAD = 1.4826
+_HYSTERESIS = 1.2
+_WINDOW, _NUM_SLOW_TO_DEGRADE, _NUM_GOOD_TO_CLEAR = 5, 3, 2
+# Nothing predicts a probe's share of a port once other traffic takes this much of it.
+_BUSY_FRACTION = 0.5
+_MIN_RATIO, _FLAPPING_RATIO = 0.01, 0.1
+# A link that has always been slower than the fleet is eventually taken to be built that way.
+_ACCEPT_SECONDS = 3600.0
+_SIGNALS = {signal.value: signal for signal in Signal}
+
+
+def diagnose(probe: Probe) -> Diagnosis:
+    """Classify a probe's counters, skipping those that only a newer sidecar knows."""
+    return classify({_SIGNALS[name]: count for name, count in probe.counters.items() if name in _SIGNALS})
+
+
+class _Verdict(NamedTuple):
+    at: float
+    ratio: float
+    is_slow: bool
+
+
+@dataclass(slots=True, eq=False)
+class LinkSeries:
+    """The probes of one rail from a sender to a receiver.
+
+    Attributes:
+        expected: Bytes per second on an idle link: its own baseline, or the fleet's until it has one.
+        slow_since: Time of the first probe of the current slow period.
+        last_slow: The latest slow probe.
+        is_busy: The latest probe was inconclusive because of other traffic.
+    """
+
+    sender: End
+    receiver: End
+    last: Probe
+    probed_at: float = -math.inf
+    expected: float = 0.0
+    slow_since: float = math.inf
+    last_slow: Probe | None = None
+    is_degraded: bool = False
+    is_busy: bool = False
+    _rates: list[float] = field(default_factory=list)
+    _verdicts: list[_Verdict] = field(default_factory=list)
+
+    @property
+    def has_baseline(self) -> bool:
+        return len(self._rates) >= _MIN_BASELINE
+
+    @property
+    def usual_rate(self) -> float:
+        return median_high(self._rates) if self._rates else self.last.bytes_per_second
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether the link is degraded, or was slow too recently to call it healthy."""
+        return self.slow_since < math.inf
+
+    @property
+    def is_still_slow(self) -> bool:
+        return self.is_degraded and self._verdicts[-1].is_slow
+
+    @property
+    def ratio(self) -> float:
+        """The typical fraction of the predicted bandwidth in the current slow period, or 1 outside of one."""
+        return median(each.ratio for each in self._verdicts if each.is_slow) if self.is_unsettled else 1.0
+
+    @property
+    def state(self) -> str:
+        if self.is_degraded:
+            return "degraded"
+        return "busy" if self.is_busy else "suspect" if self.is_unsettled else "healthy"
+
+    def is_witness(self, since: float) -> bool:
+        """Return whether probes have established the link's state, good or bad, for the time after ``since``."""
+        if self.is_unsettled:
+            return self.is_still_slow or sum(each.is_slow for each in self._verdicts[-2:]) == 2
+        return sum(each.at >= since for each in self._verdicts) >= _NUM_GOOD_TO_CLEAR
+
+    def add(self, probe: Probe, at: float, fleet_rate: float) -> None:
+        """Judge a probe. ``fleet_rate`` is the median of comparable links, or 0 if there are too few."""
+        self.last, self.probed_at, rate = probe, at, probe.bytes_per_second
+        if rate and not self.has_baseline and at - self.slow_since > _ACCEPT_SECONDS:
+            self._rates.append(rate)
+        self.expected = self.usual_rate if self.has_baseline else fleet_rate or self.usual_rate
+        ratio = 1.0 if probe.path == "shm" else self._compare(probe)  # Shared memory measures the CPU, not a network.
+        self.is_busy = ratio is None
+        if ratio is None:
+            return
+        is_slow = ratio < self._compute_threshold()
+        self._verdicts = [*self._verdicts[1 - _WINDOW :], _Verdict(at, max(ratio, _MIN_RATIO), is_slow)]
+        if is_slow:
+            self.last_slow, self.slow_since = probe, min(self.slow_since, at)
+            self.is_degraded |= sum(each.is_slow for each in self._verdicts) >= _NUM_SLOW_TO_DEGRADE
+        elif not any(each.is_slow for each in self._verdicts[-(_WINDOW if self.is_degraded else _NUM_GOOD_TO_CLEAR) :]):
+            self.is_degraded, self.slow_since, self.last_slow = False, math.inf, None
+            self._rates = [*self._rates[1 - _MAX_BASELINE :], rate]
+
+    def _compare(self, probe: Probe) -> float | None:
+        """Return the probe's rate relative to the bandwidth that other traffic left, or None if that is inconclusive."""
+        if probe.counters and diagnose(probe).cause is Cause.FLAPPING:  # It runs at full speed between flaps.
+            return _FLAPPING_RATIO
+        if not self.expected:
+            return 0.0
+        share, cross = probe.bytes_per_second / self.expected, probe.cross_bytes_per_second / self.expected
+        if cross < _BUSY_FRACTION:
+            return share / (1 - cross)
+        return 1.0 if share >= _MAX_SLOW_RATIO else None
+
+    def _compute_threshold(self) -> float:
+        logs = [math.log(rate / self.expected) for rate in self._rates if rate] if self.has_baseline and self.expected else []
+        sigma = _SIGMAS_PER_MAD * median(map(abs, logs)) if logs else 0.0
+        threshold = min(max(math.exp(-_NUM_SIGMAS * sigma), _MIN_SLOW_RATIO), _MAX_SLOW_RATIO)
+        return threshold * _HYSTERESIS if self.is_degraded else threshold

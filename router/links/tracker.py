@@ -1,0 +1,206 @@
+"""Decides which sidecars to poll and what they should probe, and feeds their reports to detection. Pure."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from operator import attrgetter
+
+from kvferry.errors import KvferryError, ProtocolError
+from kvferry.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks
+from kvferry.node import NodeInfo
+from kvferry.router.links.health import LinkHealth
+from kvferry.router.links.incidents import Incident, Incidents
+from kvferry.router.links.matrix import LinkMatrix, sample_peers
+from kvferry.router.links.steering import choose_avoided_rails, compute_health
+from kvferry.router.links.traffic import TrafficScreen
+
+__all__ = ["TICK_SECONDS", "LinkTracker", "PolledSidecar"]
+
+TICK_SECONDS = 1.0
+
+_NUM_PEERS = 4
+_MAX_ROUTINE_POLLS, _MAX_URGENT_POLLS = 50, 32  # per tick
+# The probe interval grows with the fleet, so that the rate of results at a router does not.
+_INTERVAL_SECONDS_PER_SIDECAR = 0.1
+_SUSPECT_INTERVAL, _WITNESS_INTERVAL, _CHRONIC_INTERVAL = 1.5, 3.0, 10.0
+_CHRONIC_SECONDS = 60.0
+_MAX_FOLLOWED_LINKS = 256
+# Slow transfers cause at most one probe per sender in this time.
+_TRIGGER_SECONDS = 5.0
+_MIN_LEASE_SECONDS = 10.0
+_UNSUPPORTED_SECONDS = 3600.0
+_MIN_RETENTION_SECONDS = 300.0
+
+
+@dataclass(slots=True, eq=False)
+class PolledSidecar:
+    """The polling state of one incarnation.
+
+    Attributes:
+        requested: Peers to probe once, which the next poll orders.
+        error: Why the last poll failed.
+        peer_error: Why a probe last failed to start.
+    """
+
+    name: str
+    node: NodeInfo
+    cursor: int = 0
+    is_polling: bool = False
+    polled_at: float = -math.inf
+    responded_at: float = -math.inf
+    triggered_at: float = -math.inf
+    is_supported: bool = True
+    requested: set[str] = field(default_factory=set)
+    num_pending: int = 0
+    error: str = ""
+    peer_error: str = ""
+    peer_failed_at: float = -math.inf
+
+
+class LinkTracker:
+    """One router's view of the links. Every :data:`TICK_SECONDS`, call :meth:`update` and make the polls of :meth:`take_polls`.
+
+    With an ``interval_seconds`` of 0, sidecars probe only on request.
+    """
+
+    def __init__(self, interval_seconds: float, *, steers: bool) -> None:
+        self.matrix = LinkMatrix()
+        self.incidents = Incidents(self.matrix)
+        self.sidecars: dict[str, PolledSidecar] = {}
+        self.health = LinkHealth()
+        self.avoided_rails: dict[str, tuple[AvoidedRail, ...]] = {}
+        self.steers = steers
+        self._interval = interval_seconds
+        self._traffic = TrafficScreen()
+        self._owners: dict[str, str] = {}  # pool -> sidecar
+        self._hosts: dict[str, str] = {}
+        self._peers: dict[str, list[str]] = {}
+        self._swept_at = -math.inf
+
+    @property
+    def interval_seconds(self) -> float:
+        return self._interval and max(self._interval, round(_INTERVAL_SECONDS_PER_SIDECAR * len(self.sidecars), -1))
+
+    @property
+    def _poll_seconds(self) -> float:
+        return TICK_SECONDS * math.ceil(len(self.sidecars) / _MAX_ROUTINE_POLLS)
+
+    def set_nodes(self, nodes: Sequence[NodeInfo]) -> None:
+        self._owners = {node.address.node: node.sidecar or node.address.node for node in nodes}
+        known, self.sidecars = self.sidecars, {}
+        for node in nodes:
+            if "#" not in node.control:
+                old = known.get(name := node.address.node)
+                self.sidecars[name] = old if old and old.node.address == node.address else PolledSidecar(name, node)
+
+    def update(self, now: float) -> list[Incident]:
+        """Run detection and steering. Return the incidents that opened or closed."""
+        if now - self._swept_at >= self._poll_seconds:
+            self._sweep(now)
+        for sender, receiver in self._traffic.take_slow(now):
+            self._trigger(sender, receiver, now)
+        changed = self.incidents.update(now) if self._interval else []  # Without probes, nothing would be readmitted.
+        if self.steers:
+            self.health = compute_health(self.matrix, self.incidents.open.values())
+            self.avoided_rails = choose_avoided_rails(self.matrix, self.incidents.open.values())
+        return changed
+
+    def take_polls(self, now: float) -> list[tuple[PolledSidecar, ReportLinks]]:
+        """Return the calls to make now. Pass the result of each to :meth:`record`."""
+        follow_ups, by_age = self._plan_follow_ups(now), attrgetter("polled_at")
+        idle = [
+            each
+            for each in self.sidecars.values()
+            if not each.is_polling and (each.is_supported or now - each.polled_at > _UNSUPPORTED_SECONDS)
+        ]
+        urgent = (each for each in idle if each.name in follow_ups or each.requested or each.num_pending)
+        routine = (each for each in idle if self._peers.get(each.name) or not each.is_supported)
+        chosen = heapq.nsmallest(_MAX_URGENT_POLLS, urgent, by_age) + heapq.nsmallest(_MAX_ROUTINE_POLLS, routine, by_age)
+        return [(each, self._start_poll(each, follow_ups.get(each.name, ()), now)) for each in dict.fromkeys(chosen)]
+
+    def record(self, sidecar: PolledSidecar, result: LinkReport | KvferryError, now: float) -> None:
+        sidecar.is_polling, sidecar.is_supported = False, not isinstance(result, ProtocolError)
+        if isinstance(result, KvferryError):
+            sidecar.num_pending = 0
+            sidecar.error = str(result) if sidecar.is_supported else "its kvferry version does not support link probes"
+            return
+        sidecar.cursor, sidecar.num_pending, sidecar.responded_at, sidecar.error = result.cursor, result.num_pending, now, ""
+        for probe in result.probes:
+            if probe.peer in self.sidecars and probe.path:
+                self.matrix.add(sidecar.name, probe, now)
+            elif probe.peer in self.sidecars and self.sidecars[probe.peer].is_supported:
+                sidecar.peer_error = f"cannot probe {probe.peer}: {probe.error}"
+                sidecar.peer_failed_at = now - probe.age_seconds
+                if probe.unreachable:
+                    self._record_unreachable(sidecar.name, probe, now)
+        for transfer in result.transfers:
+            if (receiver := self._owners.get(transfer.peer)) and transfer.failed:
+                self._trigger(sidecar.name, receiver, now)
+            elif receiver:
+                self._traffic.add(sidecar.name, receiver, transfer, now)
+
+    def _record_unreachable(self, sender: str, probe: Probe, now: float) -> None:
+        """Count an unreachable control port against the pair's links, unless the peer has stopped responding to the router too.
+
+        The first failure always counts, because that gets the peer polled on every tick.
+        """
+        peer = self.sidecars[probe.peer]
+        is_alive = peer.responded_at >= now - probe.age_seconds - TICK_SECONDS
+        for link in self.matrix.list_from(sender):
+            if link.receiver.sidecar == peer.name and not peer.error and (is_alive or not link.is_unsettled):
+                self.matrix.add(sender, replace(probe, path=link.sender.path, rail=link.sender.rail), now)
+
+    def _sweep(self, now: float) -> None:
+        self._swept_at = now
+        self.matrix.sweep(self.sidecars, max(_MIN_RETENTION_SECONDS, 4 * self.interval_seconds), now)
+        self._traffic.retain(self.sidecars)
+        hosts = {name: each.node.endpoint.tcp.rpartition(":")[0] for name, each in self.sidecars.items() if each.is_supported}
+        if self._interval and hosts != self._hosts:
+            self._hosts, self._peers = hosts, sample_peers(hosts, _NUM_PEERS)
+
+    def _is_monitored(self, sender: str, receiver: str) -> bool:
+        """Return whether probing is on, both sidecars support it, and there is a network between them."""
+        return sender in self._hosts and receiver in self._hosts and self._hosts[sender] != self._hosts[receiver]
+
+    def _trigger(self, sender: str, receiver: str, now: float) -> None:
+        sidecar = self.sidecars.get(sender)
+        if sidecar and self._is_monitored(sender, receiver) and now - sidecar.triggered_at >= _TRIGGER_SECONDS:
+            sidecar.triggered_at = now
+            sidecar.requested.add(receiver)
+
+    def _plan_follow_ups(self, now: float) -> dict[str, set[tuple[float, str, str]]]:
+        """Return each sender's (interval, peer, rail) that confirm, attribute or readmit a slow link."""
+        plans: dict[str, set[tuple[float, str, str]]] = defaultdict(set)
+        for link in heapq.nsmallest(
+            _MAX_FOLLOWED_LINKS, self.matrix.unsettled if self._interval else (), attrgetter("probed_at")
+        ):
+            is_chronic = now - link.slow_since > _CHRONIC_SECONDS and (link.is_still_slow or link.is_busy)
+            interval = _CHRONIC_INTERVAL if is_chronic else _SUSPECT_INTERVAL
+            plans[link.sender.sidecar].add((interval, link.receiver.sidecar, link.sender.rail))
+            plans.setdefault(link.receiver.sidecar, set())
+            if not is_chronic and not self.incidents.is_reported(link):
+                for other in self.matrix.list_adjacent(link):
+                    if not other.is_witness(link.slow_since):
+                        plans[other.sender.sidecar].add((_WITNESS_INTERVAL, other.receiver.sidecar, other.sender.rail))
+        return plans
+
+    def _start_poll(self, sidecar: PolledSidecar, follow_ups: Iterable[tuple[float, str, str]], now: float) -> ReportLinks:
+        lease = max(_MIN_LEASE_SECONDS, 3 * self._poll_seconds)
+        wanted = [
+            *((peer, self.interval_seconds, lease, "") for peer in self._peers.get(sidecar.name, ())),
+            *((peer, 0.0, 0.0, "") for peer in sorted(sidecar.requested)),
+            *((peer, interval, 0.0, rail) for interval, peer, rail in sorted(follow_ups)),
+        ]
+        orders = (
+            ProbeOrder(peer, self.sidecars[peer].node.control, interval, seconds, rail)
+            for peer, interval, seconds, rail in wanted
+            if peer in self.sidecars
+        )
+        sidecar.num_pending += len(sidecar.requested)
+        sidecar.is_polling, sidecar.polled_at, sidecar.requested = True, now, set()
+        return ReportLinks(sidecar.cursor, tuple(islice(orders, MAX_ORDERS)), self.avoided_rails.get(sidecar.name, ()), lease)

@@ -1,0 +1,105 @@
+"""Moves TCP streams between source addresses, to keep them off a faulty NIC.
+
+A stream is moved by shutting it down, after which its link resends and reconnects as after any stream failure. The native core
+owns the sockets and a duplicate would keep a closed connection open, so they are found by inode.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import socket
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Collection, Sequence
+
+from kvferry.links import AvoidedRail
+
+__all__ = ["LinkSources", "TcpRails"]
+
+_POOL_SUFFIX = re.compile(r"\.(rank|store|weights)\d+$")
+_MAX_STREAMS = 256
+
+
+class LinkSources:
+    """The source addresses of one link's streams. Thread-safe."""
+
+    def __init__(self, sources: Sequence[str]) -> None:
+        self._lock = threading.Lock()
+        self._sources = sources
+        self._streams: dict[str, str] = {}  # socket name in /proc/self/fd -> source
+        self._destinations: list[str] = []
+
+    def choose(self, stream: int) -> str:
+        with self._lock:
+            return self._destinations.pop() if self._destinations else self._sources[stream % len(self._sources)]
+
+    def add(self, sock: socket.socket, source: str) -> None:
+        with self._lock:
+            self._streams[f"socket:[{os.fstat(sock.fileno()).st_ino}]"] = source
+            if len(self._streams) > _MAX_STREAMS:
+                self._forget_closed(_list_descriptors())
+
+    def move_to(self, sources: Sequence[str], descriptors: dict[str, int]) -> None:
+        """Spread the streams evenly over ``sources``, moving as few as possible."""
+        with self._lock:
+            if sources == self._sources:
+                return
+            self._forget_closed(descriptors)
+            vacant = Counter(sources[index % len(sources)] for index in range(len(self._streams)))
+            for name, source in self._streams.items():
+                vacant[source] -= 1
+                if vacant[source] < 0:
+                    _shut_down(descriptors[name], name)
+            self._sources, self._destinations = sources, list(vacant.elements())
+
+    def _forget_closed(self, descriptors: dict[str, int]) -> None:
+        self._streams = {name: source for name, source in self._streams.items() if name in descriptors}
+
+
+class TcpRails:
+    """The source addresses of all of a sidecar's links. Thread-safe."""
+
+    def __init__(self, sources: Sequence[str]) -> None:
+        self.sources = tuple(sources) or ("",)
+        self._lock = threading.Lock()
+        self._avoided: frozenset[AvoidedRail] = frozenset()
+        self._links: weakref.WeakKeyDictionary[LinkSources, str] = weakref.WeakKeyDictionary()
+
+    def open_link(self, node: str) -> LinkSources:
+        with self._lock:
+            peer = _POOL_SUFFIX.sub("", node)
+            self._links[link := LinkSources(self._list_allowed(peer))] = peer
+            return link
+
+    def avoid(self, rails: Collection[AvoidedRail]) -> None:
+        """Replace the set of avoided sources. It is ignored for a peer to which it would leave none."""
+        with self._lock:
+            if (avoided := frozenset(each for each in rails if each.rail in self.sources)) != self._avoided:
+                descriptors, self._avoided = _list_descriptors(), avoided
+                for link, peer in list(self._links.items()):
+                    link.move_to(self._list_allowed(peer), descriptors)
+
+    def _list_allowed(self, peer: str) -> tuple[str, ...]:
+        avoided = {each.rail for each in self._avoided if each.peer in ("", peer)}
+        return tuple(source for source in self.sources if source not in avoided) or self.sources
+
+
+def _list_descriptors() -> dict[str, int]:
+    found = {}
+    with contextlib.suppress(OSError), os.scandir("/proc/self/fd") as entries:
+        for entry in entries:
+            with contextlib.suppress(OSError):
+                found[os.readlink(entry)] = int(entry.name)  # noqa: PTH115 - the target is not a path
+    return found
+
+
+def _shut_down(fd: int, name: str) -> None:
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, duplicate := os.dup(fd))
+        if f"socket:[{os.fstat(duplicate).st_ino}]" == name:  # The descriptor may have been closed and reused.
+            sock = socket.socket(fileno=duplicate)
+            stack.callback(sock.detach)
+            sock.shutdown(socket.SHUT_RDWR)
