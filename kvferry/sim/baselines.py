@@ -35,7 +35,7 @@ class RoundRobin(PlacementPolicy):
 
 @dataclass
 class Sglang(PlacementPolicy):
-    """``cache_aware`` in each pool: the longest prefix, unless that is short or the pool is imbalanced, and then the least load."""
+    """``cache_aware`` in each pool: the longest prefix, or the least load if that is short or the pool is imbalanced."""
 
     cache_threshold: float = 0.3
     balance_abs_threshold: int = 4

@@ -15,7 +15,15 @@ from kvferry.sim.model.spec import RackLayout
 from kvferry.sim.presets import GPUS, MODELS
 from kvferry.values import parse_duration, parse_size
 
-__all__ = ["CompareConfig", "Dispatch", "OfflineOptions", "PlanConfig", "Scenario", "SimOptions"]
+__all__ = ["Admission", "CompareConfig", "Dispatch", "OfflineOptions", "PlanConfig", "Scenario", "SimOptions"]
+
+
+class Admission(Enum):
+    """What the router does with a request when its instances are busy."""
+
+    OFF = "off"
+    QUEUE = "queue"
+    REJECT = "reject"
 
 
 class Dispatch(Enum):
@@ -73,6 +81,11 @@ _hardware = partial(option, group="hardware", positive=True)
 _measured = partial(option, None, group="measurements", positive=True, default_text="estimated")
 _cluster = partial(option, group="cluster")
 _routing = partial(option, group="routing")
+_admission = partial(
+    _routing,
+    help_text="off: place requests on arrival. queue: hold them while all prefill instances are busy, as the router does by "
+    "default. reject: also refuse those that would miss the objectives.",
+)
 _fraction = partial(_hardware, parser=_parse_fraction, metavar="FRACTION")
 
 
@@ -144,10 +157,11 @@ class OfflineOptions(SimOptions):
     store_bytes: int = _cluster(
         256 << 30, "KV store per prefill instance, or 0 for none.", parse_size, variable="SIM_STORE_BYTES"
     )
-    kv_events: bool = _routing(True, "Prefill instances publish KV events, so the router knows what they cache.")
+    kv_events: bool = _routing(True, "Instances publish KV events, so the router knows what they cache.")
     dispatch: Dispatch = _routing(
         Dispatch.VLLM, "Hand-off protocol: vLLM with KvferryConnector, SGLang, or decode strictly after prefill."
     )
+    admission: Admission = _admission(Admission.OFF)
     plot: Path | None = option(None, "Write a chart to this .png, .svg or .pdf file.", group="output", metavar="FILE")
 
 
@@ -156,6 +170,7 @@ class PlanConfig(OfflineOptions):
     """Find how many prefill and decode instances a load needs to meet its latency objectives, by simulation.
 
     The exit status is 1 if no simulated cluster meets them. To compare placement policies, run ``kvferry sim compare``.
+    To check the simulator against real routers, run ``kvferry sim live``.
     """
 
     rate: float | None = _workload(
@@ -182,7 +197,10 @@ class PlanConfig(OfflineOptions):
         values.list_of(_parse_slow_nic),
         metavar="NAME=FRACTION",
     )
-    placement: str = _routing("joint", "A placement of the router, a plug-in, or a rule of kvferry sim compare.", metavar="NAME")
+    admission: Admission = _admission(Admission.QUEUE)
+    placement: str = _routing(
+        "joint", "A placement of the router, a plug-in, or a rule of kvferry sim compare.", values.parse_name
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from kvferry.errors import ConfigError
 from kvferry.sim.config import OfflineOptions, SimOptions
 from kvferry.sim.model.spec import ClusterSpec, EngineSpec, Request
+from kvferry.sim.policies import resolve_policy
 from kvferry.sim.presets import GPUS, MODELS
 from kvferry.sim.results import Objectives
 from kvferry.sim.router import Routing
@@ -41,7 +42,9 @@ def build_objectives(options: SimOptions) -> Objectives:
 
 
 def build_routing(options: OfflineOptions, policy: str, seed: int) -> Routing:
-    return Routing(policy, build_objectives(options), options.dispatch, has_kv_events=options.kv_events, seed=seed)
+    """Describe the router. Raises ConfigError if the policy is unknown."""
+    name, objectives = resolve_policy(policy), build_objectives(options)
+    return Routing(name, objectives, options.dispatch, options.admission, has_kv_events=options.kv_events, seed=seed)
 
 
 def load_windows(options: SimOptions, num_windows: int, max_requests: int) -> list[list[Request]]:

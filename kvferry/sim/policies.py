@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
-from kvferry.router.scheduling.joint import Joint
-from kvferry.router.scheduling.least_load import LeastLoad
+from kvferry.config import Placement
+from kvferry.errors import ConfigError
+from kvferry.router.scheduling import plugins
 from kvferry.router.scheduling.policy import PlacementPolicy
 from kvferry.sim.baselines import Dynamo, LlmD, Mooncake, RoundRobin, Sglang
 from kvferry.sim.model.spec import EngineSpec
 from kvferry.sim.results import Objectives
+from kvferry.values import parse_choice
 
-__all__ = ["BUILT_IN", "REIMPLEMENTED", "create_policy"]
+__all__ = ["BUILT_IN", "JOINT_REMOTE", "REIMPLEMENTED", "create_policy", "resolve_policy"]
 
 REIMPLEMENTED: dict[str, Callable[[EngineSpec], PlacementPolicy]] = {
     "sglang": lambda _: Sglang(),
@@ -20,11 +23,28 @@ REIMPLEMENTED: dict[str, Callable[[EngineSpec], PlacementPolicy]] = {
     "mooncake": Mooncake,
     "llm-d": LlmD,
 }
-BUILT_IN = ("round-robin", *REIMPLEMENTED, "load", "prefix", "joint")
+JOINT_REMOTE = "joint-remote"
+"""``joint`` without local prefill, which shows how much of its gain comes from the decode pool's spare compute."""
+
+_PLACEMENTS = {"load": Placement.LOAD, "prefix": Placement.PREFIX, JOINT_REMOTE: Placement.JOINT, "joint": Placement.JOINT}
+BUILT_IN = ("round-robin", *REIMPLEMENTED, *_PLACEMENTS)
+
+
+def resolve_policy(name: str) -> str:
+    """Return the name of a built-in policy or an installed plug-in in its usual spelling. Raises ConfigError."""
+    with suppress(ValueError):
+        return parse_choice(name, BUILT_IN)
+    try:
+        plugins.create_policy(Placement.JOINT, name)
+    except ConfigError as error:
+        raise ConfigError(error.what, why=error.why, hint=f"The built-in policies are {', '.join(BUILT_IN)}.") from error
+    return name
 
 
 def create_policy(name: str, engine: EngineSpec, objectives: Objectives) -> PlacementPolicy:
     """Return a policy without history. Only reimplementations that rely on an offline profile receive ``engine``."""
     if name in REIMPLEMENTED:
         return REIMPLEMENTED[name](engine)
-    return RoundRobin() if name == "round-robin" else Joint(objectives.tpot) if name == "joint" else LeastLoad()
+    if name == "round-robin":
+        return RoundRobin()
+    return plugins.create_policy(_PLACEMENTS.get(name, Placement.JOINT), "" if name in _PLACEMENTS else name, objectives.tpot)

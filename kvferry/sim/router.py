@@ -13,17 +13,19 @@ from typing import Any
 
 from simpy import Environment, Event
 
+from kvferry.router.admission.controller import Controller, Entry, Limits
 from kvferry.router.backends.vllm.prediction import Ahead
 from kvferry.router.instances import VLLM, Instance, KvFormat
 from kvferry.router.registry import Registry
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.scheduler import Scheduler
-from kvferry.sim.config import Dispatch
+from kvferry.sim.admission import Gate
+from kvferry.sim.config import Admission, Dispatch
 from kvferry.sim.model.cluster import Cluster, Handoff
 from kvferry.sim.model.engine import Job
 from kvferry.sim.model.spec import ClusterSpec, Request
-from kvferry.sim.policies import create_policy
+from kvferry.sim.policies import JOINT_REMOTE, create_policy
 from kvferry.sim.results import Objectives, Outcome
 from kvferry.sim.workload import TOKEN_CHARS, render_prompt
 from kvferry.types import Role
@@ -43,6 +45,7 @@ class Routing:
     policy: str
     objectives: Objectives
     dispatch: Dispatch = Dispatch.VLLM
+    admission: Admission = Admission.OFF
     has_kv_events: bool = True
     seed: int = 0
 
@@ -56,7 +59,7 @@ class Simulation:
         self.scheduler = Scheduler(_register(spec), policy or create_policy(routing.policy, spec.engine, routing.objectives))
         self._history = None if routing.policy == "load" else RoutingHistory()
         self._predictor, self._rng = Ahead(), Random(routing.seed)
-        self._prefills = spec.prefills
+        self._gate = None if routing.admission is Admission.OFF else Gate(self._env, self._create_controller())
         self._outcomes: dict[int, Outcome] = {}
 
     def run(self, requests: Sequence[Request]) -> list[Outcome | None]:
@@ -64,6 +67,13 @@ class Simulation:
         self._env.process(self._arrive(requests))
         self._env.run()
         return [self._outcomes.get(each.number) for each in requests]
+
+    def _create_controller(self) -> Controller:
+        goals = self._routing.objectives
+        strict = Limits(ttft_objective=goals.ttft, ttft_objective_tokens=goals.ttft_tokens, tpot_objective=goals.tpot)
+        controller = Controller(self.scheduler, strict if self._routing.admission is Admission.REJECT else Limits())
+        controller.num_decode_instances = self._spec.num_decodes
+        return controller
 
     def _arrive(self, requests: Sequence[Request]) -> Generator[Event, Any, None]:
         env = self._env
@@ -74,7 +84,7 @@ class Simulation:
                 self._scrape()
             yield env.timeout(max(0.0, request.seconds - env.now))
             if request.num_prompt_tokens + request.num_output_tokens <= self._spec.engine.kv_tokens:
-                env.process(self._serve(request))
+                env.process(self._admit(request))
 
     def _scrape(self) -> None:
         for name, engine in self.cluster.engines.items():
@@ -82,14 +92,19 @@ class Simulation:
                 name, engine.num_running + len(engine.waiting), self._env.now, engine.spec.kv_tokens
             )
 
-    def _serve(self, request: Request) -> Generator[Event, Any, None]:
-        env, prefixes = self._env, _hash_prompt(request, self._spec.engine.block_tokens)
-        flight = self.scheduler.place(self._build_demand(request, prefixes), Failures(), env.now, self._rng)
-        if flight is None:
-            return
-        if self._history:
-            self._history.record(prefixes, flight.pair.key)
-        handoff, prefill = None, None
+    def _admit(self, request: Request) -> Generator[Event, Any, None]:
+        prefixes = _hash_prompt(request, self._spec.engine.block_tokens)
+        entry = Entry(self._build_demand(request, prefixes), "", self._env.now)
+        is_admitted = self._gate is None or (yield from self._gate.enter(entry))
+        if is_admitted and (flight := self.scheduler.place(entry.demand, Failures(), self._env.now, self._rng)):
+            if self._history:
+                self._history.record(prefixes, flight.pair.key)
+            yield from self._serve(request, flight)
+        if self._gate:
+            self._gate.leave(entry)
+
+    def _serve(self, request: Request, flight: Flight) -> Generator[Event, Any, None]:
+        env, handoff, prefill = self._env, None, None
         if not flight.pair.is_aggregated:
             handoff = self.cluster.create_handoff(is_bootstrapped=self._routing.dispatch is Dispatch.SGLANG)
             prefill = self.cluster.prefill(flight.pair.prefill.name, request, handoff, may_fetch=flight.fetch)
@@ -100,30 +115,29 @@ class Simulation:
         flight.first_token(env.now)
         if handoff:
             nbytes = handoff.num_tokens * self._spec.engine.kv_bytes_per_token
-            flight.transfer_done(env.now, handoff.num_tokens, nbytes, handoff.transfer_seconds, handoff.tail_seconds)
+            flight.transfer_done(env.now, request.num_prompt_tokens, nbytes, handoff.transfer_seconds, handoff.tail_seconds)
         yield decode.finished
         flight.finish(env.now, request.num_output_tokens)
         num_cached = (prefill or decode).num_cached
         self._outcomes[request.number] = Outcome(request, ttft, env.now - request.seconds, num_cached, handoff is None)
 
     def _build_demand(self, request: Request, prefixes: Sequence[tuple[int, float]]) -> Demand:
-        """Estimate hits from the routing history. KV events and stores make those of prefill instances exact."""
+        """Estimate hits from the routing history. KV events and stores make them exact."""
         length, stores, has_events = request.num_prompt_tokens, self.cluster.stores, self._routing.has_kv_events
         hits, stored = self._history.match(prefixes) if self._history else {}, {}
-        is_tokenized = (
-            self._history and (has_events or stores) and len(self._prefills) > 1 and self._routing.dispatch is not Dispatch.SGLANG
-        )
-        for name in self._prefills if is_tokenized else ():
+        is_sglang = self._routing.dispatch is Dispatch.SGLANG
+        is_tokenized = self._history and (has_events or stores) and not is_sglang
+        for name, engine in self.cluster.engines.items() if is_tokenized and request.keys else ():
             if has_events:
-                hits[name] = self.cluster.engines[name].cache.match(request.keys) / length
-            if stores and (ratio := stores[name].match(request.keys) / length):
+                hits[name] = engine.cache.match(request.keys) / length
+            if name in stores and (ratio := stores[name].match(request.keys) / length):
                 stored[name], hits[name] = ratio, max(ratio, hits.get(name, 0.0))
         return Demand(
             _MODEL,
             hit_ratios=hits,
             hit_weight=_HIT_WEIGHT,
             engine=VLLM,
-            needs_handoff=self._routing.dispatch is Dispatch.SGLANG,
+            needs_handoff=is_sglang or self._routing.policy == JOINT_REMOTE,
             prompt_tokens=length if is_tokenized else 0,
             prompt_bytes=length * TOKEN_CHARS,
             stored_ratios=stored,

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import resource
-import shutil
 import sys
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from itertools import islice
-from os.path import expanduser
 from pathlib import Path
 from statistics import median
 
@@ -21,11 +19,11 @@ from rich.table import Table
 from kvferry.bench.router.config import BenchRouterConfig
 from kvferry.bench.router.engine import MockEngine
 from kvferry.bench.router.fleet import FleetResult
-from kvferry.bench.router.routers import build_commands, spawn, start_router
+from kvferry.bench.router.routers import build_commands, find_executable, spawn, start_router
 from kvferry.bench.router.serving import Round, measure_round
 from kvferry.bench.router.workload import Turn, compute_best_hit_ratio, generate_chats
 from kvferry.bench.validation import require_at_least
-from kvferry.errors import ConfigError, PeerUnavailableError
+from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import run_directory
 
 __all__ = ["run"]
@@ -47,9 +45,7 @@ def run(config: BenchRouterConfig) -> int:
         PeerUnavailableError: A router failed to start or to serve a request.
     """
     require_at_least(2, output_tokens=config.output_tokens, instances=config.instances or 2)
-    peer = shutil.which(expanduser(config.vllm_router))  # noqa: PTH111 - Path would drop a leading ./
-    if config.vllm_router and not peer:
-        raise ConfigError(f"--vllm-router {config.vllm_router} is not an executable", hint="Run pip install vllm-router.")
+    peer = find_executable("vllm-router", config.vllm_router)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each instance takes a connection.
     workloads = [list(islice(generate_chats(seed), config.chats)) for seed in range(config.rounds)]

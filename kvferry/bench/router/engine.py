@@ -14,7 +14,7 @@ from pydantic_core import from_json, to_json
 
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, PrefixCache, tokenize
 
-__all__ = ["HOST", "TOKEN", "MockEngine"]
+__all__ = ["HOST", "TOKEN", "MockEngine", "get_health", "get_models", "listen"]
 
 HOST = "127.0.0.1"
 TOKEN = " word"  # noqa: S105 - the text of every output token
@@ -24,6 +24,26 @@ _PREFILL_TOKEN_SECONDS = 20e-6
 _STEP_SECONDS = 0.02
 # Unstreamed responses are generated faster than real time, to keep the benchmark short.
 _UNSTREAMED_TOKEN_SECONDS = 0.5e-3
+
+
+@contextlib.asynccontextmanager
+async def listen(application: web.Application) -> AsyncIterator[int]:
+    """Serve an application on a free loopback port, and yield the port."""
+    runner = web.AppRunner(application, access_log=None, handler_cancellation=True, keepalive_timeout=5)
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, HOST, 0, backlog=4096).start()
+        yield runner.addresses[0][1]
+    finally:
+        await runner.cleanup()
+
+
+async def get_health(_: web.Request) -> web.Response:
+    return web.Response()
+
+
+async def get_models(_: web.Request) -> web.Response:
+    return web.json_response({"object": "list", "data": [{"id": MODEL, "object": "model", "parent": None}]})
 
 
 class MockEngine:
@@ -55,24 +75,12 @@ class MockEngine:
         application = web.Application()
         application.router.add_post("/v1/chat/completions", self._complete)
         for prefix in ("", "/{instance}"):
-            application.router.add_get(f"{prefix}/health", self._get_health)
-            application.router.add_get(f"{prefix}/v1/models", self._get_models)
+            application.router.add_get(f"{prefix}/health", get_health)
+            application.router.add_get(f"{prefix}/v1/models", get_models)
             application.router.add_get(f"{prefix}/metrics", self._get_metrics)
-        runner = web.AppRunner(application, access_log=None, handler_cancellation=True, keepalive_timeout=5)
-        await runner.setup()
-        try:
-            await web.TCPSite(runner, HOST, 0, backlog=4096).start()
-            self._port = runner.addresses[0][1]
+        async with listen(application) as self._port:
             self.url = f"http://{HOST}:{self._port}"
             yield self
-        finally:
-            await runner.cleanup()
-
-    async def _get_health(self, _: web.Request) -> web.Response:
-        return web.Response()
-
-    async def _get_models(self, _: web.Request) -> web.Response:
-        return web.json_response({"object": "list", "data": [{"id": MODEL, "object": "model", "parent": None}]})
 
     async def _get_metrics(self, _: web.Request) -> web.Response:
         name = "vllm:generation_tokens_total"

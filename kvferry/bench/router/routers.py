@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from os.path import expanduser
 from pathlib import Path
 
 import aiohttp
@@ -17,12 +19,20 @@ from pydantic_core import to_json
 
 from kvferry.bench.router.engine import HOST, TOKEN
 from kvferry.bench.router.workload import Turn
-from kvferry.errors import PeerUnavailableError
+from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.launch.cluster import directory_of, free_port
 from kvferry.lifeline import die_with_parent
 from kvferry.options import environment_of_children
 
-__all__ = ["RouterProcess", "build_commands", "spawn", "start_router"]
+__all__ = [
+    "RouterProcess",
+    "build_commands",
+    "build_own_command",
+    "build_peer_command",
+    "find_executable",
+    "spawn",
+    "start_router",
+]
 
 # cache_aware routes by prompt, like kvferry. consistent_hash needs clients to name their session in a header.
 _PEER_POLICIES = ("cache_aware", "consistent_hash")
@@ -57,22 +67,45 @@ class RouterProcess:
             raise PeerUnavailableError(f"{self.name} failed a request", why=f"HTTP {response.status}: {text[-_MAX_QUOTED:]}")
 
 
+def find_executable(name: str, command: str) -> str | None:
+    """Resolve the value of the flag ``--name``, or return None if it is empty. Raises ConfigError."""
+    path = shutil.which(expanduser(command))  # noqa: PTH111 - Path would drop a leading ./
+    if command and not path:
+        raise ConfigError(f"--{name} {command} is not an executable", hint=f"Run pip install {name}.")
+    return path
+
+
+def build_own_command(prefills: Sequence[str], decodes: Sequence[str], run_dir: Path) -> list[str]:
+    """Return the command line of kvferry's router without its port."""
+    directory = f"--directory-listen={directory_of(run_dir)}"
+    return [sys.executable, "-P", "-m", "kvferry.cli", "router", directory, *_list_common_flags(prefills, decodes)]
+
+
+def build_peer_command(executable: str, prefills: Sequence[str], decodes: Sequence[str], *flags: str) -> list[str]:
+    """Return the command line of vllm-router or sglang-router without its port."""
+    metrics = f"--prometheus-host={HOST}", f"--prometheus-port={free_port(HOST, 0)}"
+    return [executable, *flags, "--worker-startup-check-interval=1", *metrics, *_list_common_flags(prefills, decodes)]
+
+
 def build_commands(
     vllm_router: str | None, prefills: Sequence[str], decodes: Sequence[str], run_dir: Path
 ) -> dict[str, list[str]]:
     """Return each router's command line without its port. All keep their default tuning, and none logs requests."""
-    common = [f"--host={HOST}", "--log-level=warning"]
-    common += [*(f"--prefill={url}" for url in prefills), *(f"--decode={url}" for url in decodes)]
-    own = [sys.executable, "-P", "-m", "kvferry.cli", "router", f"--directory-listen={directory_of(run_dir)}"]
-    commands = {"kvferry": [*own, *common]}
-    if not vllm_router:
-        return commands
-    for policy in _PEER_POLICIES:
-        commands[f"vllm-router {policy}"] = [
-            *(vllm_router, "--vllm-pd-disaggregation", f"--policy={policy}", "--worker-startup-check-interval=1"),
-            *(f"--prometheus-host={HOST}", f"--prometheus-port={free_port(HOST, 0)}", *common),
-        ]
+    commands = {"kvferry": build_own_command(prefills, decodes, run_dir)}
+    if vllm_router:
+        for policy in _PEER_POLICIES:
+            flags = "--vllm-pd-disaggregation", f"--policy={policy}"
+            commands[f"vllm-router {policy}"] = build_peer_command(vllm_router, prefills, decodes, *flags)
     return commands
+
+
+def _list_common_flags(prefills: Sequence[str], decodes: Sequence[str]) -> list[str]:
+    return [
+        f"--host={HOST}",
+        "--log-level=error",
+        *(f"--prefill={url}" for url in prefills),
+        *(f"--decode={url}" for url in decodes),
+    ]
 
 
 @contextlib.asynccontextmanager

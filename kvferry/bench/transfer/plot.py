@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from kvferry.bench.transfer.report import format_impl, size_text
 from kvferry.bench.transfer.results import Row
-from kvferry.bench.validation import check_plot_file
 from kvferry.charts import check_plot_file, write_figure
 
 if TYPE_CHECKING:

@@ -96,6 +96,6 @@ def _find_warnings(config: PlanConfig, spec: ClusterSpec, requests: Sequence[Req
 
 def _conclude(config: PlanConfig, best: tuple[int, int] | None) -> str:
     if best is None:
-        return f"No simulated cluster reaches a goodput of {config.goodput:g}. Allow more or faster instances, or relax the objectives."
+        return f"No simulated cluster reaches a goodput of {config.goodput:g}. Relax the objectives or add hardware."
     num_gpus = sum(best) * config.gpus_per_instance
     return f"{best[0]} prefill and {best[1]} decode instances ({num_gpus} GPUs) reach a goodput of {config.goodput:g}."

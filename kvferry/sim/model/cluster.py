@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from simpy import Environment, Event
 
@@ -29,7 +29,8 @@ class Handoff:
             Otherwise a chunk's layers are sent during its step.
         offered: Triggered with the prefill job.
         granted: Triggered when the decode instance has allocated memory.
-        ended: Triggered when the KV has arrived and the remaining fields are final. They are those of a HandoffReport.
+        ended: Triggered when the KV has arrived and the timings, which are those of a HandoffReport, are final.
+        num_tokens: The tokens that were sent.
     """
 
     is_bootstrapped: bool
@@ -40,6 +41,10 @@ class Handoff:
     num_tokens: int = 0
     transfer_seconds: float = 0.0
     tail_seconds: float = 0.0
+
+    @property
+    def source(self) -> Job:
+        return cast(Job, self.offered.value)
 
 
 class Cluster:

@@ -19,7 +19,7 @@ _MAX_TOKENS = 10_000_000
 
 @dataclass(frozen=True, slots=True)
 class TraceRequest:
-    """A request's arrival time in ``seconds``, the ``keys`` of its prompt's blocks in order, and its lengths if they were read."""
+    """A request's arrival time in ``seconds``, the ``keys`` of its prompt's blocks in order, and its lengths if known."""
 
     seconds: float
     keys: tuple[BlockKey, ...]

@@ -1,0 +1,46 @@
+"""Drives the production admission controller in simulated time, as the router's gate does on its event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any
+
+from simpy import Environment, Event
+
+from kvferry.router.admission.controller import Controller, Entry
+from kvferry.sim.model.alarm import Alarm
+
+__all__ = ["Gate"]
+
+_POLL_SECONDS = 0.02
+_MAX_WAIT_SECONDS = 120.0  # The router's default --idle-timeout.
+
+
+class Gate:
+    def __init__(self, env: Environment, controller: Controller) -> None:
+        self._env, self._controller = env, controller
+        self._waiters: dict[Entry, Event] = {}
+        self._alarm = Alarm(env, self._admit_next)
+
+    def enter(self, entry: Entry) -> Generator[Event, Any, bool]:
+        """Wait in the queue and return whether the request may run. Place it at once, and always call :meth:`leave`."""
+        rejection = self._controller.submit(entry, self._env.now)
+        if rejection and rejection.entry is not entry:
+            self._waiters.pop(rejection.entry).succeed()
+        if entry in self._controller.waiting:
+            decided = self._waiters[entry] = self._env.event()
+            self._alarm.set(0)
+            yield decided | self._env.timeout(max(0.0, min(entry.deadline - self._env.now, _MAX_WAIT_SECONDS)))
+            self._alarm.set(0)
+        return entry in self._controller.running
+
+    def leave(self, entry: Entry) -> None:
+        self._waiters.pop(entry, None)
+        self._controller.release(entry, self._env.now)
+        self._alarm.set(0)
+
+    def _admit_next(self) -> None:
+        if self._waiters:
+            self._alarm.set(_POLL_SECONDS)
+            if entry := self._controller.admit_next(self._env.now):
+                self._waiters.pop(entry).succeed()
