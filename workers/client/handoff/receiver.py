@@ -16,7 +16,7 @@ from kvferry.workers.client.jobs import Jobs
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.device.slots import Purpose
-from kvferry.workers.sidecar.tasks import gather_or_cancel, run_windowed
+from kvferry.workers.sidecar.tasks import gather_or_cancel, run_windowed, settle
 from kvferry.workers.sidecar.transfers import IncomingGrant
 
 __all__ = ["Receiver", "Source"]
@@ -77,16 +77,21 @@ class Receiver:
             name = RequestId(f"{request.name}#{staging.attachment.new_push()}")
             wanted = Receive(name, len(slots) * staging.layout.block_tokens, slots, 0, self.seconds + _GRACE_SECONDS)
             grant = IncomingGrant(self.jobs, staging.attachment, wanted)
-            try:
-                self._record(
-                    await self._pull_all(replace(request, ticket=await grant.get_ticket())),
-                    len(slots) * staging.layout.block_bytes,
-                )
+
+            async def upload() -> None:
                 await grant.wait()
+                await staging.upload(self.blocks[segment.start : segment.stop], slots, self.event)
+
+            uploading = self.jobs.spawn(upload())  # The pages arrive before the responses, which pass through both sidecars.
+            try:
+                responses = await self._pull_all(replace(request, ticket=await grant.get_ticket()))
+                self._record(responses, len(slots) * staging.layout.block_bytes)
+                await uploading
             except BaseException:
+                uploading.cancel()
+                await settle([uploading])
                 _ = self.jobs.spawn(_revoke(grant, stack.pop_all()))
                 raise
-            await staging.upload(self.blocks[segment.start : segment.stop], slots, self.event)
 
     async def _pull_all(self, request: Pull) -> list[Pulled]:
         return await gather_or_cancel(self._pull(source, request, self.seconds + _GRACE_SECONDS) for source in self.sources)
