@@ -19,6 +19,7 @@ __all__ = ["HOST", "TOKEN", "MockEngine", "get_health", "get_models", "listen"]
 HOST = "127.0.0.1"
 TOKEN = " word"  # noqa: S105 - the text of every output token
 
+_TOKEN_ID = 3492
 _CACHE_BLOCKS = 4096
 _PREFILL_TOKEN_SECONDS = 20e-6
 _STEP_SECONDS = 0.02
@@ -96,7 +97,7 @@ class MockEngine:
         elif self._handoffs.pop(params.get("remote_request_id", ""), None) != len(tokens):
             raise web.HTTPBadRequest(text="the router sent a decode request without a matching prefill")
         elif body.get("stream"):
-            return await self._stream(request, head, num_output)
+            return await self._stream(request, head, num_output, len(tokens) if body.get("return_token_ids") else 0)
         else:
             await asyncio.sleep(num_output * _UNSTREAMED_TOKEN_SECONDS)
         self._num_generated += num_output
@@ -124,14 +125,23 @@ class MockEngine:
             "tp_size": 1,
         }
 
-    async def _stream(self, request: web.Request, head: dict[str, Any], num_tokens: int) -> web.StreamResponse:
-        """Send one event per engine step. All streams advance together, as in a decode batch."""
+    async def _stream(
+        self, request: web.Request, head: dict[str, Any], num_tokens: int, num_prompt_ids: int
+    ) -> web.StreamResponse:
+        """Send one event per engine step. All streams advance together, as in a decode batch.
+
+        ``num_prompt_ids`` is 0 unless the request asks for token IDs.
+        """
+        ids, first = ([_TOKEN_ID], {"prompt_token_ids": [_TOKEN_ID] * num_prompt_ids}) if num_prompt_ids else (None, {})
         response = web.StreamResponse(headers={"content-type": "text/event-stream; charset=utf-8"})
         await response.prepare(request)
         for reason in [*[None] * (num_tokens - 1), "length"]:
             await asyncio.sleep(_STEP_SECONDS - time.monotonic() % _STEP_SECONDS)
-            choice = {"index": 0, "delta": {"content": TOKEN}, "logprobs": None, "finish_reason": reason, "token_ids": None}
-            await response.write(b"data: %b\n\n" % to_json({**head, "object": "chat.completion.chunk", "choices": [choice]}))
+            choice = {"index": 0, "delta": {"content": TOKEN}, "logprobs": None, "finish_reason": reason, "token_ids": ids}
+            await response.write(
+                b"data: %b\n\n" % to_json({**head, "object": "chat.completion.chunk", "choices": [choice], **first})
+            )
+            first = {}
             self._num_generated += 1
         await response.write(b"data: [DONE]\n\n")
         return response

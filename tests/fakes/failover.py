@@ -1,0 +1,89 @@
+"""A proxy that cuts an engine's streams at chosen events, and a way to compare streams that are chunked differently."""
+
+import asyncio
+import contextlib
+import json
+from dataclasses import dataclass, field
+
+import aiohttp
+from aiohttp import web
+
+CRASH = b'data: {"error": {"message": "EngineCore encountered an issue.", "code": 500}}\n\ndata: [DONE]\n\n'
+
+
+@dataclass
+class Cutter:
+    """Serves ``target`` under any number of URLs. Each stream takes the number of events to pass from ``cuts``.
+
+    Attributes:
+        fault: What follows them: "drop", "end", "crash", "garbage" or "hang". A URL that hangs stops responding altogether.
+    """
+
+    target: str
+    cuts: list = field(default_factory=list)
+    fault: str = "drop"
+    hung: set = field(default_factory=set)
+
+    @contextlib.asynccontextmanager
+    async def listening(self, num_urls):
+        application = web.Application()
+        application.router.add_route("*", "/{instance}/{path:.*}", self._handle)
+        runner = web.AppRunner(application, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as self._session:
+            try:
+                yield tuple(f"http://127.0.0.1:{runner.addresses[0][1]}/{number}" for number in range(num_urls))
+            finally:
+                await runner.cleanup()
+
+    async def _handle(self, request):
+        if request.match_info["instance"] in self.hung:
+            await asyncio.Future()
+        url, headers = f"{self.target}/{request.match_info['path']}", {"content-type": "application/json"}
+        async with self._session.request(request.method, url, data=await request.read(), headers=headers) as source:
+            if source.content_type != "text/event-stream":
+                return web.Response(body=await source.read(), status=source.status, content_type=source.content_type)
+            response = web.StreamResponse(headers={"content-type": source.content_type})
+            num_left = self.cuts.pop(0) if self.cuts else -1
+            await response.prepare(request)
+            with contextlib.suppress(ConnectionError):
+                async for line in source.content:
+                    if not num_left:
+                        await self._fail(request, response)
+                        break
+                    if line.strip():
+                        await response.write(line + b"\n")
+                        num_left -= 1
+                        for _ in range(8):  # A router on this event loop then reads each event separately.
+                            await asyncio.sleep(0)
+            return response
+
+    async def _fail(self, request, response):
+        match self.fault:
+            case "drop":
+                await response.write(b'data: {"id"')
+                request.transport.close()
+            case "crash":
+                await response.write(CRASH)
+            case "garbage":
+                request.transport.write(b"not a chunk size\r\n")
+                await asyncio.Future()
+            case "hang":
+                self.hung.add(request.match_info["instance"])
+                await asyncio.Future()
+
+
+def merge(events):
+    """Return everything in a stream that must not depend on failovers or on how tokens are grouped into events."""
+    assert not [event for event in events if "error" in event]
+    assert len({(event["id"], event["created"], event["model"], event["object"]) for event in events}) == 1
+    merged = {"usage": [event["usage"] for event in events if not event["choices"]]}
+    for event in events:
+        for choice in event["choices"]:
+            fields = {"prompt_token_ids": event.get("prompt_token_ids"), **choice, "index": None}
+            fields |= fields.pop("delta", {}) | {f"logprobs.{k}": v for k, v in (fields.pop("logprobs") or {}).items()}
+            for name, value in json.loads(json.dumps(fields), parse_float=lambda _: 0.0).items():
+                parts = merged.setdefault(name, [])
+                parts += value or () if isinstance(value, list | None) or name in ("text", "content") else [value]
+    return {name: "".join(parts) if name in ("text", "content") else parts for name, parts in merged.items()}

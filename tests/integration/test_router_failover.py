@@ -1,0 +1,132 @@
+"""A proxied stream continues exactly after a failure, or ends with an error event that says why it cannot."""
+
+import contextlib
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from kvferry.errors import PeerUnavailableError
+from kvferry.keys import Fingerprint
+from kvferry.router.backends.sglang import bodies as sglang
+from kvferry.router.backends.vllm import bodies as vllm
+from tests.fakes.cluster import serving, stream_events
+from tests.fakes.failover import Cutter, merge
+from tests.fakes.token_engine import PROMPT, TEXT, TokenEngine
+from tests.fakes.vllm import listening
+
+COMPLETION, CHAT = {"prompt": PROMPT}, {"messages": [{"role": "user", "content": "Tell me"}]}
+USAGE = {"stream_options": {"include_usage": True}}
+
+
+@contextlib.asynccontextmanager
+async def start(num_decodes=3, **options):
+    async def stream(body, *cuts, url=""):
+        cutter.cuts = list(cuts)
+        path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
+        return stream_events(await cluster.http.post(url + path, json={"model": "m", "stream": True, **body}))
+
+    async with (
+        listening(engine := TokenEngine({})) as url,
+        (cutter := Cutter(url)).listening(num_decodes) as urls,
+        serving([], prefill=(url,), decode=urls, **options) as cluster,
+    ):
+        yield SimpleNamespace(stream=stream, engine=engine, cutter=cutter, urls=urls, **vars(cluster), metrics=cluster.metrics)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        COMPLETION,
+        CHAT | {"return_token_ids": True},
+        CHAT | {"stop": ". END", "stream_options": {"include_usage": True, "continuous_usage_stats": True}},
+        COMPLETION | {"stop": "🦊 and left", "stream_interval": 3},
+    ],
+)
+async def test_stream_is_the_same_wherever_it_is_cut(body):
+    async with start() as rig:
+        expected = await rig.stream(USAGE | body, url=rig.engine.url)
+        for num_events in range(1, len(expected) + 1):
+            assert merge(await rig.stream(USAGE | body, num_events, 2)) == merge(expected), num_events
+        assert 'kvferry_stream_failovers_total{outcome="completed"}' in await rig.metrics()
+
+
+@pytest.mark.parametrize("body", [COMPLETION, CHAT | {"max_tokens": 16, "stream_options": {"continuous_usage_stats": True}}])
+async def test_undisturbed_stream_is_unchanged_and_its_tokens_are_counted(body):
+    async with start() as rig:
+        events, expected = await rig.stream(body), await rig.stream(body, url=rig.engine.url)
+        assert merge(events) == merge(expected)
+        assert [each["choices"] for each in events] == [each["choices"] for each in expected]
+        assert not any("kvferry" in each for each in events[:-2])
+        assert 'kvferry_tokens_total{kind="completion"} 16.0' in await rig.metrics()
+        assert "kvferry_tpot_seconds_count 1.0" in await rig.metrics()
+
+
+@pytest.mark.parametrize("fault", ["end", "crash", "garbage"])
+async def test_other_faults_fail_over(fault):
+    async with start() as rig:
+        rig.cutter.fault = fault
+        assert merge(await rig.stream(CHAT, 3))["content"] == TEXT
+        [request] = (await rig.http.post("/admin/api/ListRequests", json={})).json()["requests"]
+        assert [stage["name"] for stage in request["stages"]].count("failover") == 1
+
+
+async def test_stream_leaves_a_hung_instance():
+    async with start() as rig:
+        rig.cutter.fault, rig.cutter.cuts, text = "hang", [3], ""
+        async with rig.http.stream("POST", "/v1/chat/completions", json={**CHAT, "model": "m", "stream": True}) as response:
+            async for line in response.aiter_lines():
+                text += line
+                if "fox" in line:
+                    cluster = rig.router.cluster
+                    cluster.report_stall(max(rig.urls, key=cluster.registry.get_load), PeerUnavailableError("hung"))
+        assert [text.count(word) for word in ("assistant", "fox", "story", "error")] == [1, 1, 1, 0]
+
+
+async def test_error_event_names_the_obstacle():
+    async def fail(body, *cuts):
+        return (await rig.stream(body, *cuts))[-1]["error"]["message"]
+
+    async with start(4) as rig:
+        assert "failover was not possible: the request sets presence_penalty" in await fail(CHAT | {"presence_penalty": 1}, 3)
+        assert "--max-failovers" in await fail(CHAT, 2, 2, 2)
+        assert "does not end at a token boundary" in await fail(CHAT | {"stream_interval": 5}, 5)
+        rig.cutter.fault = "crash"
+        assert "may have caused the crash" in await fail(CHAT, 2, 2)
+        rig.engine.accepts_chat_ids = False
+        assert "did not continue from the given token IDs" in await fail(CHAT, 3)
+        rig.engine.delta_field = "reasoning"
+        assert "reasoning or tool parser" in await fail(CHAT, 3)
+
+
+async def test_stream_continues_only_on_the_same_weights():
+    async with start() as rig:
+        for url, revision in zip(rig.urls, ("old", "new", "old"), strict=True):
+            monitor = rig.router.backend.vllm.monitors[url]
+            monitor._update(kv_format=replace(monitor.instance.kv_format, fingerprint=Fingerprint("m", revision, "float32")))
+            rig.router.cluster.registry.records[url].load += 10 * rig.urls.index(url)
+        assert (await rig.stream(CHAT, 3))[-1]["kvferry"]["decode"] == rig.urls[2]
+        monitor._update(kv_format=replace(monitor.instance.kv_format, fingerprint=Fingerprint("m", "newer", "float32")))
+        assert "with the same weights" in (await rig.stream(CHAT, 3))[-1]["error"]["message"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "on_vllm", "on_sglang"),
+    [
+        ({"n": 1, "presence_penalty": 0.0, "tools": [], "echo": None, "response_format": {"type": "text"}}, True, True),
+        ({"seed": 0, "temperature": 0}, True, True),
+        ({"seed": 0}, False, False),
+        ({"repetition_penalty": 1.1}, True, False),
+        ({"n": 2}, False, False),
+        ({"echo": True}, False, False),
+        ({"prompt": ["a", "b"]}, False, False),
+        ({"tools": [{}]}, False, False),
+        ({"response_format": {"type": "json_object"}}, False, False),
+        ({"messages": [{"content": [{"image_url": "fox"}]}]}, False, False),
+        ({"messages": 7, "stop": [7]}, False, False),
+        ({"stop": "a" * 257}, False, False),
+    ],
+)
+def test_eligibility(fields, on_vllm, on_sglang):
+    found = [each.DIALECT.find_obstacle("/v1/completions", {"stream": True, **fields}) for each in (vllm, sglang)]
+    assert [obstacle is None for obstacle in found] == [on_vllm, on_sglang]
