@@ -13,6 +13,8 @@ from kvferry.router.scheduling.forecast import Forecast, Prediction
 __all__ = ["Flight", "Progress"]
 
 _MIN_TPOT_TOKENS = 4
+# Hand-offs with a smaller expected hit show the size of the KV, and the others how much of a hit is real.
+_MAX_SIZING_HIT = 0.3
 
 
 class Progress(Enum):
@@ -50,7 +52,7 @@ class Flight:
         self.times: dict[Progress, float] = {}
         self.holds_prefill = not self.pair.is_aggregated
         self._profile, self._network, self._observe = forecast.profile, forecast.network, observe
-        self._num_sent = forecast.count_missing(self.decode)
+        self._num_sent, self._decode_hit = forecast.count_sent(self.decode), forecast.get_hit_ratio(self.decode)
         self._is_queued = True
         self._transfer: Transfer | None = None
         self._fetch: Transfer | None = None
@@ -84,13 +86,19 @@ class Flight:
 
         With ``is_sending``, the request remains load on the prefill instance until :meth:`release_prefill`.
         """
+        if self.demand.needs_handoff:  # Such an engine responds only after the transfer.
+            now -= min(self.prediction.transfer, (now - self.times[Progress.DISPATCHED]) / 2)
         if self._is_queued and self._note(Progress.PREFILL_DONE, now):
             plan, num_tokens = self.prediction.plan, prompt_tokens or self.num_tokens
             if prompt_tokens:
                 self._profile.tokens_per_byte.add(prompt_tokens, self.demand.prompt_bytes)
+            if cached_tokens is not None:
+                hit = self.demand.hit_ratios.get(self.pair.prefill.name, 0.0) * num_tokens
+                self._profile.prefill_reuse.add(min(cached_tokens, hit), hit)
             expected = plan.uncached_tokens * num_tokens / self.num_tokens
             features = prefill_features(num_tokens, expected if cached_tokens is None else max(1, num_tokens - cached_tokens))
-            self._dequeue(None if plan.fetch > 0.1 * plan.compute else features, now)
+            is_guess = self.pair.is_aggregated and cached_tokens is None and self._decode_hit >= _MAX_SIZING_HIT
+            self._dequeue(None if is_guess or plan.fetch > 0.1 * plan.compute else features, now)
             self._batch_at_start = self._measure_batch()
             if self._transfer and Progress.TRANSFER_DONE not in self.times:
                 self._transfer.end = now + self.prediction.transfer
@@ -106,7 +114,10 @@ class Flight:
             self._dequeue(None, now)
 
     def transfer_done(self, now: float, num_tokens: int, num_bytes: int, seconds: float, tail_seconds: float) -> None:
-        """Report a hand-off that sent data for ``seconds``, and ended ``tail_seconds`` after prefill. The report may be late."""
+        """Report a hand-off that sent data for ``seconds``, and ended ``tail_seconds`` after prefill.
+
+        The report may be late. ``num_tokens`` is the whole prompt, including any part that was not sent.
+        """
         if self._transfer is None or not self._note(Progress.TRANSFER_DONE, now):
             return
         plan, self._tail_seconds = self.prediction.plan, tail_seconds
@@ -114,7 +125,7 @@ class Flight:
         if num_bytes and seconds > 0:
             end = min(now, self.times.get(Progress.PREFILL_DONE, now) + tail_seconds)
             self._network.learn(self._transfer, num_bytes, seconds, end)
-            self._profile.kv_bytes_per_token.add(num_bytes, num_tokens)
+            self._learn_size(num_tokens, num_bytes)
             hideable = min(seconds, plan.compute)
             self._profile.overlap[plan.queue > 0].add(min(max(0.0, seconds - tail_seconds), hideable), hideable)
 
@@ -156,6 +167,14 @@ class Flight:
         backlog = self.decode.backlog
         num_tokens = backlog.decode_tokens + backlog.num_foreign * self._profile.prompt_tokens.value
         return backlog.num_decodes + backlog.num_foreign, num_tokens, backlog.total_prefill_seconds
+
+    def _learn_size(self, num_tokens: int, num_bytes: int) -> None:
+        size = self._profile.kv_bytes_per_token
+        if self._decode_hit < _MAX_SIZING_HIT or not size.value:
+            size.add(num_bytes, num_tokens * self._num_sent / self.num_tokens if size.value else num_tokens)
+        else:
+            expected = self._decode_hit * num_tokens
+            self._profile.decode_reuse.add(min(max(0.0, num_tokens - num_bytes / size.value), expected), expected)
 
     def _learn_decode(self, now: float, output_tokens: int) -> None:
         profile, prefilled, first = self._profile, self.times.get(Progress.PREFILL_DONE), self.times.get(Progress.FIRST_TOKEN)

@@ -71,13 +71,18 @@ class Forecast:
         self._now = now
         self._decodes: dict[Record, tuple[int, float, float, float]] = {}
 
-    def count_missing(self, record: Record) -> int:
-        """Return the prompt tokens that an instance does not cache. The last token is always computed."""
-        return max(1, round(self.num_tokens * (1 - self.demand.hit_ratios.get(record.instance.name, 0.0))))
+    def get_hit_ratio(self, record: Record) -> float:
+        return self.demand.hit_ratios.get(record.instance.name, 0.0)
+
+    def count_sent(self, decode: Record) -> int:
+        """Return the prompt tokens whose KV a hand-off to an instance would carry."""
+        return self._count_rest(self.get_hit_ratio(decode) * self.profile.decode_reuse.value)
 
     def plan_prefill(self, record: Record) -> PrefillPlan:
         """Predict a prefill that recomputes whatever the instance does not cache."""
-        backlog, missing = record.backlog, min(self.count_missing(record), self._count_unstored(record))
+        backlog, stored = record.backlog, self.demand.stored_ratios.get(record.instance.name, 0.0)
+        trust = (self.profile.prefill_reuse if record.instance.role.prefills else self.profile.decode_reuse).value
+        missing = self._count_rest(max(trust * self.get_hit_ratio(record), stored))
         queue = backlog.busy_until - self._now
         if queue < 0:  # The longer a prefill is overdue, the longer it is likely to go on.
             queue = -queue / 2 if backlog.num_prefills else 0.0
@@ -88,7 +93,7 @@ class Forecast:
         record, demand, source, now = plan.record, self.demand, self._source, self._now
         if source is None or (demand.fetchers is not None and record.instance.name not in demand.fetchers):
             return None
-        missing = self._count_unstored(source)
+        missing = self._count_rest(demand.stored_ratios[source.instance.name])
         if missing >= plan.uncached_tokens:
             return None
         num_bytes = (plan.uncached_tokens - missing) * self.profile.kv_bytes_per_token.value
@@ -117,8 +122,8 @@ class Forecast:
             1.0, backlog.num_decodes + backlog.num_foreign + 1, self._count_held(record) + self.num_tokens
         )
 
-    def _count_unstored(self, record: Record) -> int:
-        return max(1, round(self.num_tokens * (1 - self.demand.stored_ratios.get(record.instance.name, 0.0))))
+    def _count_rest(self, ratio: float) -> int:
+        return max(1, round(self.num_tokens * (1 - ratio)))  # The last token is always computed.
 
     def _count_held(self, record: Record) -> float:
         return record.backlog.decode_tokens + record.backlog.num_foreign * self.profile.prompt_tokens.value
@@ -129,7 +134,7 @@ class Forecast:
     def _assess_decode(self, record: Record) -> tuple[int, float, float, float]:
         """Return the tokens to send there, the wait for its prefills and for KV blocks, the hand-off overhead, and the TPOT."""
         profile, backlog, step = self.profile, record.backlog, self.predict_step(record)
-        missing, held, lifetime = self.count_missing(record), self._count_held(record), step * profile.output_tokens.value
+        missing, held, lifetime = self.count_sent(record), self._count_held(record), step * profile.output_tokens.value
         capacity = min(backlog.capacity_tokens, record.instance.max_tokens)
         wait = max(0.0, backlog.busy_until - self._now, lifetime * ((held + missing) / capacity - 1))
         tpot = step + backlog.get_recent_prefill_seconds(lifetime, self._now) / profile.output_tokens.value

@@ -35,9 +35,9 @@ class Joint(PlacementPolicy):
     """
 
     tpot_objective: float = 0.0
-    compute_weight: float = 1.0
+    compute_weight: float = 2.0
     wire_weight: float = 0.5
-    decode_weight: float = 0.1
+    decode_weight: float = 0.15
     excess_weight: float = 10.0
     jitter: float = 0.03
 

@@ -29,14 +29,18 @@ class Profile:
         step: Time of a decode step by (1, requests in the batch, their prompt tokens).
         handoff: Time from the end of prefill to the first token that no hand-off report explains, by (1, tokens sent).
         overlap: The fraction of the shorter of prefill and transfer that the other hides, on an idle and on a busy instance.
+        kv_bytes_per_token: 0 until a hand-off has been reported.
+        prefill_reuse: The fraction of an expected hit that a prefill instance really has. Routing history misses evictions.
+        decode_reuse: The same for a decode instance, as the size of a hand-off shows.
     """
 
-    def __init__(self, kv_bytes_per_token: float = 0.0) -> None:
+    def __init__(self) -> None:
         self.prefill = LinearFit(0.02, 6e-5, 2e-9)
         self.step = LinearFit(0.015, 1e-4, 2e-8)
         self.handoff = LinearFit(0.02, 1e-7)
         self.overlap = Ratio(0.0), Ratio(0.0)
-        self.kv_bytes_per_token = Ratio(kv_bytes_per_token)
+        self.kv_bytes_per_token = Ratio(0.0)
+        self.prefill_reuse, self.decode_reuse = Ratio(1.0), Ratio(1.0)
         self.tokens_per_byte = Ratio(0.25)
         self.prompt_tokens = Ratio(1024.0)
         self.output_tokens = Ratio(256.0)
