@@ -8,6 +8,7 @@ const COLORS: Record<string, string> = {
   prefill: "category-0",
   transfer: "category-1",
   decode: "category-2",
+  failover: "category-4",
 };
 export const STAGE_LEGEND = Object.entries(COLORS).map(([label, color]) => ({ label, color }));
 
