@@ -126,7 +126,7 @@ def parse_rate(text: str) -> int:
 
     ``100Gbit``, ``100Gbps`` and ``100Gb/s`` are bits. ``10GB/s``, ``10GiB`` and a bare number are bytes. ``100G`` is ambiguous.
     """
-    if _fold(text) in ("", "off", "none", "unlimited", "false"):
+    if _fold(text) in ("off", "none", "unlimited", "false"):
         return 0
     expected = "expected a rate in bits or bytes, such as 100Gbit or 10GB/s"
     number, unit = _split_quantity(re.sub(r"(?i)(/ ?s(ec(ond)?)?|ps)$", "", text.strip()), expected)

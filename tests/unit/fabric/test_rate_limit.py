@@ -47,7 +47,7 @@ def test_retries_reserve_once():
     [
         ("100Gbit|100gbit|100 Gbit/s|100Gbps|100gbps|100Gb/s|100 Gbits/sec|100GBit|12.5GB/s| 12.5GB |12.5GBps|1.25e+10", 12.5e9),
         ("1GiB/s|1024MiB|8Gibit|1 GiByte/s", 2**30),
-        ("0||off|Unlimited|0Gbit", 0),
+        ("0|off|Unlimited|0Gbit", 0),
     ],
 )
 def test_rate_spellings(spellings, rate):
