@@ -48,7 +48,7 @@ class Router:
         self.authenticator = Authenticator(config, metrics)
         self._tls = create_server_context(config.http_cert_file, config.http_key_file)
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
-        policy = create_policy(config.placement, "", config.tpot_objective)
+        policy = create_policy(config.placement, config.placement_plugin, config.tpot_objective)
         self.cluster = Cluster(directory, channels, clock, metrics, policy)
         self.backend = CombinedBackend(self.cluster, config)
         self._admission = Admission(config, self.cluster)

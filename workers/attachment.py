@@ -120,10 +120,13 @@ class DaemonBlocks:
         self._attachment = attachment
         self._loop = loop
 
-    def acquire(self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int) -> Future[Acquired]:
+    def acquire(
+        self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int, *, skip_peer_fetch: bool = False
+    ) -> Future[Acquired]:
         """Start an allocation and wait briefly for it. The future resolves later if blocks must be restored first."""
         with tracing.resume(owner):
-            future = self._submit(self._attachment.ask(api.ACQUIRE, Acquire(owner, tuple(keys), blocks, namespace)))
+            request = Acquire(owner, tuple(keys), blocks, namespace, skip_peer_fetch=skip_peer_fetch)
+            future = self._submit(self._attachment.ask(api.ACQUIRE, request))
         wait((future,), _STEP_WAIT_SECONDS)
         return future
 

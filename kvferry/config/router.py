@@ -75,6 +75,9 @@ class RouterConfig(AdmissionOptions):
         25, "Grace period for requests in flight after SIGTERM. A second signal aborts them.", parse_duration
     )
     placement: Placement = placement_option()
+    placement_plugin: str = routing_option(
+        "", "Name of a policy in the entry point group kvferry.placement. If it fails, --placement decides.", metavar="NAME"
+    )
     prefill: tuple[str, ...] = routing_option(
         (),
         "URLs of running prefill instances. Requires --decode.",

@@ -30,6 +30,7 @@ class Flight:
 
     Attributes:
         fetch: Whether the prefill may read a prefix from another instance's store.
+        had_prefills: Whether prefill instances were available, so that a local prefill was the policy's choice.
         times: When each kind of progress was reported.
         holds_prefill: Whether it counts as load on the prefill side.
     """
@@ -43,11 +44,12 @@ class Flight:
         *,
         fetch: bool,
         reason: str,
+        had_prefills: bool,
     ) -> None:
         self.demand, self.prediction, self.runners_up, self.fetch = forecast.demand, prediction, runners_up, fetch
         self.prefill, self.decode = prediction.plan.record, prediction.decode
         self.pair = Pair(self.prefill.instance, self.decode.instance)
-        self.reason = reason
+        self.reason, self.had_prefills = reason, had_prefills
         self.num_tokens = forecast.num_tokens
         self.times: dict[Progress, float] = {}
         self.holds_prefill = not self.pair.is_aggregated

@@ -48,7 +48,9 @@ class Scheduler:
                 if choice := self.policy.choose(*arguments) or _DEFAULT.choose(*arguments):
                     choices.append((choice, forecast))
             if choices:
-                return self._dispatch(*min(choices, key=lambda each: _rank(each[0], demand)), now)
+                return self._dispatch(
+                    *min(choices, key=lambda each: _rank(each[0], demand)), now, had_prefills=bool(classes[0].prefills)
+                )
         return None
 
     def estimate(self, demand: Demand, now: float) -> Prediction | None:
@@ -99,7 +101,7 @@ class Scheduler:
         source = self.registry.records.get(max(stored, key=stored.__getitem__, default=""))
         return Forecast(demand, self.get_profile(candidates.decodes[0].instance), self.network, source, now)
 
-    def _dispatch(self, choice: Choice, forecast: Forecast, now: float) -> Flight:
+    def _dispatch(self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool) -> Flight:
         for record in (choice.prefill, choice.decode):
             self._num_chosen += 1
             record.last_chosen = self._num_chosen
@@ -113,6 +115,7 @@ class Scheduler:
             self.policy.observe,
             fetch=choice.fetch,
             reason=choice.reason,
+            had_prefills=had_prefills,
         )
         flight.start(now)
         return flight

@@ -16,11 +16,13 @@ __all__ = ["BlockSource"]
 class BlockSource(Protocol):
     """Allocates and releases blocks in a daemon's pool. Every method may raise PeerUnavailableError."""
 
-    def acquire(self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int) -> Future[Acquired]:
+    def acquire(
+        self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], blocks: int, *, skip_peer_fetch: bool = False
+    ) -> Future[Acquired]:
         """Allocate ``blocks`` blocks in total, reusing the longest cached prefix of ``keys``, which belong to ``namespace``.
 
         The future is already complete unless cached blocks must be fetched from another tier or peer. It may fail with
-        OutOfBlocksError or PeerUnavailableError.
+        OutOfBlocksError or PeerUnavailableError. ``skip_peer_fetch`` limits reuse to this host, and is passed only if set.
         """
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:

@@ -116,6 +116,7 @@ class Engine:
         tokens = list(work.token_ids)
         owner = prefill_owner(work.request)
         sequence = Sequence(owner, Stage.PREFILL, work.namespace, tokens, len(tokens), work.sampling, listener)
+        sequence.skip_peer_fetch = work.skip_peer_fetch
         self._submit(sequence, ())
 
     def decode(self, work: DecodeWork, blocks: Collection[BlockId], listener: Listener) -> None:
@@ -260,7 +261,10 @@ class Engine:
         reusable = (len(sequence.token_ids) - 1) // layout.block_tokens
         sequence.ask()
         blocks = self._blocks
-        allocation = blocks.acquire(sequence.owner, sequence.namespace, self._compute_keys(sequence)[:reusable], needed)
+        options = {"skip_peer_fetch": True} if sequence.skip_peer_fetch else {}
+        allocation = blocks.acquire(
+            sequence.owner, sequence.namespace, self._compute_keys(sequence)[:reusable], needed, **options
+        )
         if allocation.done():
             self._place(sequence, allocation)
         else:

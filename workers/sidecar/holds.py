@@ -68,9 +68,11 @@ class Hold:
         self.blocks = reserved.blocks
         return reserved.cached_blocks
 
-    async def acquire(self, key_salt: str, engine_hashes: tuple[bytes, ...], *, skip_restore: bool) -> int:
+    async def acquire(self, key_salt: str, engine_hashes: tuple[bytes, ...], *, skip_restore: bool, skip_peer_fetch: bool) -> int:
         """Like :meth:`reserve` for a prompt that is about to be computed: restore its prefix, and fail if the pool is full."""
-        request = Acquire(self._owner, self.keys, len(self.keys), self._namespace, key_salt, engine_hashes, skip_restore)
+        request = Acquire(
+            self._owner, self.keys, len(self.keys), self._namespace, key_salt, engine_hashes, skip_restore, skip_peer_fetch
+        )
         acquired = await self._ask(api.ACQUIRE, request)
         self.blocks = acquired.blocks
         return acquired.cached_blocks

@@ -287,7 +287,12 @@ class StoreClient(Session):
             extra_keys = [find.weights.encode()] if find.weights else []
             keys = block_keys(find.namespace, worker.fingerprint, worker.layout.block_tokens, find.token_ids, extra_keys)
             hold = Hold(self._tasks, session, tuple(keys), find.namespace, find.request)
-            num_cached = await hold.acquire(find.weights, tuple(name[-8:] for name in find.names), skip_restore=find.skip_restore)
+            num_cached = await hold.acquire(
+                find.weights,
+                tuple(name[-8:] for name in find.names),
+                skip_restore=find.skip_restore,
+                skip_peer_fetch=find.skip_peer_fetch,
+            )
             with self._copying:
                 if self._session is session:
                     stored = num_cached

@@ -44,7 +44,7 @@ class ProxyBackend(ABC, Generic[M]):
 
     def __init__(self, cluster: Cluster, config: RouterConfig, session: aiohttp.ClientSession) -> None:
         self.cluster = cluster
-        self.history = RoutingHistory() if config.placement is Placement.PREFIX else None
+        self.history = RoutingHistory() if config.placement is not Placement.LOAD else None
         self.max_failovers = config.max_failovers
         self.monitors: dict[str, M] = {}
         self._names: dict[str, str] = {}  # By URL.

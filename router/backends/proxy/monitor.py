@@ -63,6 +63,9 @@ class ProxyMonitor:
             return 502 if status == 200 else status, {}
         return status, body
 
+    def _report_load(self, num_requests: int, capacity_tokens: int) -> None:
+        self._cluster.scheduler.report_engine_load(self.client.name, num_requests, self._cluster.clock.now(), capacity_tokens)
+
     def _update(self, **changes: Any) -> None:
         self.instance = replace(self.instance, **changes)
         self._cluster.registry.update_instance(self.instance)

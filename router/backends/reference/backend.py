@@ -46,7 +46,7 @@ class ReferenceBackend:
         max_failovers: int = 2,
     ) -> None:
         self.cluster = cluster
-        self._index = Index(cluster.directory, cluster.clock) if placement is Placement.PREFIX else None
+        self._index = Index(cluster.directory, cluster.clock) if placement is not Placement.LOAD else None
         self._tokenizers = tokenizers
         self._max_failovers = max_failovers
         self._instances: dict[str, Instance] = {}

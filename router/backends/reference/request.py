@@ -70,7 +70,7 @@ class ReferenceRequest:
             for worker in {(each.fingerprint, each.layout.block_tokens): each for each in workers}.values():
                 found = await self._index.shares(await self.compute_keys(worker))
                 hits |= {str(address): ratio for address, ratio in found.items()}
-        return Demand(job.model, len(job.prompt) + (job.sampling.max_tokens > 1), hits)
+        return Demand(job.model, len(job.prompt) + (job.sampling.max_tokens > 1), hits, stored_ratios=hits)
 
     def start(self, pair: Pair) -> _Attempt:
         del self._tokens[self._num_resumed :]
@@ -126,7 +126,15 @@ class _Attempt:
 
     async def prefill(self) -> None:
         job, run, instance = self._job, self._run, self._pair.prefill
-        work = PrefillWork(self._id, job.namespace, job.prompt, job.sampling, self._ticket, instance.worker.fingerprint)
+        work = PrefillWork(
+            self._id,
+            job.namespace,
+            job.prompt,
+            job.sampling,
+            self._ticket,
+            instance.worker.fingerprint,
+            not run.feedback.may_fetch,
+        )
         channel = self._cluster.channels.to(instance.worker.target)
         async with aclosing(rpc.stream(channel, api.PREFILL, work, run.seconds_left(), instance.name)) as responses:
             async for response in responses:

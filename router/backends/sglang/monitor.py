@@ -127,6 +127,7 @@ class Monitor(ProxyMonitor):
         capacity = sum(each["max_total_num_tokens"] for each in loads)
         self.cache.num_blocks = capacity // self.cache.block_tokens
         self.cache.usage = sum(each["num_used_tokens"] for each in loads) / max(1, capacity)
+        self._report_load(sum(each["num_running_reqs"] + each.get("num_waiting_reqs", 0) for each in loads), capacity)
 
     async def _get(self, path: str) -> Any:
         status, raw = await self.client.fetch(path, self.client.key.get_headers())

@@ -11,7 +11,7 @@ from typing import Any
 
 import aiohttp
 
-from kvferry.config import RouterConfig, SharePrompts
+from kvferry.config import Placement, RouterConfig, SharePrompts
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.formats import strip_placement
 from kvferry.handoff import HandoffReport
@@ -22,10 +22,9 @@ from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.prediction import Ahead
-from kvferry.router.backends.vllm.prefixes import refine_hits
+from kvferry.router.backends.vllm.prefixes import PrefixFinder
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM, Instance, Pair
-from kvferry.router.scheduling.index import Index
 from kvferry.types import RequestId, Role
 
 __all__ = ["VllmBackend"]
@@ -47,25 +46,14 @@ class VllmBackend(ProxyBackend[Monitor]):
         self.splits_prefill = config.share_prompts is SharePrompts.IDLE
         self.predictor = Ahead()
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
-        self._index = Index(cluster.directory, cluster.clock)
-        self._exact: dict[str, Monitor] = {}  # Prefill instances that have a KV store or publish KV events.
+        self._is_predictive = config.placement is Placement.JOINT or bool(config.placement_plugin)
+        self.prefixes = PrefixFinder(cluster, is_predictive=self._is_predictive)
         self._degraded: dict[tuple[str, str], tuple[float, KvferryError]] = {}
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
         versions = {(node.engine.worker.model, strip_placement(node.engine.worker.fingerprint)) for node in nodes if node.engine}
         self._mixed_models = {model for model, count in Counter(model for model, _ in versions).items() if count > 1}
         return super().discover(nodes)
-
-    async def refine_hits(self, hits: dict[str, float], model: str, body: Mapping[str, Any], headers: Mapping[str, str]) -> None:
-        """Replace estimated hit ratios with exact ones, if any are available and there is a choice of prefill instances."""
-        if not self._exact:
-            return
-        ready = {
-            each.instance.name: each.load for prefills, _ in self.cluster.registry.find_ready(model, VLLM) for each in prefills
-        }
-        monitors = [self._exact[name] for name in sorted(ready, key=ready.__getitem__) if name in self._exact]
-        if monitors and len(ready) > 1:
-            await refine_hits(hits, monitors, None if self.cluster.directory_error else self._index, body, headers)
 
     async def probe(self, pair: Pair) -> None:
         """Check one instance's health, or whether a degraded pair may be tried again."""
@@ -76,12 +64,11 @@ class VllmBackend(ProxyBackend[Monitor]):
             self._degraded.pop(pair.key, None)
             return
         monitor = self.monitors[pair.decode.name]
-        await monitor.check(follows_events=self.history is not None)
+        await monitor.check(follows_events=self.history is not None, follows_load=self._is_predictive)
         if self._mixed_models.intersection(monitor.instance.models):
             await monitor.refresh_fingerprint()
-        self._exact.pop(pair.decode.name, None)
-        if self.history is not None and monitor.instance.role.prefills and (monitor.store or monitor.mirror):
-            self._exact[pair.decode.name] = monitor
+        if self.history is not None:
+            self.prefixes.update(monitor)
         for source, num_suspensions in monitor.handoffs.take_failing().items():
             if source not in self.monitors:
                 continue
@@ -118,7 +105,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         for monitor in self.monitors.values():
             monitor.handoffs.forget(name)
         self._degraded = {key: value for key, value in self._degraded.items() if name not in key}
-        self._exact.pop(name, None)
+        self.prefixes.forget(name)
 
 
 async def _decline(name: RequestId, address: str) -> None:

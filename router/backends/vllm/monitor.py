@@ -39,6 +39,7 @@ _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
 _NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,9})"')
 _USAGE = re.compile(rb"\nvllm:kv_cache_usage_perc\{.*\} (\d[\d.e+-]*)")
+_REQUESTS = re.compile(rb"\nvllm:num_requests_(?:running|waiting)\{.*\} (\d{1,9})")
 _BLOCK_SIZE = re.compile(rb'\nvllm:cache_config_info\{(?:.*,)?block_size="(\d+)"')
 
 
@@ -70,7 +71,7 @@ class Monitor(ProxyMonitor):
         if source is not None:
             self.handoffs.note_start(source)
 
-    async def check(self, *, follows_events: bool) -> None:
+    async def check(self, *, follows_events: bool, follows_load: bool = False) -> None:
         """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
         where, now = Where(peer=self.client.name), self._cluster.clock.now
         next_scrape, self._next_scrape = self._next_scrape, -math.inf  # After a failure it may restart with other settings.
@@ -90,7 +91,7 @@ class Monitor(ProxyMonitor):
                 if next_scrape == -math.inf and follows_events:
                     with contextlib.suppress(PeerUnavailableError):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
-                if self._pending_since < math.inf or now() >= next_scrape:
+                if follows_load or self._pending_since < math.inf or now() >= next_scrape:
                     self._read_metrics((await self.client.fetch("/metrics"))[1])
                     next_scrape = now() + _IDLE_SCRAPE_SECONDS
         except TimeoutError:
@@ -140,6 +141,9 @@ class Monitor(ProxyMonitor):
         cache.num_blocks, cache.usage = int(num_blocks[1]) if num_blocks else 0, float(usage[1]) if usage else 0.0
         if block_size and not len(cache):
             cache.block_tokens = int(block_size[1])
+        self._report_load(
+            sum(map(int, _REQUESTS.findall(text))), len(_USAGE.findall(text)) * cache.num_blocks * cache.block_tokens
+        )
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
         settings = (("block_size", block_size[1].decode()),) if handoffs and block_size else ()
         self._update(kv_format=replace(self.instance.kv_format, settings=settings))

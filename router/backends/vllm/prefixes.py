@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections import ChainMap
+from collections.abc import Container, Hashable, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.keys import Namespace, block_keys
+from kvferry.keys import Fingerprint, Namespace, block_keys
 from kvferry.router.backends.vllm.monitor import Monitor
+from kvferry.router.cluster import Cluster
 from kvferry.router.engine_cache import hash_blocks
+from kvferry.router.instances import VLLM
 from kvferry.router.scheduling.index import Index
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
+from kvferry.types import NodeAddress
 
-__all__ = ["refine_hits"]
+__all__ = ["PrefixFinder"]
 
 _TOKENIZE_SECONDS = 0.25
+# Longer prompts are hashed off the event loop.
+_MAX_INLINE_TOKENS = 2048
+# With more publishers of KV events, small hits are not measured, because a common system prompt matches all of them.
+_MAX_FULL_SEARCHES = 128
 _PROMPT_FIELDS = (
     *("model", "prompt", "messages", "tools", "chat_template", "chat_template_kwargs"),
     *("add_generation_prompt", "continue_final_message", "add_special_tokens"),
@@ -26,28 +38,99 @@ _PROMPT_FIELDS = (
 _UNTOKENIZABLE_FIELDS = ("documents", "reasoning_effort", "truncate_prompt_tokens")
 
 
-async def refine_hits(
-    hits: dict[str, float], monitors: Sequence[Monitor], index: Index | None, body: Mapping[str, Any], headers: Mapping[str, str]
-) -> None:
-    """Correct the estimated hit ratios of ``monitors`` in place. The first one tokenizes; if that fails, nothing changes."""
-    if not (tokens := await _tokenize(monitors[0], body, headers)):
-        return
-    adapter = next((name for name in monitors[0].adapters if name == body.get("model")), None)
-    salt, chains = body.get("cache_salt") or "", dict[int, list[int]]()
-    for monitor in monitors:
-        if (mirror := monitor.mirror) and (size := mirror.block_size):
-            if size not in chains:
-                chains[size] = hash_blocks(tuple(filter(None, (adapter, salt))), tokens, size)
-            estimate = 0.0 if mirror.is_complete else hits.get(monitor.client.name, 0.0)
-            hits[monitor.client.name] = max(estimate, mirror.count_cached(chains[size]) * size / len(tokens))
-    if index is None or adapter:  # Stores do not hold the KV of adapters.
-        return
-    owners = {each.store.address: each.client.name for each in monitors if each.store}
-    workers = [each.store.worker for each in monitors if each.store and each.store.worker]
-    for kind in dict.fromkeys((worker.fingerprint, worker.layout.block_tokens) for worker in workers):
-        for address, ratio in (await index.shares(await asyncio.to_thread(block_keys, Namespace(salt), *kind, tokens))).items():
-            if name := owners.get(address):
-                hits[name] = max(ratio, hits.get(name, 0.0))
+class _KeySpace(NamedTuple):
+    """What stores must have in common to share blocks."""
+
+    model: str
+    fingerprint: Fingerprint
+    block_tokens: int
+    salt: str
+
+
+class PrefixFinder:
+    """Tracks the instances that have a KV store or publish KV events.
+
+    Args:
+        is_predictive: The policy has options even with one instance per role, so a lookup is always worth its cost.
+    """
+
+    def __init__(self, cluster: Cluster, *, is_predictive: bool) -> None:
+        self._cluster, self._is_predictive = cluster, is_predictive
+        self._index = Index(cluster.directory, cluster.clock)
+        self._monitors: dict[str, Monitor] = {}
+        self._publishers: dict[str, Monitor] = {}
+        self._stores: dict[_KeySpace, dict[str, NodeAddress]] = {}  # By instance name.
+        self._owners: dict[NodeAddress, str] = {}
+
+    def update(self, monitor: Monitor) -> None:
+        self.forget(name := monitor.client.name)
+        if monitor.mirror:
+            self._monitors[name] = self._publishers[name] = monitor
+        if (store := monitor.store) and (worker := store.worker):
+            self._monitors[name], self._owners[store.address] = monitor, name
+            space = _KeySpace(monitor.instance.models[0], worker.fingerprint, worker.layout.block_tokens, store.key_salt)
+            self._stores.setdefault(space, {})[name] = store.address
+
+    def forget(self, name: str) -> None:
+        self._monitors.pop(name, None)
+        self._publishers.pop(name, None)
+        for space, members in list(self._stores.items()):
+            if name in members:
+                self._owners.pop(members.pop(name), None)
+            if not members:
+                del self._stores[space]
+
+    async def refine(self, demand: Demand, body: Mapping[str, Any], headers: Mapping[str, str]) -> Demand:
+        """Return the demand with its exact length and hits, or unchanged if the prompt cannot be tokenized."""
+        tokenizer = self._choose_tokenizer(demand.model) if self._monitors else None
+        if tokenizer is None or not (tokens := await _tokenize(tokenizer, body, headers)):
+            return demand
+        adapter = demand.model if demand.model in tokenizer.adapters else None
+        salt, hits = body.get("cache_salt") or "", dict(demand.hit_ratios)
+        self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
+        demand = replace(demand, hit_ratios=hits, prompt_tokens=len(tokens))
+        if adapter or self._cluster.directory_error:  # Stores do not hold the KV of adapters.
+            return demand
+        for space in [each for each in self._stores if each.model in tokenizer.instance.models]:
+            stored = await self._find_stored(space, Namespace(salt), tokens)
+            for name, ratio in stored.items():
+                # A hand-off skips only what the decode engine itself caches. Without events, its store is the best evidence.
+                if name not in self._publishers or self._publishers[name].instance.role.prefills:
+                    hits[name] = max(ratio, hits.get(name, 0.0))
+            if max(stored.values(), default=0) > max(demand.stored_ratios.values(), default=0):
+                demand = replace(demand, stored_ratios=stored, fetchers=self._find_fetchers(space))
+        return demand
+
+    def _choose_tokenizer(self, model: str) -> Monitor | None:
+        """Return the least loaded tracked instance of a role in which there is a choice, preferring prefill instances."""
+        for groups in zip(*self._cluster.registry.find_ready(model, VLLM), strict=True):
+            records = dict.fromkeys(chain.from_iterable(groups))
+            tracked = [each for each in records if each.instance.name in self._monitors]
+            if tracked and (self._is_predictive or len(records) > 1):
+                return self._monitors[min(tracked, key=attrgetter("load")).instance.name]
+        return None
+
+    def _apply_events(self, hits: dict[str, float], root: Hashable, tokens: Sequence[int]) -> None:
+        chains: dict[int, list[int]] = {}
+        min_ratio = MIN_HIT_RATIO if len(self._publishers) > _MAX_FULL_SEARCHES else 0
+        for name, monitor in self._publishers.items():
+            if (mirror := monitor.mirror) and (size := mirror.block_size):
+                blocks = chains.get(size) or chains.setdefault(size, hash_blocks(root, tokens, size))
+                if mirror.is_complete:
+                    hits.pop(name, None)
+                if blocks and blocks[int(min_ratio * len(blocks))] in monitor.cache:
+                    hits[name] = max(hits.get(name, 0.0), mirror.count_cached(blocks) * size / len(tokens))
+
+    async def _find_stored(self, space: _KeySpace, namespace: Namespace, tokens: Sequence[int]) -> dict[str, float]:
+        arguments = namespace, space.fingerprint, space.block_tokens, tokens, [space.salt.encode()] if space.salt else []
+        keys = block_keys(*arguments) if len(tokens) <= _MAX_INLINE_TOKENS else await asyncio.to_thread(block_keys, *arguments)
+        found, scale = await self._index.shares(keys), len(keys) * space.block_tokens / len(tokens)
+        members = self._stores.get(space, {})  # A store that has moved on to other weights still lists its old blocks.
+        return {name: scale * ratio for address, ratio in found.items() if (name := self._owners.get(address, "")) in members}
+
+    def _find_fetchers(self, space: _KeySpace) -> Container[str]:
+        """Include stores without a salt, because a store learns its engine's weights only from the first request."""
+        return ChainMap(self._stores.get(space, {}), self._stores.get(space._replace(salt=""), {}))
 
 
 async def _tokenize(monitor: Monitor, body: Mapping[str, Any], headers: Mapping[str, str]) -> list[int] | None:

@@ -43,13 +43,14 @@ class VllmRequest(ProxyRequest[VllmBackend]):
             self._hash_prompt(bodies.serialize_prompt(call.body))
 
     async def prepare(self) -> Demand:
-        hits = await self._estimate_hits()
+        demand = self._build_demand(await self._estimate_hits(), aggregated=self._unsplittable is not None)
         if self._unsplittable is None and self.call.path in COMPLETION_PATHS:
-            await self._backend.refine_hits(hits, self._model, self.call.body, self.call.headers)
-        return self._build_demand(hits, aggregated=self._unsplittable is not None)
+            return await self._backend.prefixes.refine(demand, self.call.body, self.call.headers)
+        return demand
 
     def _create_attempt(self, pair: Pair) -> _Attempt:
-        reason = "same_instance" if pair.decode.role.prefills else "no_prefill_server"
+        had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills
+        reason = "same_instance" if pair.decode.role.prefills else "local_prefill" if had_choice else "no_prefill_server"
         self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
         return _Attempt(self, self._backend, pair)
 
@@ -105,9 +106,10 @@ class _Attempt(ProxyAttempt[Monitor]):
         return None if call.method == "GET" else call.form or bodies.for_decode(body, params)
 
     def _get_prompt_params(self) -> dict[str, Any]:
-        """Return the transfer parameters that make vLLM continue a chat from token IDs instead of rendering its messages."""
+        """Return the transfer parameters that rule out reads from other stores, or continue a chat from token IDs."""
         is_chat = self._call.path == "/v1/chat/completions"
-        return {"prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else {}
+        params = {} if self._feedback.may_fetch else {"skip_peer_fetch": True}
+        return {**params, "prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else params
 
     def _plan_concurrent_dispatch(self) -> tuple[dict[str, Any] | None, float]:
         """Return the predicted transfer parameters and the delay of the decode request, or None to wait for prefill.
