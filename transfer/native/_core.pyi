@@ -24,6 +24,16 @@ def limit_copy(
 def limit_send(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 def limit_receive(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 
+# Returns the CPU seconds that Python threads have spent in the core without the GIL, and the time.monotonic() at which the
+# latest inbound batch arrived. Both are recorded from the first call on.
+def read_probes() -> tuple[float, float]: ...
+
+# A queue pair of the no-op provider (verbs_noop.hpp). It is accepted in place of a pyverbs QP or MR.
+class NoopPair:
+    def __init__(self, ring_fd: int, fifo_fd: int, send_depth: int, max_sges: int, mailbox: _Bytes | None) -> None: ...
+    @property
+    def posted_bytes(self) -> int: ...
+
 # An RDMA link. Each rail uses a connected pyverbs queue pair, which must stay open until gone_rails() reports the rail.
 class VerbsLink(Link, metaclass=ABCMeta):
     # Adds a rail and returns its ID.

@@ -18,8 +18,10 @@
 #include "endpoint.hpp"
 #include "key_ranges.hpp"
 #include "baselines.hpp"
+#include "probes.hpp"
 #if KVFERRY_VERBS
 #include "verbs_dry_run.hpp"
+#include "verbs_noop.hpp"
 #endif
 
 namespace nb = nanobind;
@@ -64,6 +66,11 @@ using Bytes = nb::ndarray<uint8_t, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 using ReadableBytes = nb::ndarray<const uint8_t, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 using MemoryTuple = std::tuple<int, int, int, uint64_t, uint64_t, bool>;
 
+struct ReleasedGil {
+    nb::gil_scoped_release released;
+    probes::ReleasedTimer timer;
+};
+
 // The Python Status members and Event class, cached so that the core returns the same types as the fallback.
 struct PythonTypes {
     std::array<nb::object, 13> statuses;
@@ -98,7 +105,7 @@ void copy(Bytes dst, ReadableBytes src, Words dst_offsets, Words src_offsets, Wo
     require(threads >= 1, "threads must be at least 1");
     require(contains(dst.size(), dst_offsets, lengths) && contains(src.size(), src_offsets, lengths),
             "each extent needs an offset and a length within the buffer");
-    nb::gil_scoped_release released;
+    ReleasedGil released;
     std::vector<Extent> extents(lengths.size());
     uint64_t total = 0;
     for (size_t i = 0; i < extents.size(); ++i) {
@@ -129,7 +136,7 @@ std::vector<uint64_t> checksums(ReadableBytes memory, Words offsets, Words lengt
     require(std::is_sorted(ends.data(), ends.data() + ends.size()) &&
                 (!ends.size() || ends.data()[ends.size() - 1] <= lengths.size()),
             "ends must be sorted and must not exceed the number of extents");
-    nb::gil_scoped_release released;
+    ReleasedGil released;
     std::vector<uint64_t> digests(ends.size());
     checksum_extents(memory.data(), offsets.data(), lengths.data(), ends.data(), ends.size(), digests.data());
     return digests;
@@ -185,7 +192,7 @@ nb::object PyLink::submit(uint64_t batch, int op, int traffic, uint64_t window, 
     memcpy(request.tag.bytes, tag.c_str(), sizeof(Tag));
     Status status;
     {
-        nb::gil_scoped_release released;
+        ReleasedGil released;
         if (request.read) {
             std::swap(local, remote);
             std::swap(local_step, remote_step);
@@ -203,7 +210,7 @@ nb::object PyLink::submit(uint64_t batch, int op, int traffic, uint64_t window, 
 nb::list poll_link(const PyLink& self, double seconds) {
     std::vector<Completion> taken;
     {
-        nb::gil_scoped_release released;
+        ReleasedGil released;
         self.link->poll(seconds, taken);
     }
     nb::list out;
@@ -215,7 +222,7 @@ nb::list poll_link(const PyLink& self, double seconds) {
 struct PyEndpoint {
     explicit PyEndpoint(unsigned copy_threads) : endpoint(copy_threads) {}
     ~PyEndpoint() {
-        nb::gil_scoped_release released;
+        ReleasedGil released;
         endpoint.close();
     }
 
@@ -226,7 +233,7 @@ struct PyEndpoint {
 nb::list take_events(PyEndpoint& self, double seconds) {
     std::vector<Event> taken;
     {
-        nb::gil_scoped_release released;
+        ReleasedGil released;
         taken = self.endpoint.events(seconds);
     }
     nb::list out;
@@ -253,14 +260,27 @@ Object* unwrap(nb::handle python, Matches matches) {
 }
 
 ibv_qp* unwrap_qp(nb::handle python) {
+    if (nb::isinstance<NoopPair>(python)) return nb::cast<NoopPair&>(python).qp();
     auto number = nb::cast<uint32_t>(python.attr("qp_num"));
     return unwrap<ibv_qp>(python, [&](const ibv_qp& qp) { return qp.qp_num == number; });
 }
 
 ibv_mr* unwrap_mr(nb::handle python) {
     if (python.is_none()) return nullptr;
+    if (nb::isinstance<NoopPair>(python)) return nb::cast<NoopPair&>(python).region();
     auto local = nb::cast<uint32_t>(python.attr("lkey")), remote = nb::cast<uint32_t>(python.attr("rkey"));
     return unwrap<ibv_mr>(python, [&](const ibv_mr& region) { return region.lkey == local && region.rkey == remote; });
+}
+
+void bind_noop_provider(nb::module_& m) {
+    nb::class_<NoopPair>(m, "NoopPair")
+        .def(
+            "__init__",
+            [](NoopPair* self, int ring, int fifo, uint32_t send_depth, uint32_t max_sges, std::optional<Bytes> mailbox) {
+                new (self) NoopPair(ring, fifo, send_depth, max_sges, mailbox ? mailbox->data() : nullptr);
+            },
+            nb::keep_alive<1, 6>(), "ring_fd"_a, "fifo_fd"_a, "send_depth"_a, "max_sges"_a, "mailbox"_a.noconvert().none())
+        .def_prop_ro("posted_bytes", &NoopPair::posted_bytes);
 }
 
 struct PyVerbsLink : PyLink {
@@ -338,7 +358,7 @@ void bind_verbs(nb::module_& m) {
         [](nb::handle qp, double seconds, std::tuple<uint64_t, uint32_t, uint32_t> page, std::tuple<uint64_t, uint32_t> place) {
             VerbsQueue queue(unwrap_qp(qp));
             auto [address, length, key] = page;
-            nb::gil_scoped_release released;
+            ReleasedGil released;
             return static_cast<int>(queue.probe(seconds, {address, length, key}, std::get<0>(place), std::get<1>(place)));
         },
         "pair"_a, "seconds"_a, "page"_a, "place"_a);
@@ -355,7 +375,7 @@ void bind_verbs(nb::module_& m) {
                 remotes.push_back({offset, length, address, remote_key, 0});
             PostSend taken = [](ibv_qp*, ibv_send_wr*, ibv_send_wr**) { return 0; };
             if (post_send) taken = reinterpret_cast<PostSend>(post_send);
-            nb::gil_scoped_release released;
+            ReleasedGil released;
             return post_writes({false, memory, key, remotes, elements}, local.data(), remote.data(), lengths.data(),
                                lengths.size(), taken);
         },
@@ -372,7 +392,7 @@ nb::bytes drain(Doorbell& self, double seconds) {
     std::vector<Announcement> out(1024);
     size_t count;
     {
-        nb::gil_scoped_release released;
+        ReleasedGil released;
         count = self.drain(out.data(), out.size(), seconds);
     }
     return nb::bytes(reinterpret_cast<const char*>(out.data()), count * sizeof(Announcement));
@@ -416,7 +436,7 @@ NB_MODULE(_core, m) {
                     "the offset and length arrays must have the same size");
             require(contains(dst.size(), dst_offsets, lengths) && contains(src.size(), src_offsets, lengths),
                     "each extent needs an offset and a length within the buffer");
-            nb::gil_scoped_release released;
+            ReleasedGil released;
             baselines::copy(dst.data(), src.data(), dst_offsets.data(), src_offsets.data(), lengths.data(), lengths.size(),
                             threads, streamed ? baselines::Store::streamed : baselines::Store::cached);
         },
@@ -426,7 +446,7 @@ NB_MODULE(_core, m) {
         [](int fd, ReadableBytes memory, Words offsets, Words lengths) {
             require(offsets.size() == lengths.size() && contains(memory.size(), offsets, lengths),
                     "each extent needs an offset and a length within the buffer");
-            nb::gil_scoped_release released;
+            ReleasedGil released;
             baselines::send(fd, memory.data(), offsets.data(), lengths.data(), lengths.size());
         },
         "fd"_a, "memory"_a.noconvert(), "offsets"_a, "lengths"_a);
@@ -435,10 +455,15 @@ NB_MODULE(_core, m) {
         [](int fd, Bytes memory, Words offsets, Words lengths) {
             require(offsets.size() == lengths.size() && contains(memory.size(), offsets, lengths),
                     "each extent needs an offset and a length within the buffer");
-            nb::gil_scoped_release released;
+            ReleasedGil released;
             baselines::receive(fd, memory.data(), offsets.data(), lengths.data(), lengths.size());
         },
         "fd"_a, "memory"_a.noconvert(), "offsets"_a, "lengths"_a);
+
+    m.def("read_probes", [] {
+        probes::enabled = true;
+        return nb::make_tuple(1e-9 * static_cast<double>(probes::released_nanoseconds), probes::last_arrival.load());
+    });
 
     nb::class_<Doorbell>(m, "Doorbell")
         .def(nb::init<int, int>(), "ring_fd"_a, "event_fd"_a)
@@ -465,7 +490,7 @@ NB_MODULE(_core, m) {
                 std::string text(data.c_str(), data.size());
                 Status status;
                 {
-                    nb::gil_scoped_release released;
+                    ReleasedGil released;
                     status = self.link->note(text);
                 }
                 return to_python(status);
@@ -498,7 +523,7 @@ NB_MODULE(_core, m) {
             [](PyEndpoint& self, Bytes memory, bool remote_read) {
                 uint32_t region;
                 {
-                    nb::gil_scoped_release released;
+                    ReleasedGil released;
                     region = self.endpoint.add_region(memory.data(), memory.size(), remote_read);
                 }
                 self.memories[region] = nb::cast(memory);
@@ -510,7 +535,7 @@ NB_MODULE(_core, m) {
             [](PyEndpoint& self, uint32_t region, double seconds) {
                 bool removed, found = true;
                 {
-                    nb::gil_scoped_release released;
+                    ReleasedGil released;
                     removed = self.endpoint.remove_region(region, seconds, found);
                 }
                 if (!found) throw nb::value_error("the region is not registered");
@@ -524,7 +549,7 @@ NB_MODULE(_core, m) {
                 require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
                 Endpoint::OpenResult opened;
                 {
-                    nb::gil_scoped_release released;
+                    ReleasedGil released;
                     opened = self.endpoint.open_window(window, epoch, region, offsets.data(), lengths.data(), lengths.size());
                 }
                 require(opened != Endpoint::OpenResult::no_region, "the region is not registered");
@@ -537,7 +562,7 @@ NB_MODULE(_core, m) {
             [](PyEndpoint& self, uint64_t window) {
                 int closed;
                 {
-                    nb::gil_scoped_release released;
+                    ReleasedGil released;
                     closed = self.endpoint.close_window(window);
                 }
                 if (closed < 0) throw nb::key_error("the window is not open");
@@ -548,7 +573,7 @@ NB_MODULE(_core, m) {
             "serve_shm",
             [](PyEndpoint& self, int sock, int ring, int sq, int cq, const std::vector<MemoryTuple>& memories) {
                 Fd owned = Fd::copy_of(sock), sq_event = Fd::copy_of(sq), cq_event = Fd::copy_of(cq);
-                nb::gil_scoped_release released;
+                ReleasedGil released;
                 auto mapped = open_peer_memories(memories);
                 return self.endpoint.serve_shm(std::move(owned), ring, std::move(sq_event), std::move(cq_event),
                                                std::move(mapped));
@@ -560,7 +585,7 @@ NB_MODULE(_core, m) {
                 Fd owned = Fd::copy_of(sock);
                 uint64_t id;
                 {
-                    nb::gil_scoped_release released;
+                    ReleasedGil released;
                     id = self.endpoint.serve_tcp(link, std::move(owned));
                 }
                 require(id != 0, "the link has ended");
@@ -576,7 +601,7 @@ NB_MODULE(_core, m) {
             "connect_shm",
             [](PyEndpoint& self, int sock, int ring, int sq, int cq, const std::vector<MemoryTuple>& memories) {
                 Fd owned = Fd::copy_of(sock), sq_event = Fd::copy_of(sq), cq_event = Fd::copy_of(cq);
-                nb::gil_scoped_release released;
+                ReleasedGil released;
                 auto mapped = open_peer_memories(memories);
                 return PyLink{self.endpoint.connect_shm(std::move(owned), ring, std::move(sq_event), std::move(cq_event),
                                                         std::move(mapped))};
@@ -588,12 +613,13 @@ NB_MODULE(_core, m) {
         .def_prop_ro("refused", [](PyEndpoint& self) { return self.endpoint.refused(); })
         .def("close", [](PyEndpoint& self) {
             {
-                nb::gil_scoped_release released;
+                ReleasedGil released;
                 self.endpoint.close();
             }
             self.memories.clear();
         });
 #if KVFERRY_VERBS
     bind_verbs(m);
+    bind_noop_provider(m);
 #endif
 }

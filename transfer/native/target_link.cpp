@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cstring>
 
+#include "probes.hpp"
+
 namespace kvferry {
 
 namespace {
@@ -80,6 +82,7 @@ TargetLink::Finished TargetLink::finish(const Command& command, Status status) {
 }
 
 Event TargetLink::make_arrival_event(const Command& command, uint64_t nbytes) const {
+    probes::record_arrival();
     Event arrived(EventKind::arrived);
     arrived.link = id;
     arrived.window = command.window;

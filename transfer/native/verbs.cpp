@@ -7,6 +7,7 @@
 #include <stdexcept>
 
 #include "system.hpp"
+#include "verbs_noop.hpp"
 
 namespace kvferry {
 
@@ -14,12 +15,7 @@ namespace {
 
 // The non-inline verbs, resolved from the libibverbs that pyverbs has loaded. The core does not link against the
 // library, so it also loads on hosts without it.
-struct Library {
-    decltype(&ibv_query_qp) query_qp;
-    decltype(&ibv_modify_qp) modify_qp;
-    decltype(&ibv_get_cq_event) get_cq_event;
-    decltype(&ibv_ack_cq_events) ack_cq_events;
-
+struct Library : VerbsLibrary {
     Library() {
         void* library = dlopen("libibverbs.so.1", RTLD_NOW | RTLD_NOLOAD);
         if (!library) throw std::runtime_error("libibverbs.so.1 is not loaded");
@@ -37,7 +33,8 @@ private:
     }
 };
 
-const Library& library() {
+const VerbsLibrary& library(const ibv_qp* qp) {
+    if (const VerbsLibrary* noop = NoopPair::find_library(qp)) return *noop;
     static const Library loaded;
     return loaded;
 }
@@ -81,7 +78,7 @@ bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_
 VerbsQueue::VerbsQueue(ibv_qp* qp) : qp_(qp) {
     ibv_qp_attr state{};
     ibv_qp_init_attr init_attr{};
-    if (int error = library().query_qp(qp, &state, IBV_QP_CAP, &init_attr))
+    if (int error = library(qp_).query_qp(qp, &state, IBV_QP_CAP, &init_attr))
         throw std::system_error(error, std::generic_category(), "ibv_query_qp");
     caps_ = init_attr.cap;
     if (!qp->send_cq->channel || qp->send_cq->channel != qp->recv_cq->channel)
@@ -116,13 +113,13 @@ void VerbsQueue::arm() {
 void VerbsQueue::clear_channel() {
     ibv_cq* queue;
     void* context;
-    while (library().get_cq_event(qp_->send_cq->channel, &queue, &context) == 0) library().ack_cq_events(queue, 1);
+    while (library(qp_).get_cq_event(qp_->send_cq->channel, &queue, &context) == 0) library(qp_).ack_cq_events(queue, 1);
 }
 
 void VerbsQueue::fail() {
     ibv_qp_attr state{};
     state.qp_state = IBV_QPS_ERR;
-    library().modify_qp(qp_, &state, IBV_QP_STATE);
+    library(qp_).modify_qp(qp_, &state, IBV_QP_STATE);
 }
 
 }  // namespace kvferry

@@ -32,6 +32,14 @@ inline int post_chain(ibv_qp* qp, ibv_send_wr* chain) {
     return qp->context->ops.post_send(qp, chain, &bad);
 }
 
+// The verbs that are not inline functions.
+struct VerbsLibrary {
+    decltype(&ibv_query_qp) query_qp;
+    decltype(&ibv_modify_qp) modify_qp;
+    decltype(&ibv_get_cq_event) get_cq_event;
+    decltype(&ibv_ack_cq_events) ack_cq_events;
+};
+
 class VerbsQueue {
 public:
     // Borrows a connected queue pair for exclusive use until fail() has flushed it. Throws std::system_error.

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from kvferry.bench.transfer.config import BenchPattern
 
-__all__ = ["BATCHES", "Offsets", "Op", "Pages", "Task", "Timing", "Warmup", "Workload", "region_bytes"]
+__all__ = ["BATCHES", "Offsets", "Op", "PageList", "Pages", "Task", "Timing", "Warmup", "Workload", "region_bytes"]
 
 Offsets = npt.NDArray[np.uint64]
 
@@ -99,11 +99,22 @@ class Warmup:
 
 
 @dataclass(frozen=True, slots=True)
+class PageList:
+    """A workload of one batch whose pages the caller has chosen."""
+
+    op: Op
+    batch: Pages
+
+    def pages(self) -> list[Pages]:
+        return [self.batch]
+
+
+@dataclass(frozen=True, slots=True)
 class Task:
     """A request to run each batch of ``work`` ``turns`` times. The batches run concurrently if ``together`` is set."""
 
     number: int
-    work: Workload | Warmup
+    work: Workload | Warmup | PageList
     turns: int = 1
     together: bool = False
 

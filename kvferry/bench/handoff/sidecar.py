@@ -1,0 +1,67 @@
+"""The benchmark's sidecar process: ``kvferry daemon`` with a thread that reports its CPU time."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NamedTuple
+
+from kvferry.bench.handoff.config import BenchPath
+from kvferry.bench.handoff.noop import NoopProvider
+from kvferry.bench.transfer.child import report_failures
+from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.transfer import native
+from kvferry.transfer.native import _core
+from kvferry.types import Path as DataPath
+from kvferry.types import Verify
+
+__all__ = ["Counters", "run_sidecar"]
+
+
+class Counters(NamedTuple):
+    """A sidecar's totals since it started.
+
+    Attributes:
+        cpu_seconds: CPU time of all threads, including the kernel's.
+        gil_seconds: CPU time of Python threads outside the native core. It is an upper bound on the time that they held the GIL,
+            because it includes system calls and gRPC's C code.
+        last_arrival: The ``time.monotonic()`` at which the native core saw the latest frame arrive.
+        posted_bytes: Payload posted to the no-op provider.
+    """
+
+    cpu_seconds: float
+    gil_seconds: float
+    last_arrival: float
+    posted_bytes: int
+
+
+def run_sidecar(socket_dir: Path, path: BenchPath, pool_bytes: int, verify: Verify, pipe: Connection) -> None:
+    """Serve until the pipe closes, and reply to each message with Counters."""
+    with report_failures(socket_dir.with_suffix(".log"), pipe):
+        from kvferry.kvstore.daemon.main import run
+
+        provider = NoopProvider(socket_dir.parent)
+        if path is BenchPath.NOOP:
+            native.Endpoint = provider.create_endpoint  # type: ignore[assignment, misc]
+        threading.Thread(target=_report, args=(provider, pipe), daemon=True).start()
+        policy = PathPolicy((DataPath.SHM if path is BenchPath.SHM else DataPath.TCP,))
+        run(DaemonConfig(socket_dir=socket_dir, path=policy, pool_bytes=pool_bytes, verify=verify))
+
+
+def _report(provider: NoopProvider, pipe: Connection) -> None:
+    seconds: dict[threading.Thread, float] = {}  # Threads that have exited keep their last reading.
+    with contextlib.suppress(EOFError, OSError):
+        while pipe.recv():
+            for thread in threading.enumerate():
+                if thread.native_id and thread is not threading.current_thread():
+                    with contextlib.suppress(OSError):  # Linux's ID of a thread's CPU clock. It is safe if the thread has exited.
+                        seconds[thread] = time.clock_gettime((~thread.native_id << 3) | 6)
+            released, last_arrival = _core.read_probes()
+            cpu_seconds = time.process_time() - time.thread_time()
+            pipe.send(Counters(cpu_seconds, sum(seconds.values()) - released, last_arrival, provider.posted_bytes))
+    os.kill(os.getpid(), signal.SIGTERM)
