@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
@@ -20,16 +21,17 @@ class FreeRuns:
 
     Run boundaries are found by scanning a byte map (3 µs per 100,000 blocks), and the best fit by bisecting the distinct run
     lengths. There are at most sqrt(2 * size) of those, or 447 for 100,000 blocks.
+
+    The index of runs is built by the first :meth:`take`, so a pool whose engine chooses the blocks never pays for it.
     """
 
     def __init__(self, size: int) -> None:
-        self._is_free = bytearray(size + 1)  # One byte per block, plus a sentinel that is never free.
+        self._is_free = bytearray(_FREE * size + _USED)  # One byte per block, plus a sentinel that is never free.
         # First blocks of the runs of each length. A plain dict would scan deleted entries to find its first item.
         self._run_starts: dict[int, OrderedDict[int, None]] = {}
         self._lengths: list[int] = []  # Sorted in ascending order.
-        self._num_free = 0
-        if size:
-            self._put(0, size)
+        self._num_free = size
+        self._is_indexed = False
 
     def __len__(self) -> int:
         """Return the number of free blocks."""
@@ -41,10 +43,17 @@ class FreeRuns:
 
     def has(self, blocks: Iterable[BlockId]) -> bool:
         """Return whether all of ``blocks`` are free."""
-        return all(0 <= block < len(self._is_free) and self._is_free[block] for block in blocks)
+        blocks = tuple(blocks)
+        try:
+            return all(map(self._is_free.__getitem__, blocks)) and min(blocks, default=0) >= 0
+        except IndexError:
+            return False
 
     def add(self, blocks: Collection[BlockId]) -> None:
         """Free allocated blocks and merge them with adjacent runs."""
+        if not self._is_indexed:
+            self._mark(blocks, is_free=True)
+            return
         for first, end in _find_runs(blocks):
             before, after = self._find_run_start(first), self._is_free.find(_USED, end)
             self._drop(before, first)
@@ -53,6 +62,9 @@ class FreeRuns:
 
     def remove(self, blocks: Collection[BlockId]) -> None:
         """Allocate specific blocks, which must be free."""
+        if not self._is_indexed:
+            self._mark(blocks, is_free=False)
+            return
         for first, end in _find_runs(blocks):
             before, after = self._find_run_start(first), self._is_free.find(_USED, end)
             self._drop(before, after)
@@ -61,6 +73,10 @@ class FreeRuns:
 
     def take(self, count: int, after: BlockId | None = None) -> list[BlockId]:
         """Allocate ``count`` blocks: those directly following ``after``, then others in ascending order. Enough must be free."""
+        if not self._is_indexed:
+            self._is_indexed, self._num_free = True, 0
+            for run_match in re.finditer(_FREE + b"+", bytes(self._is_free)):
+                self._put(*run_match.span())
         taken: list[BlockId] = []
         if after is not None and self._is_free[after + 1]:
             end = self._is_free.find(_USED, after + 1, after + 1 + count)
@@ -77,9 +93,15 @@ class FreeRuns:
         """Raise AssertionError if the run index disagrees with the byte map. O(size)."""
         runs = {(end - first, first) for first, end in _find_runs(list(self))}
         indexed = {(length, first) for length, starts in self._run_starts.items() for first in starts}
-        holds_true(indexed == runs, "the run index must match the byte map")
+        holds_true(indexed == (runs if self._is_indexed else set()), "the run index must match the byte map")
         holds_true(self._lengths == sorted(self._run_starts), "the list of lengths must match the run index")
         holds_true(self._num_free == sum(length for length, _ in runs), "the free block count must match the runs")
+
+    def _mark(self, blocks: Collection[BlockId], *, is_free: bool) -> None:
+        flags, flag = self._is_free, int(is_free)
+        for block in blocks:
+            flags[block] = flag
+        self._num_free += len(blocks) if is_free else -len(blocks)
 
     def _find(self, count: int) -> range:
         """Return the start of the shortest run that fits ``count`` blocks, or the longest run. Raises IndexError if empty."""

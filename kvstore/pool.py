@@ -470,18 +470,39 @@ class BlockPool:
         """Append empty blocks to a hold, with the owner as their writer."""
         count = len(taken)
         self.quotas.take(hold.namespace, count)
+        entries, owned, namespace = self._blocks, BlockState.OWNED, hold.namespace
         for block in taken:
-            entry = self._blocks[block]
-            entry.state, entry.writer, entry.holders, entry.namespace = BlockState.OWNED, owner, 1, hold.namespace
+            entry = entries[block]
+            entry.state, entry.writer = owned, owner
+            entry.holders, entry.namespace = 1, namespace
         self._move_count(count, BlockState.FREE, BlockState.OWNED)
         hold.places.update(zip(taken, range(len(hold.blocks), len(hold.blocks) + count), strict=True))
         hold.blocks += taken
         hold.keys += [None] * count
 
     def _drop(self, owner: OwnerId, hold: Hold, *, wanted: bool = False) -> None:
-        """Release a hold from its last block backwards, so that the cache receives children before parents."""
         del self._holds[owner]
         self._deadlines.drop(owner)
+        if hold.keys.count(None) == len(hold.keys):
+            self._free_unsealed(hold)
+        else:
+            self._return_to_cache(owner, hold)
+        if not wanted:
+            self._enforce_quota(hold.namespace, 0)
+
+    def _free_unsealed(self, hold: Hold) -> None:
+        """Free a hold without keys. Such blocks cannot be shared, so they all have the same state."""
+        entries, free = self._blocks, BlockState.FREE
+        if hold.blocks:
+            self._move_count(len(hold.blocks), entries[hold.blocks[0]].state, free)
+        for block in hold.blocks:
+            entry = entries[block]
+            entry.state, entry.writer, entry.holders = free, None, 0
+        self._empty.add(hold.blocks)
+        self.quotas.give_back(hold.namespace, len(hold.blocks))
+
+    def _return_to_cache(self, owner: OwnerId, hold: Hold) -> None:
+        """Release blocks from the last one backwards, so that the cache receives children before parents."""
         free = 0
         empty: list[BlockId] = []
         cached: dict[Block, None] = {}
@@ -513,8 +534,6 @@ class BlockPool:
         self._cache.let_go(cached, self._now)
         self.quotas.give_back(hold.namespace, len(empty))
         self.quotas.let_go(cached)
-        if not wanted:
-            self._enforce_quota(hold.namespace, 0)
 
     def _enforce_quota(self, namespace: Namespace, more: int) -> None:
         """Evict the namespace's own cached blocks until ``more`` new ones fit within its quota."""

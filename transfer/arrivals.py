@@ -42,6 +42,7 @@ class Arrivals:
         self._layout = layout
         self._grant = grant
         self._shard = layout.shard
+        self._head_bytes = layout.tensors * layout.row_bytes
         self._num_tokens = grant.tokens - grant.cached_tokens
         self._writers: dict[Shard, _Writer] = {}
 
@@ -67,12 +68,22 @@ class Arrivals:
                 num_heads[layer] += len(shard.heads)
         return next((index for index, count in enumerate(num_heads.values()) if count < self._layout.heads), len(num_heads))
 
+    def count_checkable_layers(self, source: Layout | None) -> int:
+        """Return the number of leading layers that a writer has completed, or 0 if none of its blocks needs a checksum."""
+        writer = self._writers.get(self._shard if source is None else self._shard & source.shard)
+        return writer.pages.whole_layers(self._grant.cached_tokens, self._grant.tokens) if writer and writer.checked else 0
+
     def add_pages(self, span: PagesReady, nbytes: int, source: Layout | None) -> None:
         """Record a write, whose layer indices are model-wide. Raises ProtocolError if it is invalid or a duplicate."""
         writer = self._get_writer(source)
-        local_span = replace(span, first_layer=span.first_layer - writer.shard.layers.start)
+        start = writer.shard.layers.start
+        local_span = replace(span, first_layer=span.first_layer - start) if start else span
         require_span(local_span, len(writer.shard.layers), self._grant.cached_tokens, self._grant.tokens)
-        if nbytes != (expected := span_bytes(self._layout, span, source)):
+        if self._layout.windows or self._layout.layer_dims:
+            expected = span_bytes(self._layout, span, source)
+        else:
+            expected = span.layers * span.tokens * len(writer.shard.heads) * self._head_bytes
+        if nbytes != expected:
             raise ProtocolError(f"write has the wrong size: {nbytes} bytes", why=f"expected {expected}")
         writer.pages.claim(local_span)
 

@@ -17,9 +17,18 @@ from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import Axis, Layout
 from kvferry.transfer.plan import Blocks, Offsets, Plans
 from kvferry.transfer.runs import joined_runs
-from kvferry.types import Verify
+from kvferry.types import BlockId, Epoch, GrantId, RequestId, Verify
 
-__all__ = ["CHECKSUM_EVERY", "MAX_CHECKSUMS", "Summed", "checked_blocks", "checksummed", "differing", "narrow_target"]
+__all__ = [
+    "CHECKSUM_EVERY",
+    "MAX_CHECKSUMS",
+    "Summed",
+    "checked_blocks",
+    "checksummed",
+    "count_ordered_layers",
+    "differing",
+    "narrow_target",
+]
 
 # Checksums cost each end 0.1 to 0.2 ns per byte. Checking 1 block in 64 slows a layer-wise hand-off by about 1%; checking every
 # block slows it by about 15%.
@@ -67,6 +76,33 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
         target: Layout of the pool that issued the grant.
         grant: Selects the blocks to checksum.
     """
+    size, checked = target.block_tokens, checked_blocks(target, grant)
+    is_whole = checked and checked[0] * size >= grant.cached_tokens and (checked[-1] + 1) * size <= grant.tokens
+    if is_whole and pool.block_tokens == size and not (pool.windows or pool.layer_dims) and checked[-1] < len(blocks):
+        chosen = blocks[checked.start : checked.stop : checked.step]
+        if min(chosen) >= 0 and max(chosen) < pool.blocks:
+            (offsets, lengths, _), stride = _plan_first_block(pool, target)
+            offsets = np.add.outer(np.asarray(chosen, np.int64) * stride, offsets)
+            return Summed(offsets.ravel(), np.tile(lengths, len(checked)), np.arange(1, len(checked) + 1) * len(lengths))
+    return _plan_blocks(pool, blocks, target, grant)
+
+
+@lru_cache(_LAYOUT_CACHE_SIZE)
+def count_ordered_layers(pool: Layout, target: Layout) -> int:
+    """Return the number of layers if each checksum covers them in order and in equal parts, otherwise 0."""
+    outermost = next(axis for axis in target.order if axis is not Axis.BLOCK)
+    is_uniform = not (pool.windows or pool.layer_dims)
+    return len((pool.shard & target.shard).layers) if outermost is Axis.LAYER and is_uniform else 0
+
+
+@lru_cache(_LAYOUT_CACHE_SIZE)
+def _plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
+    """Return the ranges of block 0, and the stride by which those of any other whole block are shifted."""
+    grant = Grant(GrantId(0), Epoch(0), RequestId(""), (BlockId(0),), target.block_tokens, 0, 1)
+    return _plan_blocks(pool, grant.blocks, target, grant), pool.strides[Axis.BLOCK]
+
+
+def _plan_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
     if len(grant.blocks) > target.blocks:  # The grant is a segment of a prompt that exceeds a staging pool.
         target = replace(target, blocks=1 << len(grant.blocks).bit_length())
     checked, spaced = checked_blocks(target, grant), _make_spaced_layout(target)

@@ -30,6 +30,11 @@ class Coverage:
     def claim(self, span: PagesReady) -> None:
         """Add ``span``. If it overlaps the set, raise ProtocolError and leave the set unchanged."""
         first, end = span.first_token, span.first_token + span.tokens
+        starts, stop = self._band_starts, span.first_layer + span.layers
+        if self._intervals == [(first, end), ()] and starts[1] == span.first_layer and stop < starts[2]:  # the next layers
+            starts[1] = stop
+            self.cells += span.layers * span.tokens
+            return
         low, high = self._split_band(span.first_layer), self._split_band(span.first_layer + span.layers)
         bands = self._intervals[low:high]
         duplicates = [

@@ -1,6 +1,7 @@
 """Limit the total bytes in flight to all peers (invariant I9). At the limit, links wait instead of buffering.
 
 A link with nothing in flight is always admitted. Otherwise stalled peers could hold all credit and starve healthy ones.
+A fast link divides its bytes by its frame scale (:mod:`kvferry.transfer.frame_size`), so a frame costs the same at any rate.
 """
 
 from __future__ import annotations

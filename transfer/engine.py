@@ -30,7 +30,7 @@ from kvferry.handoff import Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.logs import shown
-from kvferry.transfer.checksummer import Checks
+from kvferry.transfer.checksummer import Checks, begin_checksums
 from kvferry.transfer.connect import OtherNodeError, unreached
 from kvferry.transfer.credit import Credit
 from kvferry.transfer.link import Handoff, Link
@@ -133,8 +133,9 @@ class Engine:
             start_checksums = partial(self._checks.start, source_blocks, ticket.layout, ticket.grant) if self._checks else None
             if start_checksums and layout is not self._layout:
                 start_checksums = partial(start_checksums, pool=layout)
+            running = begin_checksums(self._checks, layout, source_blocks, ticket.layout, ticket.grant)
             try:
-                return link.open(ticket, plans, deadline, traffic, namespace, start_checksums)
+                return link.open(ticket, plans, deadline, traffic, namespace, start_checksums, running)
             except KvferryError:
                 # A cached link may have failed unnoticed, so reconnect. A failure on a new link is final.
                 self._unregister_link(link)

@@ -44,7 +44,8 @@ from kvferry.transfer.grant_states import (
     OpenWindow,
 )
 from kvferry.transfer.invariants import hold_true
-from kvferry.transfer.plan import Extents, extents
+from kvferry.transfer.plan import Extents, find_planes
+from kvferry.transfer.runs import Planes
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId
 
 __all__ = [
@@ -59,6 +60,7 @@ __all__ = [
     "GrantState",
     "GrantTable",
     "OpenWindow",
+    "find_writable_planes",
     "writable",
 ]
 
@@ -68,8 +70,14 @@ def writable(layout: Layout, grant: Grant) -> Extents:
 
     Sliding windows are ignored, because a prefill chunk may send tokens that fall outside the prompt's final window.
     """
+    (offsets,), lengths = find_writable_planes(layout, grant).one_by_one()
+    return Extents(offsets, lengths)
+
+
+def find_writable_planes(layout: Layout, grant: Grant) -> Planes:
+    """Return the result of :func:`writable` in compact form."""
     expected = PagesReady(layout.first_layer, layout.layers, grant.cached_tokens, grant.tokens - grant.cached_tokens)
-    return extents(replace(layout, windows=()), grant.blocks, expected)
+    return find_planes(replace(layout, windows=()) if layout.windows else layout, grant.blocks, expected)
 
 
 _HANDOFF = Where(stage=Stage.HANDOFF)
@@ -81,6 +89,7 @@ class _Entry:
     owner: OwnerId
     deadline: float
     arrivals: Arrivals
+    writable: set[BlockId]
     state: GrantState = GrantState.GRANTED
 
 
@@ -113,7 +122,7 @@ class GrantTable:
         why = self._find_open_error(grant, blocks)
         if why:
             raise InternalError(f"grant {grant.grant} cannot be opened", why=why)
-        entry = _Entry(grant, owner, deadline, Arrivals(self._layout, grant))
+        entry = _Entry(grant, owner, deadline, Arrivals(self._layout, grant), blocks)
         self._entries[grant.grant] = entry
         self._writable |= blocks
         heapq.heappush(self._deadlines, (deadline, grant.grant))
@@ -134,6 +143,14 @@ class GrantTable:
     def layers_in(self, grant: GrantId, epoch: Epoch) -> int:
         """Return the number of leading layers whose pages have all arrived."""
         return self._find(grant, epoch).arrivals.count_leading_layers()
+
+    def find_progress(self, grant: GrantId, source: Layout | None) -> tuple[Grant, int] | None:
+        """Return a grant and the number of leading layers that a writer has completed, if it still awaits checked pages."""
+        entry = self._entries.get(grant)
+        if entry is None or entry.state is not GrantState.GRANTED:
+            return None
+        num_layers = entry.arrivals.count_checkable_layers(source)
+        return (entry.grant, num_layers) if num_layers else None
 
     def arrived(
         self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, now: float, source: Layout | None = None
@@ -288,10 +305,11 @@ class GrantTable:
         if not 0 <= grant.cached_tokens <= grant.tokens:
             return f"cached_tokens is {grant.cached_tokens}, outside [0, {grant.tokens}]"
         first = grant.cached_tokens // self._layout.block_tokens  # Only cached blocks may repeat.
-        num_distinct = first + len(set(grant.blocks[first:]) - set(grant.blocks[:first]))
+        rest = blocks or set(grant.blocks[first:])
+        num_distinct = first + len(rest) - len(rest.intersection(grant.blocks[:first]))
         if len(grant.blocks) != self._layout.blocks_for(grant.tokens) or num_distinct != len(grant.blocks):
             return f"wrong block count for {grant.tokens} tokens: {len(grant.blocks)} ({len(set(grant.blocks))} distinct)"
-        if not all(0 <= block < self._layout.blocks for block in grant.blocks):
+        if grant.blocks and (min(grant.blocks) < 0 or max(grant.blocks) >= self._layout.blocks):
             return f"a block ID is outside the pool of {self._layout.blocks} blocks"
         if not blocks.isdisjoint(self._writable):
             return "another grant may write its blocks"
@@ -305,7 +323,7 @@ class GrantTable:
         entry.state = target
         if target is GrantState.GONE:
             del self._entries[entry.grant.grant]
-            self._writable -= self._find_writable_blocks(entry.grant)
+            self._writable -= entry.writable
             self._compact_deadlines()
 
     def _end(self, entry: _Entry, event: Event, error: KvferryError) -> tuple[Command, ...]:

@@ -26,10 +26,11 @@ from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.logs import shown
-from kvferry.transfer.checksummer import ChecksumCallback
+from kvferry.transfer.checksummer import ChecksumCallback, RunningChecksums
 from kvferry.transfer.checksums import MAX_CHECKSUMS
 from kvferry.transfer.connect import placed
 from kvferry.transfer.credit import Credit
+from kvferry.transfer.frame_size import FrameSizer
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans
 from kvferry.transfer.rate_limit import Pacer, RateLimiter
@@ -89,6 +90,7 @@ class Handoff:
         self.traffic = traffic
         self.namespace = namespace
         self.failing = False
+        self.running_checksums: RunningChecksums | None = None
 
     @property
     def path(self) -> Path:
@@ -188,7 +190,8 @@ class Link:
         self._scheduler: TrafficScheduler[Handoff] = TrafficScheduler(weights)
         self._control_messages: deque[bytes] = deque()
         self._deferred: Batch | None = None  # waits for space in the transport's queue
-        self._in_flight: dict[int, tuple[Handoff, int]] = {}
+        self._in_flight: dict[int, tuple[Handoff, int, int]] = {}  # with its bytes and credit
+        self._sizer = FrameSizer()
         self._last_batch_id = 0
         self._sleeps_until = -math.inf
         self._used_at = clock.now()
@@ -235,14 +238,16 @@ class Link:
         traffic: TrafficClass = TrafficClass.HANDOFF,
         namespace: Namespace = NO_NAMESPACE,
         summing: StartChecksums | None = None,
+        running: RunningChecksums | None = None,
     ) -> Handoff:
         """Start a hand-off, or raise the link's error if it has closed.
 
-        ``summing`` computes the source checksums and is required if the ticket requests any.
+        ``summing`` computes the source checksums and is required if the ticket requests any, unless ``running`` does.
         """
         max_bytes = min(frame_bytes(traffic), self._pacer.limiter.max_frame_bytes) if self._pacer else frame_bytes(traffic)
         session = Session(self._layout, ticket, self._source, self.path, self.detail, max_bytes)
         handoff = Handoff(self, session, ticket, plans, self._clock.now(), deadline, traffic, namespace, summing)
+        handoff.running_checksums = running
         if self.carrier.ended:
             self._handle_disconnect()
         with self._lock:
@@ -262,6 +267,8 @@ class Link:
             if idle and handoff.session.has_frames:
                 self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
             self._send()
+            if handoff.running_checksums is not None:
+                handoff.running_checksums.advance(handoff.session.count_ready_layers())
             return True
 
     def wait_for_room(self, handoff: Handoff, seconds: float) -> bool:
@@ -276,7 +283,10 @@ class Link:
                 handoff.session.finish()
                 send_checksums = handoff.session.needs_checksums
             self._propagate_failure(handoff)
-        if send_checksums and handoff.summing is not None:
+        if send_checksums and handoff.running_checksums is not None:  # No call to ready() can succeed any more.
+            if (checksums := handoff.running_checksums.finish(partial(self._send_checksums, handoff))) is not None:
+                self._send_checksums(handoff, checksums)
+        elif send_checksums and handoff.summing is not None:
             handoff.summing(partial(self._send_checksums, handoff))
         self._resolve_ended([handoff])
 
@@ -298,6 +308,9 @@ class Link:
                 return
             now = self._clock.now()
             touched = [self._handle_completion(completion, now) for completion in done]
+            if done and not self._pacer:
+                self._sizer.record(sum(completion.bytes for completion in done), now)
+                self._scheduler.scale = self._sizer.scale
             for handoff in [h for h in self._handoffs if now >= h.deadline and not h.failing]:
                 handoff.session.fail(handoff.session.late(replace(self.where, elapsed=now - handoff.opened_at)))
                 self._propagate_failure(handoff)
@@ -307,7 +320,8 @@ class Link:
         if self.carrier.ended:
             fatal = [completion.status for completion in done if completion.status in _FATAL_STATUSES]
             self._handle_disconnect(fatal[0] if fatal else Status.PEER_LOST)
-        self._resolve_ended(touched)
+        if any(handoff.session.state is not SessionState.OPEN for handoff in touched):
+            self._resolve_ended(touched)
         if is_idle:
             self.end(CancelledByCallerError("the link was closed after its idle timeout", where=self.where), unless_used=True)
 
@@ -326,7 +340,7 @@ class Link:
         self.carrier.end()  # Must precede the end of any hand-off, whose source blocks may then be reused.
         with self._lock:
             self._deferred = None
-            freed = sum(nbytes for _, nbytes in self._in_flight.values())
+            freed = sum(credit for _, _, credit in self._in_flight.values())
             self._in_flight.clear()
             lost = list(self._handoffs)
             for handoff in lost:
@@ -348,9 +362,9 @@ class Link:
 
     def _handle_completion(self, completion: Completion, now: float) -> Handoff:
         """Account for a completed batch and return its hand-off. The caller must hold the lock."""
-        handoff, nbytes = self._in_flight.pop(completion.batch)
+        handoff, nbytes, credit = self._in_flight.pop(completion.batch)
         self._scheduler.landed(handoff.traffic, nbytes)
-        self._credit.give(nbytes)
+        self._credit.give(credit)
         handoff.session.landed(completion.batch, self._error_of(completion.status), now)
         self._propagate_failure(handoff)
         return handoff
@@ -409,14 +423,17 @@ class Link:
             self._deferred = None
         dequeued = False
         while self._deferred is None and (handoff := self._scheduler.next()) is not None:
+            scale = 1 if handoff.traffic is TrafficClass.BACKGROUND else self._sizer.scale
+            handoff.session.scale_frames(scale)
             nbytes = handoff.session.next_bytes
+            credit = nbytes // scale
             if self._pacer and self._throttle(self._pacer, nbytes):
                 break
-            if not self._credit.take(nbytes, self.carrier.wake, first=not self._in_flight):
+            if not self._credit.take(credit, self.carrier.wake, first=not self._in_flight):
                 break
             if self._pacer:
                 self._pacer.consume(nbytes)
-            batch = self._dequeue_batch(handoff, nbytes)
+            batch = self._dequeue_batch(handoff, nbytes, credit)
             dequeued = True
             if handoff.session.has_frames:
                 self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
@@ -437,12 +454,14 @@ class Link:
             self.carrier.wake()
         return True
 
-    def _dequeue_batch(self, handoff: Handoff, nbytes: int) -> Batch:
+    def _dequeue_batch(self, handoff: Handoff, nbytes: int, credit: int) -> Batch:
         """Dequeue a hand-off's next frame, mark it as in flight and return its batch."""
         self._last_batch_id += 1
         batch_id = self._last_batch_id
-        span = handoff.session.take(batch_id, self._clock.now())
-        self._in_flight[batch_id] = (handoff, nbytes)
+        span = handoff.session.take(batch_id, now := self._clock.now())
+        if not self._in_flight:
+            self._sizer.start(now)
+        self._in_flight[batch_id] = (handoff, nbytes, credit)
         ticket = handoff.ticket
         planes = handoff.plans.of(span)
         (src_offsets, dst_offsets), lengths = planes.runs

@@ -27,6 +27,7 @@ __all__ = [
     "Plan",
     "Plans",
     "extents",
+    "find_planes",
     "plan",
     "require_compatible",
     "require_same_fingerprint",
@@ -102,8 +103,13 @@ def extents(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | None
 
     See :func:`plan` for the arguments. Raises ProtocolError if the span or one of its blocks is out of range.
     """
-    runs = _SpanMapper(_common_to(layout), (blocks,), tokens).of(span).one_by_one()
+    runs = find_planes(layout, blocks, span, tokens).one_by_one()
     return Extents(runs.offsets[0], runs.lengths)
+
+
+def find_planes(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | None = None) -> Planes:
+    """Return the result of :func:`extents` in compact form. The arrays must not be modified."""
+    return _SpanMapper(_common_to(layout), (blocks,), tokens).of(span)
 
 
 def span_bytes(layout: Layout, span: PagesReady, other: Layout | None = None, tokens: int | None = None) -> int:
@@ -137,7 +143,7 @@ def split(layout: Layout, span: PagesReady, most_bytes: int) -> Iterator[PagesRe
     if layer_bytes <= most_bytes:
         step = most_bytes // layer_bytes
         for layer in range(0, span.layers, step):
-            yield replace(span, first_layer=span.first_layer + layer, layers=min(step, span.layers - layer))
+            yield PagesReady(span.first_layer + layer, min(step, span.layers - layer), span.first_token, span.tokens)
         return
     step = max(1, most_bytes // (layout.tensors * layout.token_bytes))
     if step >= layout.block_tokens:

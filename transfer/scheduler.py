@@ -43,7 +43,8 @@ def frame_bytes(traffic: TrafficClass) -> int:
 class TrafficScheduler(Generic[T]):
     """Traffic-class scheduler that queues senders and accounts for in-flight frames.
 
-    ``weights`` sets the relative bandwidth of namespaces. Unlisted namespaces have weight 1.
+    ``weights`` sets the relative bandwidth of namespaces. Unlisted namespaces have weight 1. ``scale`` is the factor by which
+    frames are larger than :func:`frame_bytes`; the limit on bytes in flight always admits two of them.
     """
 
     def __init__(self, weights: Mapping[Namespace, float] = MappingProxyType({})) -> None:
@@ -53,6 +54,7 @@ class TrafficScheduler(Generic[T]):
         self._bytes: Counter[TrafficClass] = Counter()
         self._frames: Counter[TrafficClass] = Counter()
         self._num_sent = 0
+        self.scale = 1
 
     def wait(self, traffic: TrafficClass, namespace: Namespace, who: T) -> None:
         """Append the sender ``who`` to the queue for its traffic class and namespace."""
@@ -89,7 +91,7 @@ class TrafficScheduler(Generic[T]):
             return not self._frames[traffic]
         urgent = _HANDOFF_FIRST[: _HANDOFF_FIRST.index(traffic) + 1]
         nbytes, num_frames = sum(self._bytes[each] for each in urgent), sum(self._frames[each] for each in urgent)
-        return nbytes < _MAX_BYTES_IN_FLIGHT and num_frames < _MAX_FRAMES_IN_FLIGHT
+        return nbytes < _MAX_BYTES_IN_FLIGHT * max(1, self.scale / 2) and num_frames < _MAX_FRAMES_IN_FLIGHT
 
 
 def _order_classes(frame_number: int) -> tuple[TrafficClass, ...]:

@@ -8,6 +8,7 @@ pages may still be read, and then becomes FAILED. :data:`TRANSITIONS` lists all 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 from enum import Enum, auto
 
 from kvferry.errors import DeadlineExceededError, InternalError, KvferryError, ProtocolError, Where
@@ -22,7 +23,7 @@ from kvferry.types import NodeAddress, Path
 __all__ = ["BACKGROUND_FRAME_BYTES", "FRAME_BYTES", "MAX_WAITING_FRAMES", "TRANSITIONS", "Session", "SessionState"]
 
 FRAME_BYTES = 4 << 20
-"""Maximum payload of a frame, the unit of scheduling. At 1 MiB the per-frame Python overhead becomes noticeable."""
+"""Maximum payload of a frame, the unit of scheduling, until the link has proved fast enough for larger ones."""
 
 BACKGROUND_FRAME_BYTES = 1 << 20
 """Maximum payload of a background frame. It equals one native slice, which bounds the delay of higher-priority frames."""
@@ -89,12 +90,13 @@ class Session:
         self._source = source
         self._path = path
         self._detail = detail
-        self._frame_bytes = frame_bytes
+        self._base_frame_bytes = self._frame_bytes = frame_bytes
         self._layers, heads = layout.shard & ticket.layout.shard
         self._cell_bytes = layout.tensors * len(heads) * layout.row_bytes
-        self._announced = Coverage(layout.total_layers)
+        self._announced = Coverage(len(self._layers))
         self._checksums_pending = bool(checked_blocks(ticket.layout, ticket.grant))
-        self._queued: deque[PagesReady] = deque()
+        self._queued: deque[PagesReady] = deque()  # spans, which are cut into frames as they are taken
+        self._num_queued = 0  # their number of unscaled frames
         self._next: tuple[PagesReady, int] | None = None
         self._in_flight: dict[int, PagesReady] = {}
         self._error: KvferryError | None = None
@@ -116,7 +118,7 @@ class Session:
     def late(self, where: Where) -> DeadlineExceededError:
         """Build a timeout error that explains what the session was waiting for."""
         if self._in_flight or self._queued:
-            why = f"{len(self._in_flight)} frames were in flight and {len(self._queued)} were queued"
+            why = f"{len(self._in_flight)} frames were in flight and {self._num_queued} were queued"
             hint = "Check whether the peer is stalled or overloaded, or increase the timeout."
         else:
             num_missing = self._count_expected_cells() - self._announced.cells
@@ -138,7 +140,7 @@ class Session:
     @property
     def has_room(self) -> bool:
         """Whether :meth:`ready` can accept at least one more frame."""
-        return len(self._queued) < MAX_WAITING_FRAMES
+        return self._num_queued < MAX_WAITING_FRAMES
 
     @property
     def on_way(self) -> tuple[int, ...]:
@@ -166,15 +168,25 @@ class Session:
             if first >= end:
                 return True
             span = PagesReady(first, end - first, span.first_token, span.tokens)
-        frames = [span] if self._size(span) <= self._frame_bytes else list(split(self._layout, span, self._frame_bytes))
+        num_frames = self._count_frames(span)
         # An empty queue accepts any span. Otherwise a span larger than the limit could never be sent.
-        if self._queued and len(self._queued) + len(frames) > MAX_WAITING_FRAMES:
+        if self._queued and self._num_queued + num_frames > MAX_WAITING_FRAMES:
             return False
-        self._announced.claim(span)
-        self._queued.extend(frames)
+        self._announced.claim(replace(span, first_layer=span.first_layer - self._layers.start) if self._layers.start else span)
+        self._queued.append(span)
+        self._num_queued += num_frames
         self._next = None
         self._last_ready = now
         return True
+
+    def count_ready_layers(self) -> int:
+        """Return the number of leading layers, among those that the target holds, whose pages have all been announced."""
+        return self._announced.whole_layers(self._ticket.grant.cached_tokens, self._ticket.grant.tokens)
+
+    def scale_frames(self, scale: int) -> None:
+        """Let the following frames be ``scale`` times as large as ``frame_bytes``."""
+        if self._frame_bytes != scale * self._base_frame_bytes:
+            self._frame_bytes, self._next = scale * self._base_frame_bytes, None
 
     @property
     def next_bytes(self) -> int:
@@ -185,7 +197,12 @@ class Session:
         """Dequeue the next frame and mark it as in flight under ``frame_id``. Queued frames of adjacent layers are merged."""
         frame, count = self._next_frame()
         for _ in range(count):
-            self._queued.popleft()
+            span = self._queued.popleft()
+            self._num_queued -= self._count_frames(span)
+        if count == 1 and frame is not span:
+            for rest in reversed(_subtract(span, frame)):
+                self._queued.appendleft(rest)
+                self._num_queued += self._count_frames(rest)
         self._next = None
         if not self._in_flight:
             self._busy_since = now
@@ -266,6 +283,7 @@ class Session:
         self._announced.check_invariants()
         pending = sum(frame.layers * frame.tokens for frame in self._queued)
         pending += sum(frame.layers * frame.tokens for frame in self._in_flight.values())
+        hold_true(self._num_queued == sum(map(self._count_frames, self._queued)), "the frame count matches the queue")
         failing = self._state in (SessionState.FAILING, SessionState.FAILED)
         hold_true((self._error is not None) == failing, "an error is set exactly in FAILING and FAILED")
         if failing:
@@ -279,8 +297,12 @@ class Session:
         hold_true(done or self._state is not SessionState.DONE, "DONE implies that all pages and checksums were sent")
 
     def _next_frame(self) -> tuple[PagesReady, int]:
-        """Return the next frame to send and the number of queued frames merged into it."""
-        if self._next is None:
+        """Return the next frame to send and the number of queued spans that it takes pages from."""
+        if self._next is None and self._size(self._queued[0]) > self._frame_bytes:
+            self._next = (next(split(self._layout, self._queued[0], self._frame_bytes)), 1)
+        elif self._next is None and len(self._queued) == 1:
+            self._next = (self._queued[0], 1)
+        elif self._next is None:
             first, layers, count = self._queued[0], 0, 0
             layer_bytes = first.tokens * self._cell_bytes if self._layout.layer_dims else self._size(first) // first.layers
             max_layers = self._frame_bytes // max(1, layer_bytes)
@@ -294,6 +316,9 @@ class Session:
             merged = first if count == 1 else PagesReady(first.first_layer, layers, first.first_token, first.tokens)
             self._next = (merged, count)
         return self._next
+
+    def _count_frames(self, span: PagesReady) -> int:
+        return -(-self._size(span) // self._base_frame_bytes) or 1
 
     def _size(self, span: PagesReady) -> int:
         """Return the size of ``span`` in bytes. Its position matters only with sliding windows or unequal layers."""
@@ -317,6 +342,7 @@ class Session:
         if self._error is None:
             self._error = error
         self._queued.clear()
+        self._num_queued = 0
         self._next = None
 
     def _advance(self) -> None:
@@ -335,3 +361,10 @@ class Session:
         if target is None:
             raise InternalError(f"hand-off cannot handle event {event.name} in state {self._state.name}")
         self._state = target
+
+
+def _subtract(span: PagesReady, frame: PagesReady) -> list[PagesReady]:
+    """Return what remains of ``span`` after its first ``frame``: the later tokens of that layer, then the later layers."""
+    later_tokens = PagesReady(span.first_layer, 1, span.first_token + frame.tokens, span.tokens - frame.tokens)
+    later_layers = PagesReady(span.first_layer + frame.layers, span.layers - frame.layers, span.first_token, span.tokens)
+    return [rest for rest in (later_tokens, later_layers) if rest.tokens and rest.layers]

@@ -18,6 +18,7 @@ __all__ = [
     "Endpoint",
     "Event",
     "EventKind",
+    "Hasher",
     "Link",
     "Status",
     "TrafficNumber",
@@ -26,6 +27,7 @@ __all__ = [
     "copy",
     "create_doorbell",
     "create_ring",
+    "open_strided_window",
 ]
 
 DETAIL: str
@@ -56,6 +58,7 @@ def _select_implementation() -> tuple[Any, str]:
 
 
 if TYPE_CHECKING:
+    from kvferry.transfer.native._core import Hasher, open_strided_window
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 else:
     _chosen, DETAIL = _select_implementation()
@@ -65,6 +68,9 @@ else:
     copy = _chosen.copy
     create_doorbell = _chosen.create_doorbell
     create_ring = _chosen.create_ring
+    # Optimizations that the fallback lacks are None.
+    Hasher = getattr(_chosen, "Hasher", None)
+    open_strided_window = getattr(_chosen, "open_strided_window", None)
     if hasattr(_chosen, "checksums"):
         checksums = _chosen.checksums
     else:  # The core was built without xxhash.h.

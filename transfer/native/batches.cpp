@@ -1,6 +1,7 @@
 #include "batches.hpp"
 
 #include <algorithm>
+#include <cstring>
 
 namespace kvferry {
 
@@ -20,7 +21,7 @@ Command Job::command() const {
     return command;
 }
 
-void Batches::split(Batch& batch) {
+void Batches::split(Batch& batch, uint64_t slice_bytes) {
     bool has_oversized =
         std::any_of(batch.extents.begin(), batch.extents.end(), [](const Extent& e) { return e.length > kSliceBytes; });
     if (has_oversized) {
@@ -32,15 +33,15 @@ void Batches::split(Batch& batch) {
     }
     Slice slice{0, 0, 0};
     for (const Extent& e : batch.extents) {
-        if (slice.count == kSliceExtents || slice.nbytes + e.length > kSliceBytes) {
+        if (slice.count == kSliceExtents || slice.nbytes + e.length > slice_bytes) {
             batch.slices.push_back(slice);
             slice = {slice.first + slice.count, 0, 0};
         }
         ++slice.count;
         slice.nbytes += e.length;
-        batch.nbytes += e.length;
     }
     if (slice.count) batch.slices.push_back(slice);
+    for (const Slice& each : batch.slices) batch.nbytes += each.nbytes;
 }
 
 namespace {
@@ -103,12 +104,33 @@ bool Batches::overlap(const std::vector<Extent>& extents) {
     return false;
 }
 
+bool Batches::are_copies_disjoint(const std::vector<Extent>& first, const uint64_t* steps, size_t count) {
+    constexpr uint64_t kLimit = uint64_t{1} << 62;  // Nothing below can overflow.
+    uint64_t low = kLimit, high = 0;
+    for (const Extent& e : first) {
+        if (e.dst >= kLimit || e.length >= kLimit) return false;
+        low = std::min(low, e.dst);
+        high = std::max(high, e.dst + e.length);
+    }
+    for (size_t k = 1; k < count; ++k)
+        if (steps[k] >= kLimit || steps[k] < steps[k - 1] || steps[k] - steps[k - 1] < high - low) return false;
+    return !overlap(first);
+}
+
 Status Batches::add(std::shared_ptr<Batch> batch, double now) {
     std::lock_guard lock(mutex_);
     if (lost_) return Status::peer_lost;
     if (!by_id_.empty() && (by_id_.size() >= kMaxBatches || extents_ + batch->extents.size() > kMaxExtents)) return Status::busy;
     if (by_id_.count(batch->request.id)) return Status::malformed;
     batch->started = now;
+    // Frames share a window and differ in their tags. Interleaved, they would all complete at once and leave the link idle.
+    if (const Request& request = batch->request; !request.read && batch->slices.size() > 1) {
+        double latest = -INFINITY;
+        for (auto& other : queues_[static_cast<size_t>(request.traffic)])
+            if (other->request.window == request.window && memcmp(&other->request.tag, &request.tag, sizeof(Tag)) &&
+                other->started > latest)
+                latest = other->started, batch->previous = other;
+    }
     by_id_[batch->request.id] = batch;
     extents_ += batch->extents.size();
     bytes_ += batch->nbytes;
@@ -153,7 +175,8 @@ bool Batches::take(Job& job) {
             queued_.fetch_sub(1, std::memory_order_seq_cst);
             if (!batch->has_slices()) continue;
             if (!batch->op) {
-                if (!assign_op(*batch)) {
+                auto previous = batch->previous.lock();
+                if ((previous && previous->has_slices()) || !assign_op(*batch)) {
                     enqueue(batch, false);
                     continue;
                 }

@@ -44,6 +44,7 @@ struct Request {
     uint32_t local_region;
     uint32_t remote_region;
     double deadline;
+    bool is_disjoint = false;  // The destinations are already known not to overlap.
 };
 
 struct Batch {
@@ -63,6 +64,7 @@ struct Batch {
     std::atomic<bool> aborted{false};  // Copying threads read this without the lock.
     bool complete = false;
     double started = 0;
+    std::weak_ptr<Batch> previous;  // The preceding frame of the same hand-off, whose slices go first.
 
     bool has_slices() const { return !aborted && status == Status::ok && (next < slices.size() || !retries.empty()); }
 };
@@ -91,9 +93,12 @@ public:
     Batches(bool pin_reads, bool pin_writes) : pin_reads_(pin_reads), pin_writes_(pin_writes) {}
 
     // Splits the batch's extents into slices. The caller has validated their sizes.
-    static void split(Batch& batch);
+    static void split(Batch& batch, uint64_t slice_bytes = kSliceBytes);
     // Returns whether any two destination ranges overlap.
     static bool overlap(const std::vector<Extent>& extents);
+    // Returns true if no destinations overlap among `count` copies of `first` at `steps`, of which `first` is at
+    // steps[0]. It examines only that copy, and returns false if that proves nothing.
+    static bool are_copies_disjoint(const std::vector<Extent>& first, const uint64_t* steps, size_t count);
 
     // Queues a batch; an empty or expired one completes immediately. Rejects it with `busy` if the queue is full,
     // `peer_lost` after fail_all(), or `malformed` if its ID is in use.

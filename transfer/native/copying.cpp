@@ -1,5 +1,6 @@
 #include "copying.hpp"
 
+#include <algorithm>
 #include <atomic>
 #include <cstring>
 
@@ -116,6 +117,42 @@ void checksum_extents(const uint8_t* memory, const uint64_t* offsets, const uint
         }
         digests[i] = XXH3_64bits_digest(&state);
     }
+}
+
+struct Hasher::Digest {
+    XXH3_state_t state;
+    size_t next;
+    uint64_t nbytes, num_hashed;
+};
+
+Hasher::Hasher(std::vector<uint64_t> offsets, std::vector<uint64_t> lengths, const std::vector<uint64_t>& ends)
+    : offsets_(std::move(offsets)), lengths_(std::move(lengths)), digests_(ends.size()) {
+    for (size_t i = 0, at = 0; i < ends.size(); ++i) {
+        XXH3_64bits_reset(&digests_[i].state);
+        for (digests_[i].next = at; at < ends[i]; ++at) {
+            digests_[i].nbytes += lengths_[at];
+            limit_ = std::max(limit_, offsets_[at] + lengths_[at]);
+        }
+    }
+}
+
+Hasher::~Hasher() = default;
+
+std::vector<uint64_t> Hasher::advance(const uint8_t* memory, uint32_t done, uint32_t total) {
+    std::vector<uint64_t> values;
+    for (Digest& digest : digests_) {
+        for (uint64_t goal = done >= total ? digest.nbytes : digest.nbytes / total * done; digest.num_hashed < goal;) {
+            size_t at = digest.next;
+            uint64_t length = std::min(lengths_[at], goal - digest.num_hashed);
+            if (digest.num_hashed + length < goal) prefetch(memory + offsets_[at + 1]);
+            XXH3_64bits_update(&digest.state, memory + offsets_[at], length);
+            digest.num_hashed += length;
+            offsets_[at] += length;
+            if (!(lengths_[at] -= length)) ++digest.next;
+        }
+        values.push_back(XXH3_64bits_digest(&digest.state));
+    }
+    return values;
 }
 #endif
 

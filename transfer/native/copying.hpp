@@ -2,6 +2,7 @@
 #pragma once
 #include <cstddef>
 #include <cstdint>
+#include <vector>
 
 #include "frames.hpp"
 
@@ -20,6 +21,26 @@ void copy_extents(uint8_t* dst, const uint8_t* src, const Extent* extents, size_
 // Computes `count` XXH3-64 digests. Digest i covers the concatenation of extents [ends[i - 1], ends[i]).
 void checksum_extents(const uint8_t* memory, const uint64_t* offsets, const uint64_t* lengths, const uint64_t* ends, size_t count,
                       uint64_t* digests);
+
+// Computes the same digests in steps, while the later extents of each are still being written. Not thread-safe.
+class Hasher {
+public:
+    Hasher(std::vector<uint64_t> offsets, std::vector<uint64_t> lengths, const std::vector<uint64_t>& ends);
+    Hasher(const Hasher&) = delete;
+    ~Hasher();
+
+    // Returns the end of the last extent in memory.
+    uint64_t limit() const { return limit_; }
+    // Extends each digest to the first `done` of `total` equal parts of its bytes, and returns the digests so far.
+    std::vector<uint64_t> advance(const uint8_t* memory, uint32_t done, uint32_t total);
+
+private:
+    struct Digest;
+
+    std::vector<uint64_t> offsets_, lengths_;  // What remains of each extent.
+    std::vector<Digest> digests_;
+    uint64_t limit_ = 0;
+};
 #endif
 
 }  // namespace kvferry

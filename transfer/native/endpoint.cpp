@@ -41,13 +41,14 @@ bool Endpoint::remove_region(uint32_t region, double seconds, bool& known) {
 }
 
 Endpoint::OpenResult Endpoint::open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets,
-                                           const uint64_t* lengths, size_t count) {
+                                           const uint64_t* lengths, size_t count, uint64_t stride, uint64_t num_copies) {
     RegionRef use(context_->regions, region);
     if (!use) return OpenResult::no_region;
     for (size_t i = 0; i < count; ++i)
         if (!use->contains(offsets[i], lengths[i])) return OpenResult::out_of_range;
-    return context_->windows.open(window, epoch, region, ByteSet(offsets, lengths, count)) ? OpenResult::ok
-                                                                                           : OpenResult::already_open;
+    ByteSet bytes(offsets, lengths, count);
+    if (!bytes.repeat(stride, num_copies, use->size)) return OpenResult::out_of_range;
+    return context_->windows.open(window, epoch, region, std::move(bytes)) ? OpenResult::ok : OpenResult::already_open;
 }
 
 uint64_t Endpoint::serve_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories) {

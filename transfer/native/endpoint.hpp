@@ -33,8 +33,9 @@ public:
     bool remove_region(uint32_t region, double seconds, bool& known);
 
     enum class OpenResult { ok, no_region, out_of_range, already_open };
+    // See ByteSet::repeat for `stride` and `num_copies`.
     OpenResult open_window(uint64_t window, uint32_t epoch, uint32_t region, const uint64_t* offsets, const uint64_t* lengths,
-                           size_t count);
+                           size_t count, uint64_t stride = 0, uint64_t num_copies = 1);
     int close_window(uint64_t window) { return context_->windows.close(window); }
 
     uint64_t serve_shm(Fd sock, int ring, Fd sq_event, Fd cq_event, PeerMemories memories);

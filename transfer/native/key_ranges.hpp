@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "frames.hpp"
+#include "windows.hpp"
 
 namespace kvferry {
 
@@ -52,18 +53,34 @@ inline ByteRuns cover_runs(const ByteRuns& runs, size_t max_count) {
     }
 }
 
-// Covers `runs` with kMaxKeys ranges, or with up to `max_count` if that at least halves the other bytes included. Each
+inline uint64_t sum_lengths(const ByteRuns& runs) {
+    uint64_t nbytes = 0;
+    for (auto& run : runs) nbytes += run.second;
+    return nbytes;
+}
+
+// Returns the runs of all copies in `bytes`. Every copy has the same gaps, so only a few of them can be among the
+// `max_count` largest. The others are merged before copying.
+inline ByteRuns repeat_runs(ByteRuns first, const ByteSet& bytes, size_t max_count) {
+    if (bytes.num_copies() > 1 && bytes.stride() <= kMaxKeyBytes) first = cover_runs(first, max_count / bytes.num_copies() + 2);
+    ByteRuns runs;
+    for (uint64_t copy = 0; copy < bytes.num_copies(); ++copy)
+        for (auto [offset, length] : first) {
+            offset += copy * bytes.stride();
+            if (!runs.empty() && runs.back().first + runs.back().second == offset) runs.back().second += length;
+            else runs.emplace_back(offset, length);
+        }
+    return runs;
+}
+
+// Covers `bytes` with kMaxKeys ranges, or with up to `max_count` if that at least halves the other bytes included. Each
 // range costs a bind and an invalidation, and more of them barely help a grant that is scattered over the whole pool.
-inline ByteRuns plan_key_ranges(const ByteRuns& runs, size_t max_count) {
+inline ByteRuns plan_key_ranges(const ByteSet& bytes, size_t max_count) {
+    ByteRuns first = bytes.first_runs(), runs = repeat_runs(first, bytes, std::max(kMaxKeys, max_count));
     ByteRuns loose = cover_runs(runs, kMaxKeys);
     if (max_count <= kMaxKeys || runs.size() <= loose.size()) return loose;
     ByteRuns tight = cover_runs(runs, max_count);
-    auto total = [](const ByteRuns& ranges) {
-        uint64_t nbytes = 0;
-        for (auto& range : ranges) nbytes += range.second;
-        return nbytes;
-    };
-    return 2 * total(tight) <= total(loose) + total(runs) ? tight : loose;
+    return 2 * sum_lengths(tight) <= sum_lengths(loose) + bytes.num_copies() * sum_lengths(first) ? tight : loose;
 }
 
 }  // namespace kvferry

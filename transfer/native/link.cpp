@@ -5,16 +5,15 @@ namespace kvferry {
 Status Link::check(const Request& request, const std::vector<Extent>& extents, RegionRef& local) {
     local = RegionRef(context_->regions, request.local_region);
     if (!local) return Status::not_registered;
-    for (const Extent& e : extents)
-        if (!local->contains(request.read ? e.dst : e.src, e.length)) return Status::out_of_range;
     for (const Extent& e : extents) {
         uint64_t remote = request.read ? e.src : e.dst;
-        if (remote > UINT64_MAX / 2 || e.length > UINT64_MAX / 2) return Status::out_of_range;
+        if (!local->contains(request.read ? e.dst : e.src, e.length) || (remote | e.length) > UINT64_MAX / 2)
+            return Status::out_of_range;
     }
-    return extents.size() > 1 && Batches::overlap(extents) ? Status::overlap : Status::ok;
+    return extents.size() > 1 && !request.is_disjoint && Batches::overlap(extents) ? Status::overlap : Status::ok;
 }
 
-Status Link::prepare(const Request& request, std::vector<Extent>& extents, std::shared_ptr<Batch>& batch) {
+Status Link::prepare(const Request& request, std::vector<Extent>& extents, std::shared_ptr<Batch>& batch, uint64_t slice_bytes) {
     RegionRef local;
     Status status = check(request, extents, local);
     if (status != Status::ok) return status;
@@ -22,7 +21,7 @@ Status Link::prepare(const Request& request, std::vector<Extent>& extents, std::
     batch->request = request;
     batch->local = std::move(local);
     batch->extents = std::move(extents);
-    Batches::split(*batch);
+    Batches::split(*batch, slice_bytes);
     return Status::ok;
 }
 

@@ -34,7 +34,8 @@ protected:
     // Validates the extents' bounds and overlap, and stores a reference to the local region in `local`.
     Status check(const Request& request, const std::vector<Extent>& extents, RegionRef& local);
     // Runs check() and, on success, builds a sliced batch.
-    Status prepare(const Request& request, std::vector<Extent>& extents, std::shared_ptr<Batch>& batch);
+    Status prepare(const Request& request, std::vector<Extent>& extents, std::shared_ptr<Batch>& batch,
+                   uint64_t slice_bytes = kSliceBytes);
     // Wakes the polling thread if it is asleep.
     void notify() {
         if (sleeping_.load(std::memory_order_seq_cst)) signal_event(wake_.get());

@@ -130,12 +130,34 @@ void copy(Bytes dst, ReadableBytes src, Words dst_offsets, Words src_offsets, Wo
 }
 
 #if KVFERRY_XXHASH
-std::vector<uint64_t> checksums(ReadableBytes memory, Words offsets, Words lengths, Words ends) {
-    require(offsets.size() == lengths.size() && contains(memory.size(), offsets, lengths),
+void require_groups(uint64_t size, const Words& offsets, const Words& lengths, const Words& ends) {
+    require(offsets.size() == lengths.size() && contains(size, offsets, lengths),
             "each extent needs an offset and a length within the buffer");
     require(std::is_sorted(ends.data(), ends.data() + ends.size()) &&
                 (!ends.size() || ends.data()[ends.size() - 1] <= lengths.size()),
             "ends must be sorted and must not exceed the number of extents");
+}
+
+void bind_hasher(nb::module_& m) {
+    nb::class_<Hasher>(m, "Hasher")
+        .def("__init__",
+             [](Hasher* self, Words offsets, Words lengths, Words ends) {
+                 require_groups(INT64_MAX, offsets, lengths, ends);
+                 auto own = [](const Words& words) { return std::vector<uint64_t>(words.data(), words.data() + words.size()); };
+                 new (self) Hasher(own(offsets), own(lengths), own(ends));
+             })
+        .def(
+            "advance",
+            [](Hasher& self, ReadableBytes memory, uint32_t done, uint32_t total) {
+                require(self.limit() <= memory.size(), "each extent needs an offset and a length within the buffer");
+                ReleasedGil released;
+                return self.advance(memory.data(), done, total);
+            },
+            "memory"_a.noconvert(), "done"_a, "total"_a);
+}
+
+std::vector<uint64_t> checksums(ReadableBytes memory, Words offsets, Words lengths, Words ends) {
+    require_groups(memory.size(), offsets, lengths, ends);
     ReleasedGil released;
     std::vector<uint64_t> digests(ends.size());
     checksum_extents(memory.data(), offsets.data(), lengths.data(), ends.data(), ends.size(), digests.data());
@@ -144,7 +166,7 @@ std::vector<uint64_t> checksums(ReadableBytes memory, Words offsets, Words lengt
 #endif
 
 // Appends an extent, merging it into the previous one if both source and destination are contiguous.
-void append(std::vector<Extent>& extents, const Extent& next) {
+inline void append(std::vector<Extent>& extents, Extent next) {
     if (!next.length) return;
     if (!extents.empty()) {
         Extent& last = extents.back();
@@ -155,7 +177,8 @@ void append(std::vector<Extent>& extents, const Extent& next) {
             return;
         }
     }
-    extents.push_back(next);
+    Extent& added = extents.emplace_back();  // Copying `next` as a whole would stall on store forwarding.
+    added.src = next.src, added.dst = next.dst, added.length = next.length;
 }
 
 // The Python Link object. The bindings keep its endpoint alive with nb::keep_alive.
@@ -199,8 +222,10 @@ nb::object PyLink::submit(uint64_t batch, int op, int traffic, uint64_t window, 
         }
         std::vector<Extent> extents;
         extents.reserve(steps * count);
-        for (size_t k = 0; k < steps; ++k)
+        for (size_t k = 0; k < steps; ++k) {
             for (size_t i = 0; i < count; ++i) append(extents, {local_step[k] + local[i], remote_step[k] + remote[i], length[i]});
+            if (!k && steps > 1) request.is_disjoint = Batches::are_copies_disjoint(extents, remote_step, steps);
+        }
         status = link->submit(request, std::move(extents));
     }
     if (status == Status::malformed) throw nb::value_error("a batch with this ID is already in flight");
@@ -229,6 +254,20 @@ struct PyEndpoint {
     Endpoint endpoint;
     std::map<uint32_t, nb::object> memories;
 };
+
+void open_strided_window(PyEndpoint& self, uint64_t window, uint32_t epoch, uint32_t region, Words offsets, Words lengths,
+                         uint64_t stride, uint64_t num_copies) {
+    require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
+    Endpoint::OpenResult opened;
+    {
+        ReleasedGil released;
+        opened =
+            self.endpoint.open_window(window, epoch, region, offsets.data(), lengths.data(), lengths.size(), stride, num_copies);
+    }
+    require(opened != Endpoint::OpenResult::no_region, "the region is not registered");
+    require(opened != Endpoint::OpenResult::out_of_range, "the window extends beyond its region");
+    require(opened != Endpoint::OpenResult::already_open, "a window with this ID is already open");
+}
 
 nb::list take_events(PyEndpoint& self, double seconds) {
     std::vector<Event> taken;
@@ -346,13 +385,15 @@ void bind_verbs(nb::module_& m) {
         },
         "endpoint"_a, "link"_a, "sock_fd"_a, "pair"_a, "regions"_a, "mailbox"_a.noconvert(),
         "key_policy"_a = nb::make_tuple(false, 0, 0));
-    m.def("plan_key_ranges", [](Words offsets, Words lengths, size_t max_count) {
-        require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
-        ByteSet bytes(offsets.data(), lengths.data(), lengths.size());
-        nb::list out;
-        for (auto& [offset, length] : plan_key_ranges(bytes.runs(SIZE_MAX), max_count)) out.append(nb::make_tuple(offset, length));
-        return out;
-    });
+    m.def(
+        "plan_key_ranges",
+        [](Words offsets, Words lengths, size_t max_count, uint64_t stride, uint64_t num_copies) {
+            require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
+            ByteSet bytes(offsets.data(), lengths.data(), lengths.size());
+            require(bytes.repeat(stride, num_copies, INT64_MAX), "the copies must not interleave");
+            return plan_key_ranges(bytes, max_count);
+        },
+        "offsets"_a, "lengths"_a, "max_count"_a, "stride"_a = 0, "num_copies"_a = 1);
     m.def(
         "try_pair",
         [](nb::handle qp, double seconds, std::tuple<uint64_t, uint32_t, uint32_t> page, std::tuple<uint64_t, uint32_t> place) {
@@ -419,6 +460,7 @@ NB_MODULE(_core, m) {
           "threads"_a = 1);
 #if KVFERRY_XXHASH
     m.def("checksums", &checksums, "memory"_a.noconvert(), "offsets"_a, "lengths"_a, "ends"_a);
+    bind_hasher(m);
 #endif
     m.def("create_ring", &create_ring, "sq_bytes"_a = 1 << 20, "cq_entries"_a = 4096);
     m.def(
@@ -546,15 +588,7 @@ NB_MODULE(_core, m) {
         .def(
             "open_window",
             [](PyEndpoint& self, uint64_t window, uint32_t epoch, uint32_t region, Words offsets, Words lengths) {
-                require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
-                Endpoint::OpenResult opened;
-                {
-                    ReleasedGil released;
-                    opened = self.endpoint.open_window(window, epoch, region, offsets.data(), lengths.data(), lengths.size());
-                }
-                require(opened != Endpoint::OpenResult::no_region, "the region is not registered");
-                require(opened != Endpoint::OpenResult::out_of_range, "the window extends beyond its region");
-                require(opened != Endpoint::OpenResult::already_open, "a window with this ID is already open");
+                open_strided_window(self, window, epoch, region, offsets, lengths, 0, 1);
             },
             "window"_a, "epoch"_a, "region"_a, "offsets"_a, "lengths"_a)
         .def(
@@ -618,6 +652,7 @@ NB_MODULE(_core, m) {
             }
             self.memories.clear();
         });
+    m.def("open_strided_window", &open_strided_window);
 #if KVFERRY_VERBS
     bind_verbs(m);
     bind_noop_provider(m);

@@ -4,6 +4,7 @@
 #include <dlfcn.h>
 #include <fcntl.h>
 
+#include <algorithm>
 #include <stdexcept>
 
 #include "system.hpp"
@@ -39,16 +40,14 @@ const VerbsLibrary& library(const ibv_qp* qp) {
     return loaded;
 }
 
-// Returns the range that contains all the bytes, or null. `ranges` must be sorted and non-empty. The search is
+// Returns the last of `count` sorted ranges that starts at or before `offset`, or else the first. The search is
 // branchless because page order is unpredictable: over 256 ranges it takes 10 ns, against 50 ns for std::upper_bound.
-const RemoteRange* find_range(const std::vector<RemoteRange>& ranges, uint64_t offset, uint64_t length) {
-    const RemoteRange* found = ranges.data();
-    for (size_t left = ranges.size(); left > 1; left -= left / 2) {
+const RemoteRange* find_range(const RemoteRange* found, size_t count, uint64_t offset) {
+    for (size_t left = count; left > 1; left -= left / 2) {
         const RemoteRange* middle = found + left / 2;
         found = middle->offset <= offset ? middle : found;
     }
-    uint64_t within = offset - found->offset;
-    return offset >= found->offset && within <= found->length && length <= found->length - within ? found : nullptr;
+    return found;
 }
 
 }  // namespace
@@ -59,11 +58,20 @@ bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_
     uint32_t key = 0;
     size_ = used_ = 0;
     if (route.ranges.empty()) return false;
+    // The pages of a slice lie in a layer or two, and therefore in few of the ranges.
+    uint64_t low = UINT64_MAX, high = 0;
+    for (const Extent* e = extents; e != extents + count; ++e) {
+        low = std::min(low, route.read ? e->src : e->dst);
+        high = std::max(high, route.read ? e->src : e->dst);
+    }
+    const RemoteRange* first = find_range(route.ranges.data(), route.ranges.size(), low);
+    const RemoteRange* end = find_range(first, static_cast<size_t>(&route.ranges.back() - first) + 1, high) + 1;
     for (const Extent* e = extents; e != extents + count; ++e) {
         uint64_t remote = route.read ? e->src : e->dst, local = route.read ? e->dst : e->src;
-        const RemoteRange* range = find_range(route.ranges, remote, e->length);
-        if (!range) return false;
-        uint64_t address = range->address + (remote - range->offset);
+        const RemoteRange* range = find_range(first, static_cast<size_t>(end - first), remote);
+        uint64_t within = remote - range->offset;
+        if (remote < range->offset || within > range->length || e->length > range->length - within) return false;
+        uint64_t address = range->address + within;
         if (!size_ || address != next_address || range->key != key || static_cast<uint32_t>(last().num_sge) == route.max_sges) {
             ibv_send_wr& next = add(opcode, id);
             next.wr.rdma.remote_addr = address;

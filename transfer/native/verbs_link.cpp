@@ -9,6 +9,11 @@ namespace kvferry {
 
 namespace {
 
+// Each slice costs both ends a completion and often a wake-up. On a fast rail, slices grow until they take this long,
+// provided that the batch still has enough of them to spread over the rails.
+constexpr double kSliceSeconds = 200e-6;
+constexpr uint64_t kMaxFastSliceBytes = 4 << 20;
+constexpr uint64_t kMinSlices = 8;
 // A smaller sample would measure round-trip latency instead of throughput.
 constexpr uint64_t kMinSampleBytes = 256 << 10;
 // Caps a rail's estimated slowdown relative to the fastest, so a slow rail still gets slices and its estimate can
@@ -95,7 +100,8 @@ void VerbsLink::drain_rail(uint32_t number) {
 Status VerbsLink::submit(const Request& request, std::vector<Extent> extents) {
     if (ended_) return Status::peer_lost;
     std::shared_ptr<Batch> batch;
-    Status status = prepare(request, extents, batch);
+    uint64_t nbytes = extents.empty() ? 0 : extents.size() * extents.front().length;  // An estimate is enough.
+    Status status = prepare(request, extents, batch, std::clamp(nbytes / kMinSlices, kSliceBytes, slice_bytes_.load()));
     if (status != Status::ok) return status;
     status = batches_.add(std::move(batch), now());
     if (status != Status::ok) return status;
@@ -142,6 +148,8 @@ void VerbsLink::measure(Rail& rail, uint64_t moved) {
     if (rail.moved < kMinSampleBytes) return;
     double time = now(), seconds_per_byte = (time - rail.measured_at) / static_cast<double>(rail.moved);
     rail.seconds_per_byte = rail.seconds_per_byte > 0 ? (3 * rail.seconds_per_byte + seconds_per_byte) / 4 : seconds_per_byte;
+    auto nbytes = static_cast<uint64_t>(std::min<double>(kSliceSeconds / rail.seconds_per_byte, kMaxFastSliceBytes));
+    slice_bytes_ = std::max(kSliceBytes, std::min(nbytes, max_bytes_ / 2));
     rail.measured_at = time;
     rail.moved = 0;
 }

@@ -123,6 +123,7 @@ private:
     uint32_t max_chain_ = 0;
     uint32_t next_rail_ = 1;
     Chain chain_{kSliceExtents + 1};  // One slice plus its command.
+    std::atomic<uint64_t> slice_bytes_{kSliceBytes};
     std::atomic<bool> broken_{false};
     std::atomic<bool> malformed_{false};
     std::atomic<bool> ended_{false};  // No new work is accepted.

@@ -13,6 +13,8 @@ constexpr double kLocalSeconds = 5;
 constexpr double kReleaseSeconds = 0.5;
 constexpr int kReleaseCheckMs = 50;
 constexpr int kPollsPerYield = 16;
+// After a slice of this size the thread sleeps. At line rate, spinning for the next would occupy a core per rail.
+constexpr uint64_t kBulkBytes = 256 << 10;
 constexpr int kCompletions = 32;
 
 // Posts work requests that execute on the local NIC and waits for them. Returns whether they succeeded.
@@ -57,7 +59,7 @@ Status VerbsTarget::serve(Stream& stream, std::string& reason) {
     while (!rail.done && !link->ended()) {
         rail.notifier.flush_if_due();
         bool holds_region_key = rail.policy.region_keys && fence_closed_windows(rail);
-        if (rail.spinner.spin([&] { return progress(rail); }, kPollsPerYield)) continue;
+        if (!rail.is_bulk && rail.spinner.spin([&] { return progress(rail); }, kPollsPerYield)) continue;
         rail.notifier.flush();
         bool is_busy = false;
         while (!is_busy && allocate_spare(rail)) is_busy = progress(rail);
@@ -109,6 +111,7 @@ void VerbsTarget::take_command(Rail& rail, const ibv_wc& completion) {
     Command command;
     memcpy(&command, rail.mailbox + slot * size_t{kSlotBytes}, sizeof command);
     ++rail.num_commands;
+    rail.is_bulk = command.nbytes >= kBulkBytes;
     record_arrival(rail, command);
 }
 
@@ -225,12 +228,11 @@ bool VerbsTarget::allocate_spare(Rail& rail) {
 
 // A transfer never waits for more than kMaxKeys allocations. The extra windows that it lacked are ready for the next one.
 ByteRuns VerbsTarget::choose_ranges(Rail& rail, const Window& window, size_t max_keys) {
-    ByteRuns runs = window.bytes.runs(SIZE_MAX);
     if (rail.control.has_unsent()) max_keys = kMaxKeys;  // Long replies could overflow the control channel.
-    ByteRuns ranges = plan_key_ranges(runs, std::min<size_t>(max_keys, rail.policy.max_keys));
+    ByteRuns ranges = plan_key_ranges(window.bytes, std::min<size_t>(max_keys, rail.policy.max_keys));
     if (ranges.size() <= std::max(kMaxKeys, rail.spare.size())) return ranges;
     rail.num_wanted_spares = std::min<size_t>(std::max(rail.num_wanted_spares, ranges.size()), rail.policy.max_keys);
-    return plan_key_ranges(runs, rail.spare.size());
+    return plan_key_ranges(window.bytes, rail.spare.size());
 }
 
 Status VerbsTarget::bind(Rail& rail, size_t max_keys, Binding& held, std::vector<RemoteRange>& ranges) {

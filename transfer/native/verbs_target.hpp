@@ -81,6 +81,7 @@ private:
         uint64_t num_commands = 0;  // Received through the mailbox.
         SpinWait spinner{kCommandSpinSeconds};
         uint32_t num_posted_receives = 0;
+        bool is_bulk = false;
         bool done = false;
         Status status = Status::peer_lost;
         std::string reason;

@@ -25,6 +25,7 @@ ByteSet::ByteSet(const uint64_t* offsets, const uint64_t* lengths, size_t count)
         high = std::max(high, offsets[i] + lengths[i]);
     }
     if (!high) return;
+    low_ = low, high_ = high;
     unsigned shift = static_cast<unsigned>(__builtin_ctzll(all));
     uint64_t granules = (high >> shift) - (low >> shift);
     if (shift >= kMinShift && granules <= std::max(kFewGranules, kGranulesPerExtent * count)) {
@@ -48,9 +49,28 @@ ByteSet::ByteSet(const uint64_t* offsets, const uint64_t* lengths, size_t count)
     }
 }
 
+bool ByteSet::repeat(uint64_t stride, uint64_t count, uint64_t limit) {
+    if (count == 1) return true;
+    if (!count || !stride || stride < high_ - low_ || high_ > limit || count - 1 > (limit - high_) / stride) return false;
+    stride_ = stride;
+    num_copies_ = count;
+    return true;
+}
+
 bool ByteSet::contains(uint64_t offset, uint64_t length) const {
     if (!length) return true;
     if (offset > UINT64_MAX - length) return false;
+    if (num_copies_ == 1) return first_contains(offset, length);
+    if (offset < low_) return false;
+    for (uint64_t copy = (offset - low_) / stride_, within = (offset - low_) % stride_; length; ++copy, within = 0) {
+        uint64_t part = std::min(length, stride_ - within);
+        if (copy >= num_copies_ || !first_contains(low_ + within, part)) return false;
+        length -= part;
+    }
+    return true;
+}
+
+bool ByteSet::first_contains(uint64_t offset, uint64_t length) const {
     if (!bits_.empty()) {
         uint64_t first = offset >> shift_, last = (offset + length - 1) >> shift_;
         return first >= first_granule_ && last - first_granule_ < bits_.size() * 64 &&
@@ -61,7 +81,7 @@ bool ByteSet::contains(uint64_t offset, uint64_t length) const {
     return after != runs_.begin() && offset + length <= std::prev(after)->second;
 }
 
-std::vector<std::pair<uint64_t, uint64_t>> ByteSet::runs(size_t max_count) const {
+std::vector<std::pair<uint64_t, uint64_t>> ByteSet::first_runs() const {
     std::vector<std::pair<uint64_t, uint64_t>> found;  // begin, end
     for (size_t i = 0; i < bits_.size(); ++i)
         for (uint64_t word = bits_[i]; word; word &= word - 1) {
@@ -71,22 +91,6 @@ std::vector<std::pair<uint64_t, uint64_t>> ByteSet::runs(size_t max_count) const
             else found.emplace_back(begin, end);
         }
     if (bits_.empty()) found = runs_;
-    if (found.size() > max_count) {
-        std::vector<uint64_t> gaps;
-        for (size_t i = 1; i < found.size(); ++i) gaps.push_back(found[i].first - found[i - 1].second);
-        std::nth_element(gaps.begin(), gaps.end() - static_cast<ptrdiff_t>(max_count - 1), gaps.end());
-        uint64_t kept = gaps[gaps.size() - (max_count - 1)];  // Keep all larger gaps, and as many of this size as fit.
-        size_t equal = max_count - 1 -
-                       static_cast<size_t>(std::count_if(gaps.begin(), gaps.end(), [&](uint64_t gap) { return gap > kept; }));
-        std::vector<std::pair<uint64_t, uint64_t>> joined{found[0]};
-        for (size_t i = 1; i < found.size(); ++i) {
-            uint64_t gap = found[i].first - found[i - 1].second;
-            bool stays = gap > kept || (gap == kept && equal && equal--);
-            if (stays) joined.push_back(found[i]);
-            else joined.back().second = found[i].second;
-        }
-        found = std::move(joined);
-    }
     for (auto& run : found) run.second -= run.first;
     return found;
 }

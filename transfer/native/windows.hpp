@@ -20,12 +20,21 @@ public:
     // The extents may be unordered, adjacent or overlapping.
     ByteSet(const uint64_t* offsets, const uint64_t* lengths, size_t count);
     bool contains(uint64_t offset, uint64_t length) const;
-    // Returns the set as sorted (offset, length) runs. To stay within `max_count`, runs are merged across the smallest
-    // gaps, so the result can cover bytes outside the set.
-    std::vector<std::pair<uint64_t, uint64_t>> runs(size_t max_count) const;
+    // Extends the set to `count` copies, each `stride` bytes after the previous one, such as the same blocks in every
+    // layer. Returns false, and changes nothing, if the copies would interleave or end after `limit`.
+    bool repeat(uint64_t stride, uint64_t count, uint64_t limit);
+    uint64_t stride() const { return stride_; }
+    uint64_t num_copies() const { return num_copies_; }
+    // Returns the first copy as sorted (offset, length) runs.
+    std::vector<std::pair<uint64_t, uint64_t>> first_runs() const;
 
 private:
     bool all_bits_set(uint64_t first, uint64_t last) const;
+    bool first_contains(uint64_t offset, uint64_t length) const;
+
+    uint64_t low_ = 0, high_ = 0;  // The bounds of the first copy.
+    uint64_t stride_ = 0;
+    uint64_t num_copies_ = 1;
 
     // Dense extents aligned to a large enough granule are stored as a bitmap, which costs one lookup per page in any
     // order. Other sets are stored as sorted runs.

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from kvferry.transfer import native
 from kvferry.transfer.native import _core
 from kvferry.transfer.regions import Bytes
 from kvferry.transfer.verbs.connection import SEND_DEPTH
@@ -23,10 +24,11 @@ __all__ = ["NoopProvider"]
 
 _NUM_SLOTS = 512
 _MAX_SGES = 4
+_KEY_POLICY = (False, 256, 2048)  # as for a large pool on a NIC with memory windows
 
 
 class NoopProvider:
-    """Creates endpoints whose rails find each other through files in ``directory``. It must outlive them."""
+    """Owns the queue pairs of one process. The two ends of a rail find each other through files in ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -37,8 +39,10 @@ class NoopProvider:
         """The payload that a NIC would have sent so far."""
         return sum(pair.posted_bytes for pair in self._pairs)
 
-    def create_endpoint(self, copy_threads: int = 0) -> _Endpoint:
-        return _Endpoint(self, copy_threads)
+    def install(self) -> None:
+        """Make every endpoint that this process creates use the provider."""
+        _Endpoint.provider = self
+        native.Endpoint = _Endpoint  # type: ignore[misc]
 
     def create_pair(self, sock_fd: int, mailbox: Bytes | None) -> _core.NoopPair:
         """Create one end of the rail whose TCP connection is ``sock_fd``. Only the target has a ``mailbox``."""
@@ -55,17 +59,15 @@ class NoopProvider:
 
 
 class _Endpoint(_core.Endpoint):
-    def __init__(self, provider: NoopProvider, copy_threads: int) -> None:
-        super().__init__(copy_threads)
-        self._provider = provider
+    provider: NoopProvider
 
     def connect_tcp(self, max_unacked: int = 0) -> Any:
-        return _Link(self._provider, _core.connect_verbs(self))
+        return _Link(self.provider, _core.connect_verbs(self))
 
     def serve_tcp(self, link: int, sock_fd: int) -> int:
         mailbox = np.zeros(_NUM_SLOTS * SLOT_BYTES, np.uint8)
-        pair = self._provider.create_pair(sock_fd, mailbox)
-        return _core.serve_verbs(self, link, sock_fd, pair, [pair], mailbox)[0]
+        pair = self.provider.create_pair(sock_fd, mailbox)
+        return _core.serve_verbs(self, link, sock_fd, pair, [pair], mailbox, _KEY_POLICY)[0]
 
 
 class _Link:

@@ -15,7 +15,6 @@ from kvferry.bench.handoff.config import BenchPath
 from kvferry.bench.handoff.noop import NoopProvider
 from kvferry.bench.transfer.child import report_failures
 from kvferry.config import DaemonConfig, PathPolicy
-from kvferry.transfer import native
 from kvferry.transfer.native import _core
 from kvferry.types import Path as DataPath
 from kvferry.types import Verify
@@ -47,7 +46,7 @@ def run_sidecar(socket_dir: Path, path: BenchPath, pool_bytes: int, verify: Veri
 
         provider = NoopProvider(socket_dir.parent)
         if path is BenchPath.NOOP:
-            native.Endpoint = provider.create_endpoint  # type: ignore[assignment, misc]
+            provider.install()
         threading.Thread(target=_report, args=(provider, pipe), daemon=True).start()
         policy = PathPolicy((DataPath.SHM if path is BenchPath.SHM else DataPath.TCP,))
         run(DaemonConfig(socket_dir=socket_dir, path=policy, pool_bytes=pool_bytes, verify=verify))

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Protocol
 
 from kvferry import logs
 from kvferry.clock import Clock
@@ -25,7 +24,7 @@ from kvferry.kvstore.daemon.pools.deadlocks import DeadlockDetector
 from kvferry.kvstore.daemon.pools.quarantines import Quarantines
 from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import Layout
-from kvferry.transfer.checksummer import Checks
+from kvferry.transfer.checksummer import Checks, RunningChecksums, begin_checksums
 from kvferry.transfer.checksums import narrow_target
 from kvferry.transfer.grants import (
     CheckPages,
@@ -36,9 +35,8 @@ from kvferry.transfer.grants import (
     FreeBlocks,
     GrantTable,
     OpenWindow,
-    writable,
 )
-from kvferry.transfer.plan import Offsets
+from kvferry.transfer.windows import Windows, open_window
 from kvferry.types import (
     BlockId,
     Epoch,
@@ -70,16 +68,6 @@ class GrantNumbers:
         return GrantId(self._grant), Epoch(self._epoch)
 
 
-class Windows(Protocol):
-    """The native endpoint's write windows. Neither method may block."""
-
-    def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
-        """Allow writes tagged with ``window`` and ``epoch`` to the given extents of ``region``."""
-
-    def close_window(self, window: int) -> bool:
-        """Reject new writes and return whether none is in flight. If one is, ``Store.quiet`` is called when it ends."""
-
-
 @dataclass(slots=True)
 class GrantLedger:
     """Keeps grants, their blocks and their windows consistent. Use it under the store's lock.
@@ -88,6 +76,7 @@ class GrantLedger:
         on_checked: Called on another thread with the checksums of a grant's received pages.
         unadopted: Grants whose blocks the worker has not taken over yet, by owner.
         failures: The errors of recently failed grants.
+        running: The checksums in progress, by grant and writer.
     """
 
     layout: Layout
@@ -103,6 +92,7 @@ class GrantLedger:
     failures: OrderedDict[GrantId, KvferryError] = field(default_factory=OrderedDict)
     quarantines: Quarantines = field(default_factory=Quarantines)
     deadlocks: DeadlockDetector = field(default_factory=DeadlockDetector)
+    running: dict[GrantId, dict[Layout | None, RunningChecksums | None]] = field(default_factory=dict)
 
     def create(
         self, request: RequestId, blocks: tuple[BlockId, ...], tokens: int, cached_tokens: int, deadline: float, every: int
@@ -135,19 +125,17 @@ class GrantLedger:
         for command in commands:
             match command:
                 case OpenWindow(grant):
-                    owed = writable(self.layout, grant)
-                    self.windows.open_window(grant.grant, grant.epoch, self.region, owed.offsets, owed.lengths)
+                    open_window(self.windows, self.region, self.layout, grant)
                 case CloseWindow(grant):
                     if self.windows.close_window(grant.grant):
                         changed += self._execute(self.grants.quiet(grant.grant, grant.epoch))
                 case CheckPages(grant, source):
-                    assert self.checks is not None  # noqa: S101 - otherwise no grant requests checksums
-                    self.checks.start(
-                        grant.blocks, narrow_target(self.layout, source), grant, partial(self.on_checked, grant, source)
-                    )
+                    changed += self._execute(self._check_pages(grant, source))
                 case Completed(grant):
+                    self.running.pop(grant.grant, None)
                     changed.append(grant.grant)
                 case Failed(grant, reason):
+                    self.running.pop(grant.grant, None)
                     owner = decode_owner(grant.request)
                     error = reason.after(self.clock.now() - self.pool.held_since(owner))
                     del self.unadopted[owner]
@@ -160,6 +148,28 @@ class GrantLedger:
                     changed += filter(None, [self.quarantines.grant_of(owner)])
                     self.leave_quarantine(owner)
         return changed
+
+    def advance_checksums(self, number: GrantId, source: Layout | None) -> None:
+        """Start hashing the layers that a writer has completed."""
+        if (progress := self.grants.find_progress(number, source)) is not None:
+            grant, num_layers = progress
+            writers = self.running.setdefault(number, {})
+            if source not in writers:
+                writers[source] = begin_checksums(
+                    self.checks, self.layout, grant.blocks, narrow_target(self.layout, source), grant
+                )
+            if (running := writers[source]) is not None:
+                running.advance(num_layers)
+
+    def _check_pages(self, grant: Grant, source: Layout | None) -> tuple[Command, ...]:
+        """Finish the checksums of a writer's pages. Return the resulting commands, or none if ``on_checked`` will follow."""
+        assert self.checks is not None  # noqa: S101 - otherwise no grant requests checksums
+        on_done = partial(self.on_checked, grant, source)
+        if (running := self.running.get(grant.grant, {}).pop(source, None)) is None:
+            self.checks.start(grant.blocks, narrow_target(self.layout, source), grant, on_done)
+        elif (checksums := running.finish(on_done)) is not None:
+            return self.grants.checked(grant.grant, grant.epoch, checksums, source)
+        return ()
 
     def require_room_to_prefill(self, owner: OwnerId, blocks: int) -> None:
         """Limit open grants to half of the pool. Two pools full of grants would block each other's prefills."""

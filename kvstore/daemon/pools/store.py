@@ -286,7 +286,12 @@ class Store:
                 why=f"{len(blocks)} blocks of {size} tokens do not fit {request.tokens} tokens with {cached} cached",
             )
         writable = blocks[cached // size :]  # A staging pool repeats one placeholder for the cached blocks.
-        if len(set(writable) - set(blocks[: cached // size])) < len(writable) or max(blocks) >= self.layout.blocks:
+        distinct = set(writable)
+        if (
+            len(distinct) < len(writable)
+            or not distinct.isdisjoint(blocks[: cached // size])
+            or max(blocks) >= self.layout.blocks
+        ):
             raise ProtocolError(
                 f"{request.request} cannot be received",
                 where=Where(stage=Stage.GRANT),
@@ -364,6 +369,7 @@ class Store:
         """Record a completed write."""
         with self._lock:
             done = self._ledger.apply(self._grants.arrived(grant, epoch, span, nbytes, self._clock.now(), source))
+            self._ledger.advance_checksums(grant, source)
         self._notify([*done, grant] if grant in self._counted else done)
 
     def vouched(

@@ -1,0 +1,39 @@
+"""Open the write window of a grant."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import numpy as np
+
+from kvferry.handoff import Grant
+from kvferry.layout import Layout
+from kvferry.transfer import native
+from kvferry.transfer.grants import find_writable_planes
+from kvferry.transfer.runs import Offsets
+
+__all__ = ["Windows", "open_window"]
+
+
+class Windows(Protocol):
+    """The native endpoint's write windows. Neither method may block."""
+
+    def open_window(self, window: int, epoch: int, region: int, offsets: Offsets, lengths: Offsets) -> None:
+        """Allow writes tagged with ``window`` and ``epoch`` to the given extents of ``region``."""
+
+    def close_window(self, window: int) -> bool:
+        """Reject new writes and return whether none is in flight. If one is, ``Store.quiet`` is called when it ends."""
+
+
+def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> None:
+    """Allow writes to the grant's pages. The native core gets one layer's pages and a stride, instead of every page."""
+    planes = find_writable_planes(layout, grant)
+    ((offsets,), lengths), (steps,) = planes
+    if native.open_strided_window is not None and isinstance(windows, native.Endpoint) and len(steps) > 1:
+        stride = int(steps[1])
+        if steps.tolist() == list(range(0, stride * len(steps), stride)) and (offsets + lengths).max() <= stride:
+            words = offsets.view(np.uint64), lengths.view(np.uint64)
+            native.open_strided_window(windows, grant.grant, grant.epoch, region, *words, stride, len(steps))
+            return
+    (offsets,), lengths = planes.one_by_one()
+    windows.open_window(grant.grant, grant.epoch, region, offsets, lengths)
