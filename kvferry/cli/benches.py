@@ -11,6 +11,7 @@ from kvferry.bench.dashboard.config import BenchDashboardConfig
 from kvferry.bench.directory.config import BenchDirectoryConfig
 from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.eviction.config import BenchEvictionConfig
+from kvferry.bench.handoff.config import BenchHandoffConfig
 from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
@@ -43,6 +44,11 @@ _BENCHES = {
         "Page transfer throughput and latency (the default).",
         BenchConfig,
         ("--peer nixl,mooncake --baseline --plot throughput.svg", "--paths rdma --perftest --json"),
+    ),
+    "handoff": _Benchmark(
+        "Whole hand-offs through both sidecars, and the software ceiling.",
+        BenchHandoffConfig,
+        ("--peer nixl,mooncake", "--paths noop"),
     ),
     "reuse": _Benchmark("TTFT with and without a prefix read from a peer.", BenchReuseConfig, ("--tokens 256,2048 --path tcp",)),
     "store": _Benchmark(
