@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from tests.e2e.cluster_process import wait_until
 
 ADMIN_KEY = "test-admin-key-0123456789"
-VIEWS = ("Placement", "Cluster", "Requests", "Holds and tenants", "Actions")
+VIEWS = ("Placement", "Cluster", "Requests", "Holds and tenants", "Actions", "Links")
 
 _TIMEOUT_SECONDS = 60
 _AXE = Path(__file__).parents[2] / "router/admin/ui/node_modules/axe-core/axe.min.js"

@@ -2,7 +2,7 @@
 import { apiKey } from "../api/client";
 import { Store, useStore } from "./store";
 
-export type ViewName = "placement" | "cluster" | "requests" | "holds" | "actions";
+export type ViewName = "placement" | "cluster" | "requests" | "holds" | "actions" | "links";
 export type Params = Record<string, string | undefined>;
 
 function readRoute(): { view: string; params: Params } {

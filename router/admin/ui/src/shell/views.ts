@@ -3,6 +3,7 @@ import type { ViewName } from "../lib/route";
 import { ActionsView } from "../views/ActionsView";
 import { ClusterView } from "../views/cluster/ClusterView";
 import { HoldsView } from "../views/HoldsView";
+import { LinksView } from "../views/links/LinksView";
 import { PlacementView } from "../views/placement/PlacementView";
 import { RequestsView } from "../views/requests/RequestsView";
 
@@ -12,4 +13,5 @@ export const VIEWS: { name: ViewName; title: string; Component: FunctionComponen
   { name: "requests", title: "Requests", Component: RequestsView },
   { name: "holds", title: "Holds and tenants", Component: HoldsView },
   { name: "actions", title: "Actions", Component: ActionsView },
+  { name: "links", title: "Links", Component: LinksView },
 ];

@@ -1,0 +1,203 @@
+"""Link anomaly detection, attribution and steering against a modelled network."""
+
+from collections import Counter
+from itertools import permutations
+
+import pytest
+
+from kvferry.errors import PeerUnavailableError, ProtocolError
+from kvferry.links import AvoidedRail, Probe, SentTransfer
+from kvferry.router.links.health import LinkHealth
+from kvferry.router.links.matrix import sample_peers
+from kvferry.router.links.polish import End, Scope, attribute
+from kvferry.router.links.series import LinkSeries
+from kvferry.router.links.traffic import TrafficScreen
+from tests.fakes.link_fabric import RATE, ModelledFabric
+
+RAILS = ("mlx5_0/1", "mlx5_1/1")
+UNREACHABLE = {"path": "", "bytes_per_second": 0.0, "error": "timed out", "unreachable": True}
+
+
+def plant(effects, names="abcde", seconds=30, **options):
+    fabric = ModelledFabric(names, **options).run(70)
+    fabric.effects = effects
+    return fabric.run(seconds)
+
+
+def list_open(tracker):
+    return [
+        (scope.value, sender and sender.sidecar, receiver and receiver.sidecar)
+        for scope, _, sender, receiver in tracker.incidents.open
+    ]
+
+
+@pytest.mark.parametrize("seed", range(1000, 1005))
+@pytest.mark.parametrize("culprit", [("sender", "a", None), ("receiver", None, "b"), ("path", "a", "b")])
+def test_a_fault_is_attributed_avoided_and_readmitted(culprit, seed):
+    fabric = plant({(*culprit[1:], None): 0.25}, seed=seed)
+    tracker = fabric.tracker
+    assert list_open(tracker) == [culprit]
+    assert (tracker.health.get_factor("a", "b"), tracker.health.get_factor("b", "a")) == (pytest.approx(0.25, rel=0.3), 1)
+    assert not tracker.avoided_rails, "it is the only rail"
+    assert list_open(fabric.run(100).tracker) == [culprit], "a fault does not become the baseline"
+    fabric.effects = {}
+    assert list_open(fabric.run(3).tracker) == [culprit], "readmission takes several probes"
+    fabric.run(30)
+    assert (tracker.health, [each.resolution for each in tracker.incidents.closed]) == (LinkHealth(), ["recovered"])
+
+
+@pytest.mark.parametrize("cross", [0, 0.45, 0.6, 0.95])
+def test_noise_and_other_traffic_are_not_incidents(cross):
+    busy = {"bytes_per_second": 0.8 * RATE * (1 - cross), "cross_bytes_per_second": RATE * cross}
+    incidents = plant({("a", None, None): busy}, seconds=150).tracker.incidents
+    assert (incidents.open, list(incidents.closed)) == ({}, [])
+
+
+def test_a_slow_path_is_found_beside_other_traffic():
+    slow = {"bytes_per_second": 0.2 * RATE, "cross_bytes_per_second": 0.4 * RATE}
+    assert list_open(plant({("a", "b", None): slow}).tracker) == [("path", "a", "b")]
+
+
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_fewer_than_three_peers_cannot_tell(names):
+    tracker = plant({("a", None, None): 0.2}, names).tracker
+    assert sorted(list_open(tracker)) == [("unknown", "a", name) for name in names[1:]]
+    assert all("cannot tell" in each.summary for each in tracker.incidents.open.values())
+
+
+def test_two_slow_receivers_are_not_blamed_on_their_senders():
+    ends = [End(name, "tcp", "") for name in "abcd"]
+    scopes = attribute({cell: 0.2 if cell[1].sidecar in "ab" else 1.0 for cell in permutations(ends, 2)})
+    assert Scope.SENDER not in scopes.values()
+
+
+def test_simultaneous_faults_are_separate_incidents():
+    tracker = plant({("a", None, None): 0.2, (None, "b", None): 0.2, ("c", "d", None): 0.2}).tracker
+    assert sorted(list_open(tracker)) == [("path", "c", "d"), ("receiver", None, "b"), ("sender", "a", None)]
+
+
+def test_a_path_fault_outlasts_the_sender_fault_that_hid_it():
+    fabric = plant({("a", None, None): 0.2})
+    fabric.effects = {("a", "b", None): 0.2}
+    assert list_open(fabric.run(30).tracker) == [("path", "a", "b")]
+
+
+def test_a_slow_fabric_is_one_incident_and_steers_nothing():
+    tracker = plant({(None, None, None): 0.2}, rails=RAILS).tracker
+    assert (list_open(tracker), tracker.health, tracker.avoided_rails) == ([("fabric", None, None)], LinkHealth(), {})
+
+
+@pytest.mark.parametrize(
+    ("cause", "fields"),
+    [
+        ("congestion", {"bytes_per_second": RATE / 5, "counters": {"cnp_received": 900, "sent_packets": 9000, "newer": 1}}),
+        ("loss", {"bytes_per_second": RATE / 5, "counters": {"sequence_errors": 90, "sent_packets": 9000}}),
+        ("flapping", {"counters": {"link_downed": 2}}),
+        ("unreachable", {"bytes_per_second": 0.0, "error": "timed out"}),
+        ("unknown", 0.2),
+    ],
+)
+def test_counters_give_the_cause(cause, fields):
+    [incident] = plant({("a", None, None): fields}).tracker.incidents.open.values()
+    assert (incident.cause, incident.evidence[0]) == (cause, "4 of its 4 probed links are affected")
+    assert 0 < incident.factor < 0.5
+
+
+@pytest.mark.parametrize(
+    ("pattern", "avoided", "factor"),
+    [
+        (("a", None, RAILS[1]), {"a": (AvoidedRail(RAILS[1]),)}, 0.6),
+        (("a", "b", RAILS[1]), {"a": (AvoidedRail(RAILS[1], "b"),)}, 0.6),
+        ((None, "b", RAILS[1]), dict.fromkeys("acde", (AvoidedRail(RAILS[1], "b"),)), 0.6),
+        (("a", None, None), {}, 0.2),
+    ],
+)
+def test_a_rail_is_avoided_only_if_a_healthy_one_is_left(pattern, avoided, factor):
+    tracker = plant({pattern: 0.2}, rails=RAILS).tracker
+    assert (tracker.avoided_rails, tracker.health.get_factor("a", "b")) == (avoided, pytest.approx(factor, abs=0.05))
+
+
+def test_replicas_share_probes_and_a_new_one_finds_an_old_fault():
+    one, three = ModelledFabric("abcde"), ModelledFabric("abcde")
+    three.add_router()
+    three.add_router()
+    assert three.run(100).probes == one.run(100).probes
+    one.effects = {("a", None, None): 0.2}
+    one.run(30).probes["a"] = one.probes["a"][-20:]  # Its healthy probes have left the sidecar's buffer.
+    late = one.add_router(steers=False)
+    one.run(30)
+    assert (list_open(late), late.health) == ([("sender", "a", None)], LinkHealth())
+
+
+def test_a_link_that_was_never_faster_is_eventually_accepted():
+    probe = Probe("b", "tcp", bytes_per_second=RATE / 4)
+    link, states = LinkSeries(End("a", "tcp", ""), End("b", "tcp", ""), probe), []
+    for minute in range(75):
+        link.add(probe, 60.0 * minute, RATE)
+        states.append(link.state)
+    assert (states[59], states[-1]) == ("degraded", "healthy")
+
+
+def test_a_partition_is_an_incident_but_a_dead_sidecar_is_not():
+    assert list_open(plant({("a", "b", None): UNREACHABLE}).tracker) == [("path", "a", "b")]
+    fabric = plant({(None, "b", None): UNREACHABLE}, seconds=0)
+    fabric.errors["b"] = PeerUnavailableError("connection refused")
+    assert not list_open(fabric.run(60).tracker)
+
+
+def test_a_sidecar_that_leaves_takes_its_links_and_incident_along():
+    fabric = plant({("a", None, None): 0.2})
+    del fabric.nodes[0]
+    fabric.refresh_nodes()
+    tracker = fabric.run(70).tracker
+    assert (list_open(tracker), len(list(tracker.matrix)), tracker.health) == ([], 12, LinkHealth())
+
+
+def test_a_released_sidecar_is_polled_once_and_not_sampled():
+    fabric = ModelledFabric("abcdef")
+    fabric.errors["f"] = ProtocolError("unknown method")
+    fabric.effects = {(None, "f", None): {"path": "", "error": "unknown method"}}
+    fabric.run(30).probes.clear()
+    assert (fabric.run(60).num_polls["f"], {each.peer for each in fabric.probes["a"]}) == (1, set("bcde"))
+
+
+def test_sharing_explains_slow_transfers():
+    screen = TrafficScreen()
+
+    def send(now, seconds, *pairs):
+        for sender, receiver in pairs:
+            screen.add(sender, receiver, SentTransfer(receiver, "rdma", 1 << 28, seconds), now)
+        return list(screen.take_slow(now + 1))
+
+    assert not [slow for now in range(9) for slow in send(now, 0.01, "ax")]
+    assert not send(10, 0.03, "ax", "ay", "az")
+    assert not send(11, 0.03, "ax", "bx", "cx")
+    assert send(12, 0.03, "ax", "by", "cz") == [("a", "x")]
+
+
+@pytest.mark.parametrize("factor", [0.2, 1])
+def test_a_slow_transfer_gets_an_unsampled_path_probed_and_only_probes_decide(factor):
+    fabric = ModelledFabric("abcdefghijkl").run(45)
+    peer = min(set("bcdefghijkl") - {each.peer for each in fabric.probes["a"]})
+    fabric.effects = {("a", peer, None): factor}
+    for seconds in [0.01] * 9 + [0.05] * 3:
+        fabric.run(1).transfers["a"].append(SentTransfer(peer, "rdma", 1 << 28, seconds))
+    assert list_open(fabric.run(15).tracker) == ([("path", "a", peer)] if factor < 1 else [])
+    assert peer in {each.peer for each in fabric.probes["a"]}
+
+
+def test_sampling_is_balanced_stable_and_skips_the_own_host():
+    hosts = {f"n{index}": f"h{index}" for index in range(200)}
+    before, after = sample_peers(hosts, 4), sample_peers({**hosts, "new": "new"}, 4)
+    assert set(Counter(peer for peers in before.values() for peer in peers).values()) == {4}
+    assert sum(before[name] != after[name] for name in hosts) == 4
+    assert sample_peers({"a": "x", "b": "x", "c": "y"}, 4)["a"] == ["c"]
+
+
+@pytest.mark.slow
+def test_polling_and_state_are_bounded_at_2000_sidecars():
+    fabric = ModelledFabric([f"n{index}" for index in range(2000)])
+    fabric.effects = {("n7", None, None): 0.2}
+    tracker = fabric.run(110).tracker
+    assert (list_open(tracker), tracker.matrix.num_links.total()) == ([("sender", "n7", None)], 8000)
+    assert fabric.num_polls.total() <= 82 * 110
