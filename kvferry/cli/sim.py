@@ -6,6 +6,7 @@ import importlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from kvferry.bench.router.live.config import LiveConfig
 from kvferry.config import Common
 from kvferry.errors import ConfigError
 from kvferry.options import parse
@@ -30,6 +31,9 @@ ACTIONS = {
     ),
     "compare": _Action(
         CompareConfig, "kvferry.sim.commands.compare", ("--trace trace.jsonl", "--scenarios racks --policies prefix,joint")
+    ),
+    "live": _Action(
+        LiveConfig, "kvferry.bench.router.live.command", ("--vllm-router vllm-router --sglang-router sglang-router",)
     ),
 }
 

@@ -83,8 +83,8 @@ _cluster = partial(option, group="cluster")
 _routing = partial(option, group="routing")
 _admission = partial(
     _routing,
-    help_text="off: place requests on arrival. queue: hold them while all prefill instances are busy, as the router does by "
-    "default. reject: also refuse those that would miss the objectives.",
+    help_text="off: place requests on arrival. queue: hold them while the instances are busy, as a router with "
+    "--tpot-objective does. reject: also refuse those that would miss --ttft-objective.",
 )
 _fraction = partial(_hardware, parser=_parse_fraction, metavar="FRACTION")
 

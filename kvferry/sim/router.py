@@ -70,8 +70,9 @@ class Simulation:
 
     def _create_controller(self) -> Controller:
         goals = self._routing.objectives
-        strict = Limits(ttft_objective=goals.ttft, ttft_objective_tokens=goals.ttft_tokens, tpot_objective=goals.tpot)
-        controller = Controller(self.scheduler, strict if self._routing.admission is Admission.REJECT else Limits())
+        ttft = goals.ttft if self._routing.admission is Admission.REJECT else 0.0
+        limits = Limits(ttft_objective=ttft, ttft_objective_tokens=goals.ttft_tokens, tpot_objective=goals.tpot)
+        controller = Controller(self.scheduler, limits)
         controller.num_decode_instances = self._spec.num_decodes
         return controller
 

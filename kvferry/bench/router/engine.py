@@ -13,8 +13,14 @@ from aiohttp import web
 from pydantic_core import from_json, to_json
 
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, PrefixCache, tokenize
+from kvferry.handoff import DataEndpoint
+from kvferry.keys import Fingerprint
+from kvferry.layout import DType, Layout
+from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
+from kvferry.router.instances import VLLM
+from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
-__all__ = ["HOST", "TOKEN", "MockEngine", "get_health", "get_models", "listen"]
+__all__ = ["HOST", "TOKEN", "MockEngine", "describe_node", "get_health", "get_models", "listen"]
 
 HOST = "127.0.0.1"
 TOKEN = " word"  # noqa: S105 - the text of every output token
@@ -37,6 +43,14 @@ async def listen(application: web.Application) -> AsyncIterator[int]:
         yield runner.addresses[0][1]
     finally:
         await runner.cleanup()
+
+
+def describe_node(name: str, role: Role, url: str, control: str, rack: str = "") -> NodeInfo:
+    """Return the announcement of a sidecar at ``control`` whose engine serves ``url``."""
+    layout = Layout(layers=32, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=BLOCK_TOKENS)
+    worker = WorkerInfo(role, "", MODEL, "", 1 << 20, layout, Fingerprint(MODEL, "0", "bfloat16"))
+    address = NodeAddress(NodeId(name), Incarnation("0" * 16))
+    return NodeInfo(address, control, DataEndpoint(name, "", control), None, engine=EngineInfo(VLLM, url, 1, worker), rack=rack)
 
 
 async def get_health(_: web.Request) -> web.Response:

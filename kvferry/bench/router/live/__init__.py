@@ -1,0 +1,1 @@
+"""``kvferry sim live``: checks the simulator against real routers over mock engines."""

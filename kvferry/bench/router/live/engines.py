@@ -1,0 +1,169 @@
+"""Serves the simulator's hardware model over HTTP, in vLLM's ``kv_transfer_params`` protocol and SGLang's bootstrap protocol."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Any
+
+from aiohttp import web
+from pydantic_core import from_json, to_json
+
+from kvferry.bench.router.engine import HOST, TOKEN, describe_node, get_health, get_models, listen
+from kvferry.bench.router.live.realtime import RealTime
+from kvferry.bench.router.workload import MODEL
+from kvferry.errors import StaleGrantError
+from kvferry.handoff import HandoffReport
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.sim.model.cluster import Cluster, Handoff
+from kvferry.sim.model.engine import Job
+from kvferry.sim.model.spec import ClusterSpec, Request
+from kvferry.sim.workload import TOKEN_CHARS
+from kvferry.types import Incarnation, NodeAddress, NodeId, Path, RequestId, Role
+
+__all__ = ["MockCluster"]
+
+_MAX_BODY_BYTES = 64 << 20
+
+
+class MockCluster:
+    """One HTTP server per instance, and a gRPC server for the hand-off reports that sidecars would provide.
+
+    Attributes:
+        urls: The URL of each instance, by name.
+    """
+
+    def __init__(self, spec: ClusterSpec) -> None:
+        self.spec, self.clock = spec, RealTime()
+        self.urls: dict[str, str] = {}
+        self._cluster = Cluster(self.clock.env, spec)
+        self._handoffs: dict[str, Handoff] = {}
+        self._receivers: dict[str, str] = {}
+        self._control_port = 0
+
+    @asynccontextmanager
+    async def serve(self) -> AsyncIterator[MockCluster]:
+        """Listen on free loopback ports."""
+        async with AsyncExitStack() as stack:
+            stack.callback(self.clock.stop)
+            server = await rpc.new_server([[(api.GET_HANDOFF, self._get_report)]])
+            self._control_port = int(rpc.bind(server, f"{HOST}:0").rpartition(":")[2])
+            await server.start()
+            stack.push_async_callback(server.stop, 0)
+            for name in self._cluster.engines:
+                self.urls[name] = f"http://{HOST}:{await stack.enter_async_context(listen(self._build_application(name)))}"
+            yield self
+
+    def describe_nodes(self) -> list[NodeInfo]:
+        """Return the announcements that the instances' sidecars would make."""
+        control, prefills = f"{HOST}:{self._control_port}", self.spec.prefills
+        return [
+            describe_node(name, Role.PREFILL if name in prefills else Role.DECODE, self.urls[name], control, rack)
+            for name, rack in self.spec.assign_racks().items()
+        ]
+
+    def _build_application(self, name: str) -> web.Application:
+        application = web.Application(client_max_size=_MAX_BODY_BYTES)
+        for path in ("/v1/completions", "/v1/chat/completions"):
+            application.router.add_post(path, partial(self._complete, name))
+        for path in ("/server_info", "/model_info"):
+            application.router.add_get(path, self._get_info)
+        application.router.add_get("/health", get_health)
+        application.router.add_get("/v1/models", get_models)
+        application.router.add_get("/metrics", partial(self._get_metrics, name))
+        return application
+
+    async def _get_info(self, _: web.Request) -> web.Response:
+        return web.json_response({"model_path": MODEL, "served_model_name": MODEL, "is_generation": True})
+
+    async def _get_metrics(self, name: str, _: web.Request) -> web.Response:
+        engine, spec = self._cluster.engines[name], self.spec.engine
+        values = {
+            "num_requests_running": engine.num_running,
+            "num_requests_waiting": len(engine.waiting),
+            "kv_cache_usage_perc": engine.cache.num_used_tokens / spec.kv_tokens,
+            "generation_tokens_total": int(1e3 * time.monotonic()),  # Routers only check that it advances.
+        }
+        lines = [f'vllm:{key}{{model_name="{MODEL}"}} {value}' for key, value in values.items()]
+        cache = (
+            f'vllm:cache_config_info{{block_size="{spec.block_tokens}",num_gpu_blocks="{spec.kv_tokens // spec.block_tokens}"}} 1'
+        )
+        return web.Response(text="\n".join(["", *lines, cache, ""]))
+
+    async def _get_report(self, transfer_id: RequestId, _: rpc.Call) -> HandoffReport:
+        if (handoff := self._handoffs.get(transfer_id)) is None or not handoff.ended.triggered:
+            raise StaleGrantError("the hand-off is unknown")
+        names = handoff.source.engine.name, self._receivers[transfer_id]
+        source, target = (NodeAddress(NodeId(name), Incarnation("0" * 16)) for name in names)
+        nbytes, seconds = handoff.num_tokens * self.spec.engine.kv_bytes_per_token, handoff.transfer_seconds
+        length = handoff.source.request.num_prompt_tokens
+        return HandoffReport(transfer_id, source, target, Path.RDMA, length, nbytes, 1, seconds, handoff.tail_seconds)
+
+    async def _complete(self, name: str, http: web.Request) -> web.StreamResponse:
+        body = from_json(await http.read())
+        request, params, room = self._tokenize(body), body.get("kv_transfer_params") or {}, body.get("bootstrap_room")
+        if request.num_prompt_tokens + request.num_output_tokens > self.spec.engine.kv_tokens:
+            raise web.HTTPBadRequest(text="the request exceeds the KV cache")
+        handoff, transfer_id = None, str(room or params.get("transfer_id") or secrets.token_hex(12))
+        if room or params:
+            handoff = self._handoffs.setdefault(transfer_id, self._cluster.create_handoff(is_bootstrapped=bool(room)))
+            if name in self.spec.prefills:
+                return await self._prefill(name, request, transfer_id)
+            self._receivers[transfer_id] = name
+        with self.clock.synchronize():
+            job = self._cluster.decode(name, request, handoff)
+        if body.get("stream"):
+            return await self._stream(http, job, handoff)
+        await self.clock.wait(job.finished)
+        return web.json_response(_build_result(job, TOKEN * request.num_output_tokens))
+
+    def _tokenize(self, body: dict[str, Any]) -> Request:
+        text, size, key = str(body.get("prompt") or body["messages"]), self.spec.engine.block_tokens * TOKEN_CHARS, 0
+        keys = tuple(key := hash((key, text[end - size : end])) for end in range(size, len(text) + 1, size))
+        return Request(0, 0.0, max(1, len(text) // TOKEN_CHARS), body.get("max_tokens") or body["max_completion_tokens"], keys)
+
+    async def _prefill(self, name: str, request: Request, transfer_id: str) -> web.Response:
+        handoff = self._handoffs[transfer_id]
+        with self.clock.synchronize():
+            job = self._cluster.prefill(name, request, handoff)
+        await self.clock.wait(handoff.ended if handoff.is_bootstrapped else job.first_token)
+        params = {
+            "do_remote_prefill": True,
+            "do_remote_decode": False,
+            "transfer_id": transfer_id,
+            "remote_request_id": transfer_id,
+            "remote_engine_id": name,
+            "remote_host": HOST,
+            "remote_port": self._control_port,
+            "remote_other_ranks": [],
+            "remote_prefill_cached_tokens": job.num_cached,
+        }
+        return web.json_response({**_build_result(job, TOKEN), "kv_transfer_params": params})
+
+    async def _stream(self, http: web.Request, job: Job, handoff: Handoff | None) -> web.StreamResponse:
+        """Send the first token on time, and the others together with the last one, which keeps the CPU nearly idle."""
+        response = web.StreamResponse(headers={"content-type": "text/event-stream; charset=utf-8"})
+        await response.prepare(http)
+        await self.clock.wait(job.first_token)
+        token = {"choices": [{"index": 0, "text": TOKEN, "finish_reason": None}]}
+        facts = {"cached_tokens": (handoff.source if handoff else job).num_cached, "is_local": handoff is None}
+        await response.write(_frame({**token, "mock": facts}))
+        await self.clock.wait(job.finished)
+        rest = _frame(_build_result(job, TOKEN * (job.request.num_output_tokens - 1)))
+        await response.write_eof(rest + b"data: [DONE]\n\n")
+        return response
+
+
+def _build_result(job: Job, text: str) -> dict[str, Any]:
+    num_prompt, num_output = job.request.num_prompt_tokens, job.request.num_output_tokens
+    usage = {"prompt_tokens": num_prompt, "completion_tokens": num_output, "total_tokens": num_prompt + num_output}
+    choice = {"index": 0, "text": text, "finish_reason": "length"}
+    return {"id": "cmpl-mock", "object": "text_completion", "model": MODEL, "choices": [choice], "usage": usage}
+
+
+def _frame(event: dict[str, Any]) -> bytes:
+    return b"data: %b\n\n" % to_json(event)
