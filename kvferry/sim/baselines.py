@@ -37,7 +37,7 @@ class RoundRobin(PlacementPolicy):
 class Sglang(PlacementPolicy):
     """``cache_aware`` in each pool: the longest prefix, or the least load if that is short or the pool is imbalanced."""
 
-    cache_threshold: float = 0.3
+    cache_threshold: float = 0.6
     balance_abs_threshold: int = 4
     balance_rel_threshold: float = 1.5
 
@@ -89,7 +89,7 @@ class Dynamo(_Accounting):
         is_topology_aware: Keep the transfer within the prefill instance's rack, if that has a decode instance.
     """
 
-    overlap_credit: float = 1.0
+    overlap_credit: float = 4.0
     is_topology_aware: bool = False
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
@@ -104,8 +104,8 @@ class LlmD(_Accounting):
     """Prefill: the lowest token load, among the instances with a long prefix unless they lag too far. Decode: the least load."""
 
     profile: EngineSpec
-    affinity_threshold: float = 0.8
-    max_penalty_seconds: float = 18.0
+    affinity_threshold: float = 0.5
+    max_penalty_seconds: float = 2.0
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
         pool = candidates.prefills

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import secrets
 import time
 from collections.abc import AsyncIterator
 from typing import Any
 
 from aiohttp import web
+from aiohttp.http_exceptions import BadHttpMessage
 from pydantic_core import from_json, to_json
 
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, PrefixCache, tokenize
@@ -21,6 +23,10 @@ from kvferry.router.instances import VLLM
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
 __all__ = ["HOST", "TOKEN", "MockEngine", "describe_node", "get_health", "get_models", "listen"]
+
+log = logging.getLogger(__name__)
+# sglang-router tries gRPC on each instance's HTTP port.
+log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], BadHttpMessage)))
 
 HOST = "127.0.0.1"
 TOKEN = " word"  # noqa: S105 - the text of every output token
@@ -36,7 +42,7 @@ _UNSTREAMED_TOKEN_SECONDS = 0.5e-3
 @contextlib.asynccontextmanager
 async def listen(application: web.Application) -> AsyncIterator[int]:
     """Serve an application on a free loopback port, and yield the port."""
-    runner = web.AppRunner(application, access_log=None, handler_cancellation=True, keepalive_timeout=5)
+    runner = web.AppRunner(application, logger=log, access_log=None, handler_cancellation=True, keepalive_timeout=5)
     await runner.setup()
     try:
         await web.TCPSite(runner, HOST, 0, backlog=4096).start()

@@ -14,7 +14,7 @@ from kvferry.bench.router.live.config import LiveConfig
 from kvferry.bench.router.live.contenders import Contender, list_contenders
 from kvferry.bench.router.live.engines import MockCluster
 from kvferry.bench.router.live.replay import replay
-from kvferry.launch.cluster import run_directory
+from kvferry.launch.cluster import directory_of, run_directory
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.inputs import build_cluster, build_objectives, load_windows
 from kvferry.sim.model.spec import ClusterSpec, Request
@@ -78,9 +78,13 @@ async def _measure(
     """Return each router's outcomes, and the 99th percentile of the mock engines' timer lag."""
     async with AsyncExitStack() as stack:
         clusters, routers = [await stack.enter_async_context(MockCluster(spec).serve()) for _ in contenders], []
-        for contender, cluster in zip(contenders, clusters, strict=True):
+        run_dirs = [stack.enter_context(run_directory(None)) for _ in contenders]
+        for contender, cluster, run_dir in zip(contenders, clusters, run_dirs, strict=True):
             print_progress(f"starting {contender.name}")
-            routers.append(await stack.enter_async_context(contender.start(cluster, stack.enter_context(run_directory(None)))))
+            routers.append(await stack.enter_async_context(contender.start(cluster, run_dir)))
+        for contender, cluster, run_dir in zip(contenders, clusters, run_dirs, strict=True):
+            if not contender.executable:
+                await stack.enter_async_context(cluster.serve_sidecars(directory_of(run_dir)))
         await asyncio.sleep(_SETTLE_SECONDS)
         async with asyncio.TaskGroup() as group:
             runs, elapsed = [], 0.0

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -11,17 +10,12 @@ from pathlib import Path
 from kvferry.bench.router.live.config import LiveConfig
 from kvferry.bench.router.live.engines import MockCluster
 from kvferry.bench.router.routers import RouterProcess, build_own_command, build_peer_command, find_executable, start_router
-from kvferry.control import Announce
-from kvferry.launch.cluster import directory_of
-from kvferry.proto.codec import api, rpc
 from kvferry.sim.baselines import Sglang
 from kvferry.sim.config import Admission, Dispatch
 from kvferry.sim.inputs import build_objectives
 from kvferry.sim.router import Routing
 
 __all__ = ["Contender", "list_contenders"]
-
-_CALL_SECONDS, _TTL_SECONDS = 30.0, 86400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,20 +27,14 @@ class Contender:
     flags: tuple[str, ...]
     executable: str | None = None
 
-    @asynccontextmanager
-    async def start(self, cluster: MockCluster, run_dir: Path) -> AsyncIterator[RouterProcess]:
+    def start(self, cluster: MockCluster, run_dir: Path) -> AbstractAsyncContextManager[RouterProcess]:
         """Run the router in front of the cluster. Raises PeerUnavailableError if it does not start."""
         prefills, decodes = ([cluster.urls[name] for name in pool] for pool in (cluster.spec.prefills, cluster.spec.decodes))
         if self.executable:
             command = build_peer_command(self.executable, prefills, decodes, *self.flags)
         else:
             command = [*build_own_command(prefills, decodes, run_dir), *self.flags]
-        async with start_router(self.name, command, run_dir) as router:
-            if not self.executable:  # Racks are only known from announcements.
-                async with rpc.connect(directory_of(run_dir)) as channel:
-                    for node in cluster.describe_nodes():
-                        await rpc.call(channel, api.ANNOUNCE, Announce(node, _TTL_SECONDS), _CALL_SECONDS, self.name)
-            yield router
+        return start_router(self.name, command, run_dir)
 
 
 def list_contenders(config: LiveConfig) -> list[Contender]:
@@ -62,12 +50,12 @@ def list_contenders(config: LiveConfig) -> list[Contender]:
     ]
     tuning = [f"--{name.replace('_', '-')}={value}" for name, value in vars(Sglang()).items()]
     for name, command, mode, dispatch in (
-        ("vllm-router", config.vllm_router, "--vllm-pd-disaggregation", Dispatch.SEQUENTIAL),
-        ("sglang-router", config.sglang_router, "--pd-disaggregation", Dispatch.SGLANG),
+        ("vllm-router", config.vllm_router, ["--vllm-pd-disaggregation"], Dispatch.SEQUENTIAL),
+        ("sglang-router", config.sglang_router, ["launch", "--pd-disaggregation"], Dispatch.SGLANG),
     ):
         if executable := find_executable(name, command):
             for policy, rule in (("cache_aware", "sglang"), ("round_robin", "round-robin")):
                 # Each pool gets a policy of its own.
-                flags = mode, f"--prefill-policy={policy}", f"--decode-policy={policy}", *tuning
+                flags = *mode, f"--prefill-policy={policy}", f"--decode-policy={policy}", *tuning
                 contenders.append(Contender(f"{name} {policy}", route(rule, dispatch=dispatch), flags, executable))
     return contenders

@@ -15,9 +15,9 @@ from pydantic_core import from_json, to_json
 from kvferry.bench.router.engine import HOST, TOKEN, describe_node, get_health, get_models, listen
 from kvferry.bench.router.live.realtime import RealTime
 from kvferry.bench.router.workload import MODEL
+from kvferry.control import Announce
 from kvferry.errors import StaleGrantError
 from kvferry.handoff import HandoffReport
-from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.sim.model.cluster import Cluster, Handoff
 from kvferry.sim.model.engine import Job
@@ -28,6 +28,7 @@ from kvferry.types import Incarnation, NodeAddress, NodeId, Path, RequestId, Rol
 __all__ = ["MockCluster"]
 
 _MAX_BODY_BYTES = 64 << 20
+_CALL_SECONDS, _TTL_SECONDS = 30.0, 86400.0
 
 
 class MockCluster:
@@ -43,28 +44,37 @@ class MockCluster:
         self._cluster = Cluster(self.clock.env, spec)
         self._handoffs: dict[str, Handoff] = {}
         self._receivers: dict[str, str] = {}
-        self._control_port = 0
+        self._sidecar: dict[str, object] = {}  # Its address, as transfer parameters.
 
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[MockCluster]:
         """Listen on free loopback ports."""
         async with AsyncExitStack() as stack:
             stack.callback(self.clock.stop)
-            server = await rpc.new_server([[(api.GET_HANDOFF, self._get_report)]])
-            self._control_port = int(rpc.bind(server, f"{HOST}:0").rpartition(":")[2])
-            await server.start()
-            stack.push_async_callback(server.stop, 0)
             for name in self._cluster.engines:
                 self.urls[name] = f"http://{HOST}:{await stack.enter_async_context(listen(self._build_application(name)))}"
             yield self
 
-    def describe_nodes(self) -> list[NodeInfo]:
-        """Return the announcements that the instances' sidecars would make."""
-        control, prefills = f"{HOST}:{self._control_port}", self.spec.prefills
-        return [
-            describe_node(name, Role.PREFILL if name in prefills else Role.DECODE, self.urls[name], control, rack)
-            for name, rack in self.spec.assign_racks().items()
-        ]
+    @asynccontextmanager
+    async def serve_sidecars(self, directory: str) -> AsyncIterator[None]:
+        """Announce the instances and their racks to a kvferry router, and serve hand-off reports.
+
+        Start all processes first, because forking is unsafe once gRPC has threads.
+        """
+        server = await rpc.new_server([[(api.GET_HANDOFF, self._get_report)]])
+        control = rpc.bind(server, f"{HOST}:0")
+        self._sidecar = {"remote_host": HOST, "remote_port": int(control.rpartition(":")[2]), "remote_other_ranks": []}
+        await server.start()
+        try:
+            async with rpc.connect(directory) as channel:
+                for name, rack in self.spec.assign_racks().items():
+                    node = describe_node(
+                        name, Role.PREFILL if name in self.spec.prefills else Role.DECODE, self.urls[name], control, rack
+                    )
+                    await rpc.call(channel, api.ANNOUNCE, Announce(node, _TTL_SECONDS), _CALL_SECONDS, "the router")
+            yield
+        finally:
+            await server.stop(0)
 
     def _build_application(self, name: str) -> web.Application:
         application = web.Application(client_max_size=_MAX_BODY_BYTES)
@@ -137,9 +147,7 @@ class MockCluster:
             "transfer_id": transfer_id,
             "remote_request_id": transfer_id,
             "remote_engine_id": name,
-            "remote_host": HOST,
-            "remote_port": self._control_port,
-            "remote_other_ranks": [],
+            **self._sidecar,
             "remote_prefill_cached_tokens": job.num_cached,
         }
         return web.json_response({**_build_result(job, TOKEN), "kv_transfer_params": params})
