@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from sglang.srt.runtime_context import get_parallel
 
-from kvferry.errors import KvferryError, PeerUnavailableError
+from kvferry.errors import PeerUnavailableError
 from kvferry.workers.client import Client, Weights
 from kvferry.workers.sglang.plugin import BACKEND, require_supported_sglang
 from kvferry.workers.sglang.settings import get_local_rank, get_socket_dir
@@ -37,12 +37,13 @@ class _NamedTensors:
 def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     """Return the tensors of ``payload["handle"]`` for SGLang to load. If any tensor-parallel rank fails, all of them raise."""
     require_supported_sglang()
-    failure = ""
+    share_failure = get_parallel().tp_group.all_gather_object
     try:
         tensors = _open(context.state, payload)
-    except KvferryError as error:
-        failure = str(error)
-    if cause := next(filter(None, get_parallel().tp_group.all_gather_object(failure)), None):
+    except Exception as error:
+        share_failure(str(error) or repr(error))
+        raise
+    if cause := next(filter(None, share_failure("")), None):
         raise PeerUnavailableError("no rank has loaded the weights", why=cause)
     return tensors
 
