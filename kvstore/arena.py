@@ -111,7 +111,7 @@ class AttachedMemory:
     event_fd: int
 
 
-def create_arena(pool_bytes: int, arena_dir: Path | None) -> Arena:
+def create_arena(pool_bytes: int, arena_dir: Path | None, *, huge_pages: bool = True) -> Arena:
     """Reserve at least ``pool_bytes`` of shared memory, rounded up to whole pages.
 
     Raises:
@@ -122,7 +122,7 @@ def create_arena(pool_bytes: int, arena_dir: Path | None) -> Arena:
         raise ConfigError(f"cannot create an arena of {pool_bytes} bytes", hint="Set --pool-bytes to a size such as 1GiB.")
     if arena_dir is not None:
         return _create_file(_round_up(pool_bytes, _get_mount_page_size(arena_dir)), arena_dir)
-    huge = _try_huge(pool_bytes)
+    huge = _try_huge(pool_bytes) if huge_pages else None
     if huge is not None:
         return huge
     size = _round_up(pool_bytes, mmap.PAGESIZE)

@@ -15,12 +15,13 @@ from kvferry.router.links.series import LinkSeries, diagnose
 
 __all__ = ["Culprit", "Incident", "Incidents"]
 
-# How long attribution waits for probes of the adjacent links.
+# How long attribution waits for probes of the adjacent links. It waits twice as long for one that is suspect itself.
 _WITNESS_SECONDS = 20.0
 _FABRIC_FRACTION, _MIN_FABRIC_LINKS = 2 / 3, 6
 _MAX_OPEN, _MAX_CLOSED = 256, 100
 _MAX_ATTRIBUTED_LINKS = 64
 _MAX_EXAMPLES = 4
+_SYMPTOMS = {"unreachable": "failing", "flapping": "flapping", "loss": "losing packets"}
 
 
 class Culprit(NamedTuple):
@@ -62,8 +63,8 @@ class Incident:
             Scope.RECEIVER: f"Receiving at {_name(receiver)}",
             Scope.FABRIC: "Most traffic",
         }.get(scope, f"The path {_name(sender)} → {_name(receiver)}")
-        symptom = {"unreachable": "failing", "flapping": "flapping"}.get(self.cause, f"at {self.factor:.0%} of its bandwidth")
-        cause = f", with {self.cause}" if self.cause in ("congestion", "loss") else ""
+        symptom = _SYMPTOMS.get(self.cause, f"at {self.factor:.0%} of its bandwidth")
+        cause = ", with congestion" if self.cause == "congestion" else ""
         doubt = "; cannot tell which side is at fault" if scope is Scope.UNKNOWN else ""
         return f"{subject} over {path.upper()} {'was' if self.resolution else 'is'} {symptom}{cause}{doubt}"
 
@@ -121,7 +122,7 @@ class Incidents:
             for other in matrix.list_adjacent(link):
                 if other.is_witness(link.slow_since):
                     witnesses[other] = None
-                elif now - link.slow_since < _WITNESS_SECONDS:
+                elif now - link.slow_since < _WITNESS_SECONDS * (1 + other.is_unsettled):
                     waiting.add(link)
         scopes = attribute({(link.sender, link.receiver): link.ratio for link in witnesses})
         for link in slow:
@@ -129,8 +130,15 @@ class Incidents:
             links, num_links = self._list_links(culprit)
             if culprit.scope in (Scope.SENDER, Scope.RECEIVER) and 2 * sum(each.is_unsettled for each in links) > num_links:
                 yield culprit
-            elif link not in waiting:
+            elif link not in waiting and not self._has_slow_acks(link):
                 yield culprit if culprit.scope is Scope.PATH else _blame(link, Scope.UNKNOWN)
+
+    def _has_slow_acks(self, link: LinkSeries) -> bool:
+        """Return whether one of the link's ports is slow in the opposite direction, which carries the link's ACKs."""
+        return any(
+            len(links) >= MIN_PEERS and 2 * sum(each.is_unsettled for each in links) > len(links)
+            for links in (self._matrix.list_row(link.receiver), self._matrix.list_column(link.sender))
+        )
 
     def _list_links(self, culprit: Culprit) -> tuple[list[LinkSeries], int]:
         """Return the links that depend on a culprit, and their number. For the fabric, healthy ones are only counted."""

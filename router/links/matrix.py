@@ -14,7 +14,8 @@ from kvferry.router.links.series import LinkSeries
 __all__ = ["LinkMatrix", "order_ring", "sample_peers"]
 
 _MAX_LINKS = 100_000
-_MAX_LINKS_PER_SENDER = 256
+_MAX_LINKS_PER_SENDER = 512
+_MAX_PEERS = 32
 _MAX_SKIPPED_PEERS = 32
 # A restarted directory lists nothing at first, so the links of an unlisted sidecar are kept for a while.
 _UNLISTED_SECONDS = 60.0
@@ -71,6 +72,12 @@ class LinkMatrix:
     def list_adjacent(self, link: LinkSeries) -> list[LinkSeries]:
         """Return the other links that use one of this link's two ports in the same direction."""
         return [each for each in (*self.list_row(link.sender), *self.list_column(link.receiver)) if each is not link]
+
+    def has_room(self, sender: str, receiver: str) -> bool:
+        """Return whether a pair may be probed in addition to the sample. One slow receiver must not draw the whole fleet."""
+        receivers = {link.receiver.sidecar for link in self.list_from(sender)}
+        num_peers = max(len(receivers), len({link.sender.sidecar for link in self.list_to(receiver)}))
+        return receiver in receivers or (num_peers < _MAX_PEERS and self.num_links.total() < 0.9 * _MAX_LINKS)
 
     def add(self, sender: str, probe: Probe, now: float) -> None:
         """Record a probe. It is dropped if its link is new and the matrix is full."""

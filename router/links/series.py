@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from statistics import median, median_high
+from statistics import median, median_high, median_low
 from typing import NamedTuple
 
 from kvferry.links import Probe
@@ -21,7 +21,10 @@ _HYSTERESIS = 1.2
 _WINDOW, _NUM_SLOW_TO_DEGRADE, _NUM_GOOD_TO_CLEAR = 5, 3, 2
 # Nothing predicts a probe's share of a port once other traffic takes this much of it.
 _BUSY_FRACTION = 0.5
-_MIN_RATIO, _FLAPPING_RATIO = 0.01, 0.1
+# A flapping port runs at full speed between flaps, and TCP between timeouts, so these faults count as fixed ratios at best.
+_MIN_RATIO, _FLAPPING_RATIO, _LOSSY_RATIO = 0.01, 0.1, 0.2
+# Retransmissions are a fault above this fraction and this multiple of the link's usual one, unless other traffic fills queues.
+_LOSS_FRACTION, _LOSS_MULTIPLE, _MIN_RETRANSMITS, _QUIET_FRACTION = 0.03, 3, 5, 0.35
 # A link that has always been slower than the fleet is eventually taken to be built that way.
 _ACCEPT_SECONDS = 3600.0
 _SIGNALS = {signal.value: signal for signal in Signal}
@@ -29,7 +32,16 @@ _SIGNALS = {signal.value: signal for signal in Signal}
 
 def diagnose(probe: Probe) -> Diagnosis:
     """Classify a probe's counters, skipping those that only a newer sidecar knows."""
-    return classify({_SIGNALS[name]: count for name, count in probe.counters.items() if name in _SIGNALS})
+    counts = {_SIGNALS[name]: count for name, count in probe.counters.items() if name in _SIGNALS}
+    if _compute_loss(probe) > _LOSS_FRACTION:  # A probe builds a queue of its own, which must not hide the loss.
+        counts.pop(Signal.QUEUED_PACKETS, None)
+    return classify(counts)
+
+
+def _compute_loss(probe: Probe) -> float:
+    """Return the retransmitted fraction of a TCP probe. RDMA's counters cover a whole port, not one link."""
+    num_lost, num_sent = (probe.counters.get(each.value, 0) for each in (Signal.RETRANSMITS, Signal.SENT_PACKETS))
+    return num_lost / num_sent if probe.path == "tcp" and num_sent >= num_lost >= _MIN_RETRANSMITS else 0.0
 
 
 class _Verdict(NamedTuple):
@@ -59,6 +71,7 @@ class LinkSeries:
     is_degraded: bool = False
     is_busy: bool = False
     _rates: list[float] = field(default_factory=list)
+    _losses: list[float] = field(default_factory=list)
     _verdicts: list[_Verdict] = field(default_factory=list)
 
     @property
@@ -113,14 +126,17 @@ class LinkSeries:
         elif not any(each.is_slow for each in self._verdicts[-(_WINDOW if self.is_degraded else _NUM_GOOD_TO_CLEAR) :]):
             self.is_degraded, self.slow_since, self.last_slow = False, math.inf, None
             self._rates = [*self._rates[1 - _MAX_BASELINE :], rate]
+            self._losses = [*self._losses[1 - _WINDOW :], _compute_loss(probe)]
 
     def _compare(self, probe: Probe) -> float | None:
         """Return the probe's rate relative to the bandwidth that other traffic left, or None if that is inconclusive."""
-        if probe.counters and diagnose(probe).cause is Cause.FLAPPING:  # It runs at full speed between flaps.
+        if probe.counters and diagnose(probe).cause is Cause.FLAPPING:
             return _FLAPPING_RATIO
         if not self.expected:
             return 0.0
         share, cross = probe.bytes_per_second / self.expected, probe.cross_bytes_per_second / self.expected
+        if self._losses and _compute_loss(probe) > max(_LOSS_FRACTION, _LOSS_MULTIPLE * median_low(self._losses)):
+            return min(share, _LOSSY_RATIO) if cross < _QUIET_FRACTION else None
         if cross < _BUSY_FRACTION:
             return share / (1 - cross)
         return 1.0 if share >= _MAX_SLOW_RATIO else None

@@ -171,7 +171,8 @@ class LinkTracker:
         sidecar = self.sidecars.get(sender)
         if sidecar and self._is_monitored(sender, receiver) and now - sidecar.triggered_at >= _TRIGGER_SECONDS:
             sidecar.triggered_at = now
-            sidecar.requested.add(receiver)
+            if self.matrix.has_room(sender, receiver):
+                sidecar.requested.add(receiver)
 
     def _plan_follow_ups(self, now: float) -> dict[str, set[tuple[float, str, str]]]:
         """Return each sender's (interval, peer, rail) that confirm, attribute or readmit a slow link."""

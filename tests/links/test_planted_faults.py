@@ -37,7 +37,7 @@ class Fault:
 
     def plant(self, nics):
         """Return a description, and the context in which the fault exists."""
-        nic, cap, loss, period = nics[self.host], 0.3 - 0.2 * self.severity, 0.15 + 0.15 * self.severity, 5 - 2 * self.severity
+        nic, cap, loss, period = nics[self.host], 0.3 - 0.2 * self.severity, 0.05 + 0.2 * self.severity, 5 - 2 * self.severity
         match self.kind:
             case "cap sending":
                 return f"to {cap:.0%}", nic.cap_sending(cap)

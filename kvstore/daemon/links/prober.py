@@ -36,6 +36,7 @@ _GRANT_SECONDS = 6.0
 # A peer waits this long for its turn. Two probes at once would each measure half of the port.
 _TURN_SECONDS = 1.0
 _MAX_TURNS = 4
+_PAUSE_SECONDS = 0.05
 _MAX_ERROR_CHARS = 200
 
 
@@ -83,7 +84,6 @@ class Prober:
         for path, rails in self._list_routes(scratch, peer, order.rail):
             has_worked = False
             for rail in rails:
-                started = time.monotonic()
                 probe, nbytes = await self._probe_rail(
                     scratch, order.peer, channel, grant or await self._request_grant(order, channel), (path, rail)
                 )
@@ -91,7 +91,7 @@ class Prober:
                 if path is not Path.SHM or not probe.error:  # Pods on one host usually cannot share memory.
                     yield probe
                 max_rate = self._config.max_send_rate
-                await asyncio.sleep(max((time.monotonic() - started) / 2, nbytes / max_rate if max_rate else 0))
+                await asyncio.sleep(max(_PAUSE_SECONDS, nbytes / max_rate if max_rate else 0))
             if has_worked:
                 return
         if grant is not None:

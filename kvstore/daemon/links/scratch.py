@@ -47,7 +47,8 @@ class Scratch:
         self.identity = Identity(address, _LAYOUT, _FINGERPRINT)
         self.endpoint = replace(endpoint, unix=str(unix))
         with contextlib.ExitStack() as stack:
-            arena = stack.enter_context(contextlib.closing(create_arena(SCRATCH_BYTES, None)))
+            # Reserved huge pages are sized for the pools, which may still have to grow.
+            arena = stack.enter_context(contextlib.closing(create_arena(SCRATCH_BYTES, None, huge_pages=False)))
             self.regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
             self._region = self.regions.register(arena.array, arena.fd, readable=False)
             self.receiver = Receiver(address, _FINGERPRINT, _LAYOUT, self.regions, _IgnoringGate(), unix, None, refusals)

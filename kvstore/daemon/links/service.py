@@ -27,6 +27,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.transport import TrafficClass
 from kvferry.transfer.transports.tcp_rails import TcpRails
 from kvferry.transfer.verbs.device import Port
+from kvferry.transfer.verbs.selection import rank_route
 from kvferry.types import is_probe
 from kvferry.values import name_list
 
@@ -66,8 +67,10 @@ class LinkService:
         ]
 
     def list_ports(self) -> tuple[Port, ...]:
-        """Return the RDMA ports that any pool uses."""
-        return tuple({str(port): port for memory in self._memories for port in memory.adapters.ports}.values())
+        """Return the RDMA ports that transfers prefer. A slower management port would look like a fault."""
+        ports = self._memories[0].adapters.ports
+        tiers = {port: min(rank_route(port, gid, None, ()) for gid in port.gids) for port in ports if port.gids}
+        return tuple(port for port, tier in tiers.items() if tier == min(tiers.values()))
 
     def add_pool(self, node: Node, memory: PoolMemory) -> None:
         """Observe a pool's transfers, except background copies, which wait for all other traffic."""

@@ -129,6 +129,19 @@ def test_replicas_share_probes_and_a_new_one_finds_an_old_fault():
     assert (list_open(late), late.health) == ([("sender", "a", None)], LinkHealth())
 
 
+@pytest.mark.parametrize(("usual", "cross", "state"), [(0, 0, "degraded"), (40, 0, "healthy"), (0, 0.45, "busy")])
+def test_new_retransmissions_on_a_quiet_port_are_a_fault_even_at_full_speed(usual, cross, state):
+    link = LinkSeries(End("a", "tcp", ""), End("b", "tcp", ""), Probe("b", "tcp"))
+    for at, num_lost in enumerate([usual] * 3 + [50] * 3):
+        counters = {"retransmits": num_lost, "sent_packets": 500}
+        link.add(Probe("b", "tcp", bytes_per_second=RATE, cross_bytes_per_second=cross * RATE, counters=counters), at, RATE)
+    assert link.state == state
+
+
+def test_a_link_whose_acks_cross_a_faulty_port_is_not_another_incident():
+    assert list_open(plant({("a", None, None): 0.1, ("b", "a", None): 0.4}).tracker) == [("sender", "a", None)]
+
+
 def test_a_link_that_was_never_faster_is_eventually_accepted():
     probe = Probe("b", "tcp", bytes_per_second=RATE / 4)
     link, states = LinkSeries(End("a", "tcp", ""), End("b", "tcp", ""), probe), []
@@ -184,6 +197,13 @@ def test_a_slow_transfer_gets_an_unsampled_path_probed_and_only_probes_decide(fa
         fabric.run(1).transfers["a"].append(SentTransfer(peer, "rdma", 1 << 28, seconds))
     assert list_open(fabric.run(15).tracker) == ([("path", "a", peer)] if factor < 1 else [])
     assert peer in {each.peer for each in fabric.probes["a"]}
+
+
+def test_failed_transfers_do_not_make_the_whole_fleet_probe_one_receiver():
+    fabric = ModelledFabric([f"n{index}" for index in range(45)])
+    for index in range(1, 45):
+        fabric.run(1).transfers[f"n{index}"].append(SentTransfer("n0", "rdma", 0, 0.0, failed=True))
+    assert 32 <= len(fabric.run(5).tracker.matrix.list_to("n0")) <= 35
 
 
 def test_sampling_is_balanced_stable_and_skips_the_own_host():
