@@ -13,13 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.transfer.verbs.device import discover
+from tests.conformance.devices import PORTS
 from tests.rdma.hosts import two_hosts
 
 ROOT = Path(__file__).parents[2]
 LAUNCHER = os.environ.get("KVFERRY_RDMA_VM", "")
 GUEST_SECONDS = 1500
-USABLE = [port for port in discover() if port.active and not port.iwarp]
+# A page fault is about a hundred times slower in the guest, so malloc keeps freed memory and libraries start no thread pools.
+GUEST_VARIABLES = ("MALLOC_MMAP_MAX_=0", "MALLOC_TRIM_THRESHOLD_=1073741824", "MALLOC_ARENA_MAX=1", "OMP_NUM_THREADS=1")
 
 
 class Guest(pytest.Item):
@@ -41,6 +42,7 @@ class Guest(pytest.Item):
     def _run_guest(self):
         command = [
             *(LAUNCHER, "--net=netns", f"--timeout={GUEST_SECONDS}", "--mem=6000", f"--env=PYTHONPATH={ROOT}"),
+            *(f"--env={variable}" for variable in GUEST_VARIABLES),
             *("--env=KVFERRY_REQUIRE_CORE=1", "--env=KVFERRY_RDMA_VM=", "--"),
             *(sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--color=no", "--durations=10", *self.tests),
         ]
@@ -59,7 +61,7 @@ class Guest(pytest.Item):
 @pytest.hookimpl(trylast=True)  # after selection and ordering
 def pytest_collection_modifyitems(session, items):
     rdma_items = [item for item in items if Path(__file__).parent in item.path.parents]
-    if USABLE or not rdma_items:
+    if PORTS or not rdma_items:
         return
     if not LAUNCHER:
         for item in rdma_items:
@@ -74,7 +76,7 @@ def pytest_collection_modifyitems(session, items):
 @pytest.fixture(scope="session")
 def port():
     """An active RDMA port in this network namespace."""
-    return USABLE[0]
+    return PORTS[0]
 
 
 @pytest.fixture(scope="session")

@@ -19,7 +19,7 @@ from tests.rdma.hosts import Host
 __all__ = ["LAYOUT", "LIMITED", "POOL_BYTES", "SECONDS", "TOKENS", "Pair", "daemons"]
 
 LAYOUT = Layout(layers=4, tensors=2, heads=4, head_dim=32, dtype=DType.FLOAT32, block_tokens=16)
-POOL_BYTES = 8 << 20
+POOL_BYTES = 4 << 20
 TOKENS = 300
 CONTEXT = 512
 SECONDS = 60.0
@@ -84,9 +84,12 @@ async def daemons(
                 within=(*host.command, *(LIMITED if name == limited else ())),
             )
             stack.push_async_callback(daemon.close)
-            await daemon.ready(directory)
             started.append(daemon)
+        for daemon in started:
+            await daemon.ready(directory)
         source, target = started
         prefill = await stack.enter_async_context(Worker(source.socket_dir, worker_info(Role.PREFILL, LAYOUT, context)))
         decode = await stack.enter_async_context(Worker(target.socket_dir, worker_info(Role.DECODE, LAYOUT, context)))
+        for worker in (prefill, decode):
+            worker.arena.touch()  # One system call costs less than the page faults.
         yield Pair(source, target, prefill, decode)

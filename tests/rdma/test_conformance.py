@@ -10,6 +10,7 @@ import pytest
 from tests.rdma.hosts import Host
 
 SUITE = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "--color=no", "-k", "rdma", "--timeout=600"]
+TRANSPORTS, HANDOFFS = "tests/conformance/test_transports.py", "tests/conformance/test_transfer_paths.py"
 
 
 def passes(process: subprocess.Popen[str]) -> None:
@@ -19,16 +20,16 @@ def passes(process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("family", ["ipv4", "ipv6"])
-def test_transports_between_two_hosts(family: str, hosts: tuple[Host, Host]) -> None:
+def test_transports_between_two_hosts_and_handoffs_within_one(hosts: tuple[Host, Host]) -> None:
     a, b = hosts
-    address = b.ipv4 if family == "ipv4" else f"[{b.ipv6}]"
-    passes(a.start(sys.executable, *SUITE, f"--far-host={b.name}={address}", "tests/conformance/test_transports.py"))
+    passes(a.start(sys.executable, *SUITE, f"--far-host={b.name}={b.ipv4}", TRANSPORTS, HANDOFFS))
 
 
-@pytest.mark.timeout(600)
-def test_hand_offs_within_one_host(hosts: tuple[Host, Host]) -> None:
-    passes(hosts[0].start(sys.executable, *SUITE, "tests/conformance/test_transfer_paths.py"))
+def test_transports_over_ipv6(hosts: tuple[Host, Host]) -> None:
+    """The address family affects how rails connect, carry data and fail, but not how batches are checked."""
+    a, b = hosts
+    selection = "rdma and (with_steps or many_extents or note_arrives or the_end or peer_that_is_lost)"
+    passes(a.start(sys.executable, *SUITE, "-k", selection, f"--far-host={b.name}=[{b.ipv6}]", TRANSPORTS))
 
 
 @pytest.mark.slow

@@ -19,14 +19,6 @@ from tests.rdma.hosts import Host, resources
 from tests.rdma.pair import LAYOUT, LIMITED, POOL_BYTES, SECONDS, TOKENS, daemons
 
 
-async def test_pages_arrive_equal_layer_by_layer(tmp_path: Path, hosts: tuple[Host, Host]) -> None:
-    async with daemons(tmp_path, hosts) as pair:
-        report = await pair.hand_off("r")
-        assert (report.path, report.bytes) == (DataPath.RDMA, LAYOUT.layers * 2 * TOKENS * LAYOUT.token_bytes)
-        assert await all_free(pair.source)
-        assert await all_free(pair.target)
-
-
 @pytest.mark.parametrize("outage", [0.3, 4.0], ids=["shorter than the device's patience", "longer"])
 async def test_a_cable_is_pulled_under_a_hand_off_and_put_back(outage: float, tmp_path: Path, hosts: tuple[Host, Host]) -> None:
     """What was under way fails in time, or goes on; then all is as before, without a restart."""

@@ -30,7 +30,8 @@ async def test_gpudirect_send(tmp_path, hosts, can_register, peer_flag, fallback
             within = (*host.command, *((sys.executable, "-m", "tests.rdma.memfd_daemon") if can_register else ()))
             daemons.append(Daemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", *flags, within=within))
             stack.push_async_callback(daemons[-1].close)
-            await daemons[-1].ready(directory)
+        for daemon in daemons:
+            await daemon.ready(directory)
         stack.callback(os.close, fd := os.memfd_create("device-kv"))
         os.ftruncate(fd, OFFSET + CACHE.pool_bytes)
         p = DeviceRank(daemons[0], memory=np.frombuffer(mmap.mmap(fd, CACHE.pool_bytes, offset=OFFSET), np.uint8), gpudirect=True)

@@ -141,7 +141,7 @@ def test_an_answer_to_nothing_costs_the_rail(target: FalseTarget, kind: int) -> 
 
 def test_more_keys_than_a_window_has_cost_the_rail(target: FalseTarget) -> None:
     target.submit(5)
-    target.say(SCOPE, target.asked(), *[(0, 1, 0, 0, 0)] * 257)
+    target.say(SCOPE, target.asked(), *[(0, 1, 0, 0, 0)] * 2049)
     target.link.poll(1.0)
     assert target.link.rails == 0
 

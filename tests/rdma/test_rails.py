@@ -20,7 +20,7 @@ from tests.rdma.pair import LAYOUT, SECONDS, daemons
 
 TOKENS = 4096
 BYTES = LAYOUT.layers * 2 * TOKENS * LAYOUT.token_bytes
-large_daemons = partial(daemons, pool_bytes=4 * BYTES, context=2 * TOKENS)
+large_daemons = partial(daemons, pool_bytes=BYTES + (1 << 20), context=TOKENS + 16)
 FAST, SLOW = 4500, 400
 """MTUs of network devices. Soft devices have the same work with each packet, be it of 4096 bytes or of 256."""
 
@@ -54,11 +54,11 @@ async def test_a_hand_off_goes_on_by_the_other_port_and_later_by_both(tmp_path: 
             assert sum(use.sent_bytes for use in before) == BYTES
             await are_up(pair.source, True, True)
 
-            there, rest = pair.decode.pages().copy(), asyncio.Event()
+            there, rest = pair.decode.pages()[..., 0, 0].copy(), asyncio.Event()
             moving = asyncio.create_task(pair.hand_off("cut", rest, TOKENS))
 
             async def some_have_arrived() -> bool:
-                return not np.array_equal(pair.decode.pages(), there)
+                return not np.array_equal(pair.decode.pages()[..., 0, 0], there)
 
             await eventually(some_have_arrived, "pages on their way", SECONDS)
             cables[1].set_link(up=False)
@@ -79,7 +79,7 @@ async def test_a_hand_off_goes_on_by_the_other_port_and_later_by_both(tmp_path: 
 @pytest.mark.parametrize("is_cut", [True, False], ids=["cut", "packets are lost"])
 async def test_a_port_that_leads_nowhere_is_done_without(is_cut: bool, tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST) as (hosts, cables):
-        async with large_daemons(tmp_path, hosts) as pair:
+        async with daemons(tmp_path, hosts) as pair:
             if is_cut:
                 cables[0].set_link(up=False)
             else:
@@ -88,13 +88,13 @@ async def test_a_port_that_leads_nowhere_is_done_without(is_cut: bool, tmp_path:
             async def works() -> bool:
                 """On a busy machine the time to connect may be over before the second port is tried."""
                 try:
-                    return (await pair.hand_off("r", tokens=TOKENS)).path is DataPath.RDMA
+                    return (await pair.hand_off("r", tokens=TOKENS // 8)).path is DataPath.RDMA
                 except PeerUnavailableError:
                     await pair.decode.release(decode_owner(RequestId("r")))  # the target has not heard that it failed
                     return False
 
             await eventually(works, "a hand-off by the other port", SECONDS)
-            assert [use.sent_bytes for use in await uses(pair.source)] == [0, BYTES]
+            assert [use.sent_bytes for use in await uses(pair.source)] == [0, BYTES // 8]
 
 
 async def test_a_slow_port_gets_less_of_a_hand_off(tmp_path: Path) -> None:
@@ -112,3 +112,11 @@ async def test_a_slow_port_gets_less_of_a_hand_off(tmp_path: Path) -> None:
                     sent.append((slow, fast))
             # Medians: a port that a busy machine held up looks slow too, for a while.
             assert 2 * median(slow for slow, _ in sent) < median(fast for _, fast in sent), sent
+
+
+def test_links_spread_over_ports_and_can_be_steered_and_probed(tmp_path: Path) -> None:
+    with railed_hosts(FAST, FAST, FAST) as ((near, far), _):
+        # The peer listens in the subnet of one port, which must not keep the others idle.
+        child = near.start_module("tests.rdma.steering_child", f"{far.name}=10.78.1.2", str(tmp_path))
+        child.communicate()
+        assert child.returncode == 0

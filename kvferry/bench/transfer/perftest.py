@@ -14,6 +14,7 @@ from kvferry.bench.transfer.processes import PairError
 from kvferry.bench.transfer.results import Sample
 from kvferry.bench.transfer.workload import Op
 from kvferry.errors import ConfigError
+from kvferry.transfer.verbs.connection import Adapter
 
 __all__ = ["Perftest", "check_perftest"]
 
@@ -75,7 +76,11 @@ class Perftest:
 
 
 def _port_flags(end: RdmaPort) -> list[str]:
-    return [f"--ib-dev={end.port.device}", f"--ib-port={end.port.number}", f"--gid-index={end.gid.index}"]
+    settings = end.port.settings
+    flags = [f"--ib-dev={end.port.device}", f"--ib-port={end.port.number}", f"--gid-index={end.gid.index}"]
+    with contextlib.closing(Adapter(end.port)) as adapter:
+        flags += [f"--mtu={adapter.mtu}", f"--pkey_index={adapter.pkey_index}"]
+    return [*flags, f"--tclass={settings.traffic_class}", f"--sl={settings.service_level}"]
 
 
 @contextlib.contextmanager

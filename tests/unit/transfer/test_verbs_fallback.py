@@ -3,7 +3,9 @@
 import contextlib
 import errno
 import json
+import socket
 import sys
+from dataclasses import replace
 from importlib.machinery import ModuleSpec
 from operator import attrgetter
 from types import ModuleType, SimpleNamespace
@@ -13,16 +15,21 @@ import numpy as np
 import pytest
 
 from kvferry.cli import main
+from kvferry.cli.checks import rdma
 from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.config.rdma_settings import DeviceList, Protection, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.daemon.main import serve
 from kvferry.transfer.native.verbs import require_core
-from kvferry.transfer.verbs.adapters import allowed_ports
+from kvferry.transfer.verbs.adapters import Way, allowed_ports
+from kvferry.transfer.verbs.connection import Adapter, QueueAddress, sending_queue
+from kvferry.transfer.verbs.constants import IBV_ACCESS_MW_BIND, IBV_ACCESS_REMOTE_WRITE
 from kvferry.transfer.verbs.device import discover
+from kvferry.transfer.verbs.served import ServedRail
 from kvferry.types import OwnerId, Path
 from tests.conformance.ferry_rig import LAYOUT, PATIENCE, Rig, send, spans_by_layer
 from tests.integration.daemons import Worker, directory_server, worker_info
-from tests.unit.transfer.rdma_machine import add_device
+from tests.unit.transfer.rdma_machine import add_device, write
 
 MEMORY = np.zeros(4096, np.uint8)
 START_STEPS = [
@@ -161,3 +168,53 @@ def test_doctor_reports_the_failure(step, verbs, capsys):
         rows = [row for row in json.loads(capsys.readouterr().out)["rows"] if row["what"].startswith("RDMA")]
         assert {row["state"] for row in rows} == {"missing"}
         assert "TypeError: injected" in rows[0]["why"]
+
+
+def test_device_that_only_advertises_memory_windows_needs_region_keys(verbs, caplog):
+    verbs.mr.MW.side_effect = error = RdmaError("Failed to allocate MW")
+    error.error_code = errno.EOPNOTSUPP
+    assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
+    assert "--rdma-protection region" in caplog.text
+    (port,) = allowed_ports(PathPolicy.AUTO, MEMORY, RdmaSettings(protection=Protection.REGION))
+    assert verbs.mr.MR.call_args.args[2] & (IBV_ACCESS_REMOTE_WRITE | IBV_ACCESS_MW_BIND) == IBV_ACCESS_REMOTE_WRITE
+    released_peer = QueueAddress(1, 1, port.gids[0].raw, 0, 1024, 16)
+    with contextlib.closing(Adapter(port)) as adapter, pytest.raises(ConfigError, match="Upgrade the sender"):
+        ServedRail(Way(adapter, port.gids[0], []), released_peer)
+
+
+@pytest.mark.parametrize(("partition", "index"), [({"pkey": 0x12}, 2), ({"pkey": 0x8012}, 2), ({"pkey_index": 1}, 1), ({}, 0)])
+def test_settings_reach_the_queue_pair(verbs, tmp_path, partition, index):
+    add_device(tmp_path, "ib0", {0: ("fe80::a:1", "IB/RoCE v1", "")}, link_layer="InfiniBand")
+    verbs.context.query_port.return_value = SimpleNamespace(lid=9, active_mtu=5, pkey_tbl_len=4)
+    verbs.context.query_pkey = lambda _, at: socket.htons([0x7FFF, 0x0012, 0x8012, 0][at])
+    verbs.qp.QPAttr = verbs.addr.AHAttr = verbs.addr.GlobalRoute = SimpleNamespace
+    settings = RdmaSettings(traffic_class=106, service_level=3, mtu=1024, timeout=20, retries=5, queue_depth=8192, **partition)
+    port = replace(discover(tmp_path)[0], settings=settings)
+    with contextlib.closing(Adapter(port)) as adapter:
+        queue = sending_queue(adapter)
+        queue.connect(replace(queue.address(port.gids[0]), mtu=4096), port.gids[0])
+    assert (verbs.qp.QP.call_args.args[2].pkey_index, queue.capacity.sends) == (index, 8192)
+    read = attrgetter("ah_attr.gr.traffic_class", "ah_attr.sl", "ah_attr.dlid", "path_mtu", "timeout", "retry_cnt")
+    assert read(*verbs.pair.to_rts.call_args.args) == (106, 3, 9, 3, 20, 5)
+    for absent in ({"pkey": 0x13}, {"pkey_index": 3}):
+        with pytest.raises(ConfigError, match=r"no partition key.*0x8012 at index 2"):
+            Adapter(replace(port, settings=RdmaSettings(**absent)))
+
+
+def test_efa_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_path, caplog):
+    add_device(tmp_path / "aws", "rdmap16s27", {0: ("fe80::1", "", "")}, node="7: unspecified", link_layer="Unknown")
+    verbs.discover.return_value = [replace(port, driver="efa") for port in discover(tmp_path / "aws")]
+    assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
+    (row,) = (row for row in rdma.examine(4096, False) if row.what == "RDMA rdmap16s27/1")
+    assert all("AWS EFA has no reliable connected" in text for text in (caplog.text, row.why))
+
+
+@pytest.mark.parametrize(("devices", "fits"), [("all", False), ("^mlx5_2", True)])
+def test_doctor_budgets_locked_memory_for_each_device(verbs, tmp_path, monkeypatch, devices, fits):
+    (port,) = discover(tmp_path)
+    verbs.discover.return_value = [replace(port, device=f"mlx5_{index}") for index in range(3)]
+    write(tmp_path, {"proc/self/status": "CapEff:\t0"})
+    monkeypatch.setattr(rdma, "write_and_read", lambda *_: None)
+    monkeypatch.setattr("resource.getrlimit", lambda _: (5 << 29, 5 << 29))
+    rows = rdma.examine(1 << 30, True, tmp_path, RdmaSettings(devices=DeviceList.parse(devices)))
+    assert [row.what for row in rows if row.prevents_serving] == ([] if fits else ["locked memory"])

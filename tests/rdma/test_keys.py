@@ -1,0 +1,97 @@
+"""The rkeys that a target issues: memory windows for fragmented grants, and region keys with their fence."""
+
+import contextlib
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvferry.config.rdma_settings import Protection, RdmaSettings
+from kvferry.errors import CancelledByCallerError
+from kvferry.transfer.verbs.faults import WorkStatus
+from kvferry.types import Path
+from tests.conformance.far_end import wait_until
+from tests.conformance.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig, send, spans_by_layer
+from tests.rdma.raw_peer import ANSWER, SCOPE, WRITE, RawPeer
+from tests.unit.transfer.hand_made import COMMAND, MAGIC
+
+RELEASE = 7
+ABORTED = CancelledByCallerError("aborted")
+
+
+@pytest.fixture
+def rig(tmp_path):
+    with contextlib.closing(Rig(tmp_path)) as made:
+        yield made
+
+
+@pytest.fixture
+def region_target(rig, port, monkeypatch):
+    ports = [replace(port, settings=RdmaSettings(protection=Protection.REGION))]
+    monkeypatch.setattr("tests.conformance.target_rig.PORTS", ports)
+    return rig.target()
+
+
+def pack(kind, window, epoch, op=0, count=0):
+    return COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 0, window, epoch, 0, bytes(16), count, 0, 0)
+
+
+def test_fragmented_grant_gets_exact_windows_once_they_are_allocated(rig, port):
+    target = rig.target()
+    offsets, windows = np.arange(600, dtype=np.uint64) * 64, iter(range(1, 1 << 20))
+    with RawPeer(target, port) as peer:
+
+        @contextlib.contextmanager
+        def bound(max_keys):
+            target.regions.endpoint.open_window(window := next(windows), 1, 0, offsets, np.full(600, 8, np.uint64))
+            peer.sock.sendall(pack(SCOPE, window, 1, count=max_keys))
+            yield peer.heard()[1]
+            assert target.regions.endpoint.close_window(window)
+
+        def count_keys(max_keys):
+            with bound(max_keys) as ranges:
+                return len(ranges)
+
+        assert count_keys(2048) == 256
+        wait_until(lambda: count_keys(2048) == 600)
+        assert count_keys(0) == 256, "version 0.1 accepts no more"
+        with bound(2048) as ranges:
+            assert ranges[["offset", "length"]].tolist() == [(offset, 8) for offset in offsets]
+            assert peer.put_at(ranges[-1]["address"], ranges[-1]["key"]) is WorkStatus.SUCCESS
+        assert peer.put_at(ranges[-1]["address"], ranges[-1]["key"]) is WorkStatus.REM_ACCESS_ERR
+
+
+def test_region_keys_carry_completed_and_aborted_handoffs(rig, region_target):
+    source, gate = rig.source(POLICIES[Path.RDMA]), region_target.gate
+    for is_aborted in (False, True, False):
+        grant, blocks = gate.open(40), source.blocks(40)
+        handoff = source.engine.open(region_target.ticket(grant), blocks, PATIENCE)
+        send(handoff, spans_by_layer(grant, 1 if is_aborted else LAYOUT.layers))
+        if is_aborted:
+            wait_until(lambda grant=grant: gate.arrivals[-1][0] == grant.grant)
+            handoff.abort(ABORTED).exception(PATIENCE)
+        else:
+            handoff.finish().result(PATIENCE)
+            gate.wait_complete(grant)
+            assert np.array_equal(region_target.pages(grant), source.pages(blocks, 40))
+            gate.adopt(grant)
+        gate.wait_all_free()
+
+
+@pytest.mark.parametrize("behavior", ["releases", "is silent", "has a write in flight"])
+def test_region_key_is_fenced_by_a_release_or_by_queue_pair_teardown(region_target, port, behavior):
+    grant = region_target.gate.open(16)
+    with RawPeer(region_target, port) as peer:
+        first, *_ = peer.keys(grant)
+        assert peer.tell(0, pack(WRITE, 99, 1)) is WorkStatus.SUCCESS
+        region_target.gate.revoke(grant, ABORTED)
+        peer.sock.recv(ANSWER.size)
+        if behavior != "is silent":
+            peer.sock.sendall(pack(RELEASE, grant.grant, grant.epoch, op=1 if behavior == "releases" else 2))
+        region_target.gate.wait_all_free()
+        if behavior == "releases":
+            assert len(peer.keys(region_target.gate.open(16)))
+        else:
+            before = region_target.arena.bytes.copy()
+            assert peer.put_at(first["address"], first["key"]) is not WorkStatus.SUCCESS
+            assert np.array_equal(region_target.arena.bytes, before)

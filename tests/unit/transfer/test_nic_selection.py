@@ -1,0 +1,195 @@
+"""Port selection on a modelled host with eight GPUs, eight InfiniBand NICs and one slow RoCE NIC."""
+
+import sys
+from collections import Counter
+from dataclasses import asdict, replace
+from ipaddress import ip_address
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from kvferry.cli.checks.pair import pair_up
+from kvferry.clock import ManualClock
+from kvferry.config import DaemonConfig, UpConfig
+from kvferry.config.rdma_settings import RdmaSettings
+from kvferry.errors import ConfigError
+from kvferry.kvstore.daemon.main import serve
+from kvferry.launch.cluster import daemon_of
+from kvferry.options import parse
+from kvferry.transfer.transports.verbs import RdmaLink
+from kvferry.transfer.verbs.adapters import Adapters
+from kvferry.transfer.verbs.address import QueueAddress
+from kvferry.transfer.verbs.device import PciLocation, discover, locate_pci_device
+from kvferry.transfer.verbs.gid import choose_gid, find_routes
+from kvferry.transfer.verbs.selection import choose_inbound, select_ports
+from kvferry.transfer.verbs.steering import Steering
+from kvferry.transfer.wire import read_queue
+from kvferry.types import Role
+from kvferry.workers.device.pci import find_pci_address
+from tests.conformance.target_rig import address
+from tests.integration.daemons import Worker, worker_info
+from tests.unit.transfer.rdma_machine import NETWORKS, add_device, add_gpu_host, write
+
+PEER = ip_address("10.0.1.2")
+FAST, SLOW = [f"mlx5_{index}/1" for index in range(8)], "mlx5_10/1"
+IB_PEER = QueueAddress(1, 1, ip_address("fe80::b:1").exploded, 7, 4096, 16, "ibp3s0/1", 400_000)
+ROCE_PEER = QueueAddress(1, 1, "0000:0000:0000:0000:0000:ffff:0a00:0102", 0, 4096, 16, "mlx5_0/1", 25_000)
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory):
+    root = tmp_path_factory.mktemp("gpu-host")
+    gpus = [locate_pci_device(gpu, root) for gpu in add_gpu_host(root)]
+    return SimpleNamespace(root=root, gpus=gpus, ports=discover(root))
+
+
+@pytest.fixture
+def connect(host, monkeypatch):
+    """Return a function that opens a pool and a two-rail link, without devices. Its result lists the ports that were tried."""
+    loads = Counter()
+    monkeypatch.setattr("kvferry.transfer.verbs.adapters.Adapter", lambda port: SimpleNamespace(port=port))
+    monkeypatch.setattr("kvferry.transfer.verbs.adapters.count_rails", lambda: loads)
+
+    def open_link(gpu=None, avoided=(), dead=(), peer=IB_PEER, seed=""):
+        adapters, clock, tried = Adapters(host.ports), ManualClock(), []
+        adapters.steering.gpu = gpu
+        adapters.avoid(avoided, "d")
+        native = MagicMock(rails=2, add_rail=lambda *_: len(tried))
+        link = RdmaLink(native, address("d.rank3"), None, clock, adapters.uses, adapters.steering)
+        while sum(port not in dead for port in tried) < 2:
+            with adapters.toward(PEER, lambda ways: link.choose(ways, PEER), seed) as way:
+                tried.append(str(way.adapter.port))
+                if tried[-1] in dead:
+                    with pytest.raises(TimeoutError), link.trying(way.adapter.port):
+                        raise TimeoutError
+                else:
+                    link.add_rail(0, SimpleNamespace(qp=None), way, None, [], peer)
+                    loads[tried[-1]] += 1
+        return SimpleNamespace(tried=tried, link=link, adapters=adapters, clock=clock, loads=loads)
+
+    return open_link
+
+
+def test_links_of_all_pools_spread_evenly_over_the_fast_ports(connect):
+    assert Counter(port for _ in range(8) for port in connect().tried) == dict.fromkeys(FAST, 2)
+
+
+def test_separate_sidecars_start_on_different_ports(connect):
+    first_ports = set()
+    for index in range(40):
+        made = connect(seed=f"prefill-{index} decode-0")
+        made.loads.clear()
+        first_ports.add(made.tried[0])
+    assert first_ports == set(FAST)
+
+
+def test_each_rank_uses_the_nic_on_its_pcie_switch(host, connect):
+    assert [connect(gpu).tried for gpu in host.gpus] == [[port, port] for port in FAST]
+
+
+def test_gpu_without_a_nic_on_its_switch_uses_its_numa_node(connect):
+    assert {port for _ in range(4) for port in connect(PciLocation(("pci0000:f0",), 1)).tried} == set(FAST[4:])
+
+
+def test_avoided_port_is_replaced_on_the_same_numa_node_until_it_is_readmitted(host, connect):
+    made = connect(host.gpus[4], avoided=[FAST[4]])
+    assert set(made.tried) < set(FAST[5:])
+    assert not made.link.lacks_one()
+    made.adapters.avoid([], "d")
+    assert made.link.lacks_one()
+
+
+@pytest.mark.parametrize("is_only_layer", [True, False])
+def test_unreachable_fabric_costs_one_attempt_and_is_retried_only_if_the_peer_has_it(connect, is_only_layer):
+    made = connect(dead=FAST, peer=replace(ROCE_PEER, is_only_layer=is_only_layer))
+    assert made.tried[1:] == [SLOW, SLOW]
+    assert made.link.lacks_one() is not is_only_layer
+
+
+def accept(ports, peer, **options):
+    return str(choose_inbound(ports, peer, "", options.pop("loads", {}), **options)[0])
+
+
+def test_target_matches_the_link_layer_even_for_a_released_peer(host):
+    fields = ("qp_number", "packet_sequence", "gid", "lid", "mtu", "reads")
+    for peer, expected in ((IB_PEER, FAST), (ROCE_PEER, [SLOW])):
+        assert read_queue(asdict(peer)) == peer
+        assert accept(host.ports, peer) in expected
+        assert accept(host.ports, read_queue({name: getattr(peer, name) for name in fields})) in expected
+        with pytest.raises(ConfigError, match="link layer"):
+            accept([port for port in host.ports if str(port) not in expected], peer)
+
+
+def test_target_prefers_the_same_rail_then_its_gpu_then_the_least_used_port(host):
+    loads, aligned = dict.fromkeys(FAST[1:], 1), replace(IB_PEER, port=FAST[2])
+    assert accept(host.ports, aligned, gpu=host.gpus[5], loads=loads) == FAST[2]
+    assert accept(host.ports, aligned, gpu=host.gpus[5], loads=loads, avoided=[FAST[2]]) == FAST[5]
+    assert accept(host.ports, IB_PEER, loads=loads) == FAST[0]
+    retries = [accept(host.ports, replace(aligned, num_failures=count)) for count in range(14)]
+    assert (set(retries[::2]), set(retries)) == ({FAST[2]}, set(FAST))
+
+
+def test_doctors_pair_ports_of_one_link_layer(host):
+    theirs = [("eth/1", "10.9.0.0/24"), *((f"ib{index}/1", "fe80::/64") for index in range(8))]
+    pairs = {str(port): there for (port, _), there in pair_up(find_routes(host.ports, PEER), theirs)}
+    assert pairs == {SLOW: "eth/1", **{port: f"ib{index}/1" for index, port in enumerate(FAST)}}
+
+
+async def test_gpu_of_a_rank_reaches_its_pool(host, tmp_path, monkeypatch):
+    properties = SimpleNamespace(pci_domain_id=0, pci_bus_id=0x64, pci_device_id=0)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "torch", SimpleNamespace(cuda=SimpleNamespace(get_device_properties=lambda _: properties)))
+        cuda, cpu = (find_pci_address(SimpleNamespace(device=SimpleNamespace(type=kind))) for kind in ("cuda", "cpu"))
+    assert [locate_pci_device(text, host.root) for text in (cpu, "..", "0000:ff:00.0")] == [None] * 3
+    steering = Steering()
+    monkeypatch.setattr("kvferry.kvstore.daemon.pools.memory.Steering", lambda: steering)
+    monkeypatch.setattr("kvferry.kvstore.daemon.pools.memory.locate_pci_device", lambda text: locate_pci_device(text, host.root))
+    config = DaemonConfig(node="n", socket_dir=tmp_path / "n", pool_bytes=64 << 10)
+    async with serve(config), Worker(config.socket_dir, replace(worker_info(), pci_address=cuda)):
+        assert steering.gpu == host.gpus[5]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        *((text, [*FAST, SLOW]) for text in ("", "all", "mlx5", "mlx5_", "mlx5_*", "mlx5:1", "^irdma")),
+        *((text, FAST[:2]) for text in ("mlx5_0,mlx5_1", "=mlx5_0:1,mlx5_1:1", "mlx5_0:1,mlx5_1:1,eth0", "mlx5_0/1 mlx5_1/1")),
+        *((text, FAST[:2]) for text in ('"mlx5_0, mlx5_1,"', "=mlx5_0:1:0:0,mlx5_1::1", "mlx5_0,mlx5_1,mlx5_2:2")),
+        *((text, FAST[1:]) for text in ("^mlx5_0,mlx5_10", "^=mlx5_0,mlx5_10:1", "^mlx5_0,^mlx5_10")),
+    ],
+)
+def test_device_lists_pass_from_up_to_its_sidecars(host, text, expected):
+    up = parse(UpConfig, [f"--rdma-devices={text}", "--rdma-gid-index=0", "--rdma-pkey=0x8001"], {}, prog="up")
+    settings = parse(DaemonConfig, daemon_of(up, "p", Role.PREFILL, host.root).arguments[1:], {}, prog="daemon").rdma
+    assert (settings.gid_index, settings.pkey) == (0, 0x8001)
+    assert set(map(str, select_ports(host.ports, settings))) == set(expected)
+
+
+@pytest.mark.parametrize(
+    "flag", ["devices=^", "devices=a,^b", "devices=a:b", "devices==mlx5", "mtu=9000", "service-level=16", "pkey=0xg", "timeout=0"]
+)
+def test_invalid_option_is_named(host, flag):
+    with pytest.raises(ConfigError, match=f"--rdma-{flag.partition('=')[0]}"):
+        select_ports(host.ports, parse(DaemonConfig, [f"--rdma-{flag}"], {}, prog="daemon").rdma)
+
+
+def test_gid_index_applies_to_roce_ports(host):
+    routes = find_routes(select_ports(host.ports, RdmaSettings(gid_index=2)), PEER)
+    assert {str(port): gid.index for port, gid in routes} == {**dict.fromkeys(FAST, 0), SLOW: 2}
+    with pytest.raises(ConfigError, match=r"no GID at index 9.*3 \(RoCE v2 10.0.1.1\)"):
+        choose_gid(replace(host.ports[2], settings=RdmaSettings(gid_index=9)), PEER)
+
+
+@pytest.mark.parametrize("peer", ["10.0.1.9", "10.244.0.9"])
+def test_macvlan_pod_uses_its_own_gid(tmp_path, peer):
+    trie = (
+        "Local:\n  +-- 10.0.1.0/24 2 0 2\n     |-- 10.0.1.0\n        /24 link UNICAST\n     |-- 10.0.1.7\n        /32 host LOCAL"
+    )
+    write(tmp_path, {"proc/net/route": NETWORKS.replace("eth1", "net1"), "proc/net/fib_trie": trie})
+    of_host, of_other_pod = ("10.0.1.1", "RoCE v2", "ens1"), ("10.0.1.5", "RoCE v2", "net1")
+    add_device(tmp_path, "mlx5_0", {3: of_host, 7: of_other_pod, 11: ("10.0.1.7", "RoCE v2", "net1")})
+    add_device(tmp_path, "mlx5_1", {3: ("10.0.2.1", "RoCE v2", "ens2")}, rate="400 Gb/sec (4X NDR)")
+    ports = discover(tmp_path)
+    assert choose_gid(ports[0], ip_address(peer)).index == 11
+    assert accept(ports, replace(ROCE_PEER, gid=ip_address(f"::ffff:{peer}").packed.hex(":", 2), port="")) == "mlx5_0/1"
