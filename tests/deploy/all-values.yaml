@@ -25,7 +25,7 @@ pod:
   annotations: {k8s.v1.cni.cncf.io/networks: roce}
   volumes: [{name: models, persistentVolumeClaim: {claimName: models}}]
   spec: {nodeSelector: {gpu: h100}, tolerations: [{key: nvidia.com/gpu, operator: Exists}]}
-rdma: {enabled: true, resources: {rdma/hca: 1}}
+rdma: {enabled: true, resources: {rdma/hca: 1}, devices: ["mlx5_0:1", mlx5_1], gidIndex: 0, trafficClass: 106, pkey: 0x8001}
 redis: {external: {url: "rediss://kv@redis.example.com?password_file=/run/secrets/redis/password", secret: redis}}
 tls: {source: certManager, issuerRef: {name: private-ca}, hosts: [llm.example.com], secrets: {admin: own}}
 auth: {existingSecret: keys}

@@ -198,6 +198,8 @@ def test_pool_values_override_shared_ones_and_reach_the_commands():
         arguments = [word.replace("$(POD_IP)", "fd00::2").replace("$(POD_NAME)", "pod") for word in sidecar["args"]]
         config = parse(DaemonConfig, arguments, prog="daemon")
         assert (config.listen, config.store_bytes) == ("[fd00::2]:7100", store_bytes)
+        rdma = config.rdma
+        assert (str(rdma.devices), rdma.gid_index, rdma.traffic_class, rdma.pkey) == ("mlx5_0:1,mlx5_1", 0, 106, 0x8001)
     assert objects["PrometheusRule", "kvferry-alerts"]["spec"]["groups"]
     assert json.loads(objects["ConfigMap", "kvferry-dashboard"]["data"]["kvferry.json"])["panels"]
 
