@@ -76,7 +76,7 @@ class Transcript:
         for event, count in zip(recent, counts, strict=True):
             self.add(event, range(position, position := position + count))
         choices = [choice for event in (*first, *recent) for choice in event["choices"]]
-        opening = next((choice for choice in choices if choice.get("token_ids")), {})
+        opening: dict[str, Any] = next((choice for choice in choices if choice.get("token_ids")), {})
         if opening.get("delta") == {} or any(map(is_parsed, choices)):
             self.obstacle = PARSED
         elif not self.tail and len(self.tokens) > sum(counts):

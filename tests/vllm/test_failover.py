@@ -1,0 +1,123 @@
+"""A stream whose real decode instance fails equals the undisturbed stream."""
+
+import contextlib
+import json
+import os
+import random
+import signal
+from types import SimpleNamespace
+
+import httpx
+import pytest
+import pytest_asyncio
+
+from tests.e2e.cluster_process import children, command_line
+from tests.fakes import cluster
+from tests.fakes.cluster import eventually, stream_events
+from tests.fakes.failover import Cutter, merge
+from tests.integration.daemons import Daemon, directory_server
+from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.vllm.conftest import PYTHON
+from tests.vllm.engines import POOL_BYTES
+from tests.vllm.servers import fetched, get_pid, minimal_config, ready, serving
+
+pytestmark = [
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+
+TEXT, CHAT = "/v1/completions", "/v1/chat/completions"
+QUESTION = "What does the quick brown fox do, and why does the lazy dog put up with it?"
+PROMPTS = {TEXT: {"prompt": QUESTION}, CHAT: {"messages": [{"role": "user", "content": QUESTION}]}}
+# The model emits random bytes, so half of all seams follow an incomplete character. It must not emit special tokens.
+GREEDY = {
+    "model": "tiny",
+    "temperature": 0,
+    "stream": True,
+    "stream_options": {"include_usage": True},
+    "logit_bias": dict.fromkeys(range(256, VOCAB_SIZE), -100),
+}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def fleet(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("failover")
+    model, socket, urls = tiny_llama(folder / "model", head_dim=32), folder / "directory.sock", []
+    async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
+        for name in ("p", "d0", "d1"):
+            sidecar = Daemon(name, folder, f"unix:{socket}", pool_bytes=POOL_BYTES)
+            stack.push_async_callback(sidecar.close)
+            await sidecar.ready(directory)
+            server = serving(model, folder / f"{name}.serve.log", minimal_config(sidecar), module="tests.vllm.respawning")
+            urls.append(await stack.enter_async_context(server))
+        await ready(urls)
+        yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]))
+
+
+async def stream_directly(fleet, path, body):
+    async with httpx.AsyncClient(timeout=120, trust_env=False) as http:
+        return stream_events(await http.post(fleet.prefill[0] + path, json=body))
+
+
+async def disturb(fleet, path, num_events, fault, **options):
+    """Call ``fault`` with the decode instance's process ID after ``num_events`` events, and check the stream."""
+    body, events = {**GREEDY, **PROMPTS[path], "max_tokens": 250}, []
+    expected = merge(await stream_directly(fleet, path, body))
+    await ready(fleet.decode)
+    received = {url: await fetched(url, "kvferry_received_prompts") for url in fleet.decode}
+    async with cluster.serving([], prefill=fleet.prefill, decode=fleet.decode, **options) as router:
+        async with router.http.stream("POST", path, json=body, timeout=120) as response:
+            async for line in response.aiter_lines():
+                if line.startswith("data: {"):
+                    events.append(json.loads(line[6:]))
+                    if len(events) == num_events:
+                        survivor, victim = sorted(fleet.decode, key=router.router.cluster.registry.get_load)
+                        [pid] = children(get_pid(victim))
+                        fault(pid)
+        assert 'kvferry_stream_failovers_total{outcome="resumed"} 1.0' in await router.metrics(), events[-1]
+    if pid in children(get_pid(victim)):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)
+    await eventually(lambda: pid not in children(get_pid(victim)), "the instance has exited", 60)
+    assert merge(events) == expected
+    assert events[-1]["kvferry"]["decode"] == survivor
+    assert await fetched(survivor, "kvferry_received_prompts") == received[survivor] + 1
+
+
+@pytest.mark.parametrize("number", range(10))
+async def test_decode_is_killed_at_a_random_point(fleet, run_seed, number):
+    num_events = random.Random(run_seed).sample(range(1, 80), 10)[number]
+    await disturb(fleet, (TEXT, CHAT)[number % 2], num_events, lambda pid: os.killpg(pid, signal.SIGKILL))
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["crashes", "hangs"])
+async def test_engine_core_fails_behind_a_live_api_server(fleet, number):
+    def fault(pid):
+        [core] = [each for each in children(pid) if "EngineCore" in str(command_line(each))]
+        os.kill(core, number)
+
+    await disturb(fleet, CHAT, 20, fault, stall_timeout=8.0)
+
+
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        (TEXT, {"logprobs": 0, "return_token_ids": True}),
+        (TEXT, {"max_tokens": 24, "stop": slice(9, 14), "repetition_penalty": 1.5}),
+        (TEXT, {"max_tokens": 24, "stop": slice(9, 14), "include_stop_str_in_output": True, "stream_interval": 4}),
+        (CHAT, {"max_completion_tokens": 24, "stop": slice(9, 14), "logprobs": True, "stream_interval": 3, "cache_salt": "a"}),
+        (CHAT, {"max_tokens": 14, "stop": slice(2, 5), "min_tokens": 12, "return_token_ids": True}),
+    ],
+)
+async def test_connection_is_cut_twice_at_every_event(fleet, path, fields):
+    body, cutter = {**GREEDY, **PROMPTS[path], **fields, "stop": None}, Cutter(fleet.decode[1])
+    if "stop" in fields:
+        body["stop"] = merge(await stream_directly(fleet, path, body))["text" if path == TEXT else "content"][fields["stop"]]
+    expected = await stream_directly(fleet, path, body)
+    await ready([cutter.target])
+    async with cutter.listening(3) as urls, cluster.serving([], prefill=fleet.prefill, decode=urls) as router:
+        for num_events in range(1, len(expected) + 1):
+            cutter.cuts = [num_events, 3]
+            assert merge(stream_events(await router.http.post(path, json=body, timeout=120))) == merge(expected), num_events
+        assert 'kvferry_stream_failovers_total{outcome="resumed"}' in await router.metrics()
