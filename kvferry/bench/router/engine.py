@@ -8,6 +8,7 @@ import logging
 import secrets
 import time
 from collections.abc import AsyncIterator
+from functools import lru_cache
 from typing import Any
 
 from aiohttp import web
@@ -22,7 +23,7 @@ from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
 from kvferry.router.instances import VLLM
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
-__all__ = ["HOST", "TOKEN", "MockEngine", "describe_node", "get_health", "get_models", "listen"]
+__all__ = ["HOST", "TOKEN", "VOCAB_SIZE", "MockEngine", "describe_node", "encode_tokens", "get_health", "get_models", "listen"]
 
 log = logging.getLogger(__name__)
 # sglang-router tries gRPC on each instance's HTTP port.
@@ -30,8 +31,10 @@ log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info
 
 HOST = "127.0.0.1"
 TOKEN = " word"  # noqa: S105 - the text of every output token
+VOCAB_SIZE = 100_003
 
 _TOKEN_ID = 3492
+_MAX_MODEL_TOKENS = 1 << 20
 _CACHE_BLOCKS = 4096
 _PREFILL_TOKEN_SECONDS = 20e-6
 _STEP_SECONDS = 0.02
@@ -54,7 +57,7 @@ async def listen(application: web.Application) -> AsyncIterator[int]:
 def describe_node(name: str, role: Role, url: str, control: str, rack: str = "") -> NodeInfo:
     """Return the announcement of a sidecar at ``control`` whose engine serves ``url``."""
     layout = Layout(layers=32, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=BLOCK_TOKENS)
-    worker = WorkerInfo(role, "", MODEL, "", 1 << 20, layout, Fingerprint(MODEL, "0", "bfloat16"))
+    worker = WorkerInfo(role, "", MODEL, "", _MAX_MODEL_TOKENS, layout, Fingerprint(MODEL, "0", "bfloat16"))
     address = NodeAddress(NodeId(name), Incarnation("0" * 16))
     return NodeInfo(address, control, DataEndpoint(name, "", control), None, engine=EngineInfo(VLLM, url, 1, worker), rack=rack)
 
@@ -65,6 +68,20 @@ async def get_health(_: web.Request) -> web.Response:
 
 async def get_models(_: web.Request) -> web.Response:
     return web.json_response({"object": "list", "data": [{"id": MODEL, "object": "model", "parent": None}]})
+
+
+def encode_tokens(ids: list[int]) -> bytes:
+    """Return a response to ``/tokenize``. Without that route, vllm-router's cache_aware policy only balances load."""
+    return to_json({"count": len(ids), "max_model_len": _MAX_MODEL_TOKENS, "tokens": ids})
+
+
+async def _post_tokenize(request: web.Request) -> web.Response:
+    return web.json_response(body=_tokenize_body(await request.read()))
+
+
+@lru_cache(maxsize=64)  # vllm-router sends each prompt to every instance.
+def _tokenize_body(body: bytes) -> bytes:
+    return encode_tokens([hash(word) % VOCAB_SIZE for word in tokenize(from_json(body)["messages"])])
 
 
 class MockEngine:
@@ -95,6 +112,7 @@ class MockEngine:
         """Listen on a free loopback port and set ``url``."""
         application = web.Application()
         application.router.add_post("/v1/chat/completions", self._complete)
+        application.router.add_post("/tokenize", _post_tokenize)
         for prefix in ("", "/{instance}"):
             application.router.add_get(f"{prefix}/health", get_health)
             application.router.add_get(f"{prefix}/v1/models", get_models)

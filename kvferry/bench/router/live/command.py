@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import resource
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
@@ -33,7 +33,7 @@ _PROGRESS_SECONDS = 15.0
 class _Row:
     router: str
     live: Summary
-    simulated: Summary
+    simulated: Summary | None
     ttft_p50_error: float | None
 
 
@@ -51,11 +51,9 @@ def run(config: LiveConfig) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each request takes up to three connections.
     outcomes, lag = asyncio.run(_measure(contenders, spec, requests))
     for contender, measured in zip(contenders, outcomes, strict=True):
-        live, simulated = (
-            summarize(measured, objectives),
-            summarize(Simulation(spec, contender.routing).run(requests), objectives),
-        )
-        error = simulated.ttft_p50 / live.ttft_p50 - 1 if simulated.ttft_p50 and live.ttft_p50 else None
+        live, routing = summarize(measured, objectives), contender.routing
+        simulated = summarize(Simulation(spec, routing).run(requests), objectives) if routing else None
+        error = simulated.ttft_p50 / live.ttft_p50 - 1 if simulated and simulated.ttft_p50 and live.ttft_p50 else None
         rows.append(_Row(contender.name, live, simulated, error))
     if config.json:
         print_json(scenario=config.scenario, requests=len(requests), rate=measure_rate(requests), timer_lag_p99=lag, rows=rows)
@@ -63,13 +61,16 @@ def run(config: LiveConfig) -> int:
     workload = f"{len(requests):,} requests at {measure_rate(requests):.1f} per second"
     print(f"{config.prefill}P{config.decode}D, {DESCRIPTIONS[config.scenario]}: {workload}.")
     print_assumptions(spec, objectives)
-    print_table("router", (line for row in rows for line in ((row.router, [row.live]), (_label_error(row), [row.simulated]))))
+    print_table("router", _list_lines(rows))
     print(f"The mock engines run the simulator's hardware model. Their timers were {1e3 * lag:.0f} ms late at p99.")
     return 0
 
 
-def _label_error(row: _Row) -> str:
-    return "  simulated" + ("" if row.ttft_p50_error is None else f" (p50 {row.ttft_p50_error:+.1%})")
+def _list_lines(rows: Sequence[_Row]) -> Iterator[tuple[str, list[Summary]]]:
+    for row in rows:
+        yield row.router, [row.live]
+        if row.simulated:
+            yield "  simulated" + ("" if row.ttft_p50_error is None else f" (p50 {row.ttft_p50_error:+.1%})"), [row.simulated]
 
 
 async def _measure(

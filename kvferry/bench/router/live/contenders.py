@@ -17,13 +17,19 @@ from kvferry.sim.router import Routing
 
 __all__ = ["Contender", "list_contenders"]
 
+_PEER_POLICIES = {
+    "vllm-router": ("cache_aware", "round_robin"),
+    # With disaggregation, cache_aware of sglang-router 0.3.2 places at random, so it also gets a policy that balances load.
+    "sglang-router": ("cache_aware", "power_of_two", "round_robin"),
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """A router and its policy. ``executable`` is None for kvferry's."""
+    """A router and its policy. ``executable`` is None for kvferry's, and ``routing`` for a policy that is not simulated."""
 
     name: str
-    routing: Routing
+    routing: Routing | None
     flags: tuple[str, ...]
     executable: str | None = None
 
@@ -38,7 +44,7 @@ class Contender:
 
 
 def list_contenders(config: LiveConfig) -> list[Contender]:
-    """Return two policies per router. Raises ConfigError if an executable is missing."""
+    """Return the routers with their policies. Raises ConfigError if an executable is missing."""
     route = partial(Routing, objectives=build_objectives(config), has_kv_events=False, seed=config.seed)
     contenders = [
         Contender(
@@ -49,13 +55,13 @@ def list_contenders(config: LiveConfig) -> list[Contender]:
         for policy in ("joint", "prefix")
     ]
     tuning = [f"--{name.replace('_', '-')}={value}" for name, value in vars(Sglang()).items()]
+    rules = {"cache_aware": "sglang", "round_robin": "round-robin", "power_of_two": ""}
     for name, command, mode, dispatch in (
         ("vllm-router", config.vllm_router, ["--vllm-pd-disaggregation"], Dispatch.SEQUENTIAL),
         ("sglang-router", config.sglang_router, ["launch", "--pd-disaggregation"], Dispatch.SGLANG),
     ):
         if executable := find_executable(name, command):
-            for policy, rule in (("cache_aware", "sglang"), ("round_robin", "round-robin")):
-                # Each pool gets a policy of its own.
-                flags = *mode, f"--prefill-policy={policy}", f"--decode-policy={policy}", *tuning
-                contenders.append(Contender(f"{name} {policy}", route(rule, dispatch=dispatch), flags, executable))
+            for policy in _PEER_POLICIES[name]:
+                routing = route(rules[policy], dispatch=dispatch) if rules[policy] else None
+                contenders.append(Contender(f"{name} {policy}", routing, (*mode, f"--policy={policy}", *tuning), executable))
     return contenders

@@ -6,13 +6,14 @@ import secrets
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
+import numpy as np
 from aiohttp import web
 from pydantic_core import from_json, to_json
 
-from kvferry.bench.router.engine import HOST, TOKEN, describe_node, get_health, get_models, listen
+from kvferry.bench.router.engine import HOST, TOKEN, VOCAB_SIZE, describe_node, encode_tokens, get_health, get_models, listen
 from kvferry.bench.router.live.realtime import RealTime
 from kvferry.bench.router.workload import MODEL
 from kvferry.control import Announce
@@ -82,6 +83,7 @@ class MockCluster:
             application.router.add_post(path, partial(self._complete, name))
         for path in ("/server_info", "/model_info"):
             application.router.add_get(path, self._get_info)
+        application.router.add_post("/tokenize", _post_tokenize)
         application.router.add_get("/health", get_health)
         application.router.add_get("/v1/models", get_models)
         application.router.add_get("/metrics", partial(self._get_metrics, name))
@@ -115,11 +117,11 @@ class MockCluster:
 
     async def _complete(self, name: str, http: web.Request) -> web.StreamResponse:
         body = from_json(await http.read())
-        request, params, room = self._tokenize(body), body.get("kv_transfer_params") or {}, body.get("bootstrap_room")
+        request, params, room = self._parse_request(body), body.get("kv_transfer_params") or {}, body.get("bootstrap_room")
         if request.num_prompt_tokens + request.num_output_tokens > self.spec.engine.kv_tokens:
             raise web.HTTPBadRequest(text="the request exceeds the KV cache")
         handoff, transfer_id = None, str(room or params.get("transfer_id") or secrets.token_hex(12))
-        if room or params:
+        if room or params.get("do_remote_decode") or params.get("do_remote_prefill"):
             handoff = self._handoffs.setdefault(transfer_id, self._cluster.create_handoff(is_bootstrapped=bool(room)))
             if name in self.spec.prefills:
                 return await self._prefill(name, request, transfer_id)
@@ -131,8 +133,8 @@ class MockCluster:
         await self.clock.wait(job.finished)
         return web.json_response(_build_result(job, TOKEN * request.num_output_tokens))
 
-    def _tokenize(self, body: dict[str, Any]) -> Request:
-        text, size, key = str(body.get("prompt") or body["messages"]), self.spec.engine.block_tokens * TOKEN_CHARS, 0
+    def _parse_request(self, body: dict[str, Any]) -> Request:
+        text, size, key = _get_text(body), self.spec.engine.block_tokens * TOKEN_CHARS, 0
         keys = tuple(key := hash((key, text[end - size : end])) for end in range(size, len(text) + 1, size))
         return Request(0, 0.0, max(1, len(text) // TOKEN_CHARS), body.get("max_tokens") or body["max_completion_tokens"], keys)
 
@@ -164,6 +166,20 @@ class MockCluster:
         rest = _frame(_build_result(job, TOKEN * (job.request.num_output_tokens - 1)))
         await response.write_eof(rest + b"data: [DONE]\n\n")
         return response
+
+
+def _get_text(body: dict[str, Any]) -> str:
+    return str(body.get("prompt") or body["messages"])
+
+
+async def _post_tokenize(http: web.Request) -> web.Response:
+    return web.json_response(body=_tokenize_body(await http.read()))
+
+
+@lru_cache(maxsize=64)  # vllm-router sends each prompt to every instance.
+def _tokenize_body(body: bytes) -> bytes:
+    text = _get_text(from_json(body)).encode()
+    return encode_tokens((np.frombuffer(text, f"u{TOKEN_CHARS}", len(text) // TOKEN_CHARS) % VOCAB_SIZE).tolist())
 
 
 def _build_result(job: Job, text: str) -> dict[str, Any]:
