@@ -18,7 +18,7 @@ PORTS = [f"rxe_C{number}/1" for number in (1, 2, 3)]
 
 
 def check(ends):
-    adapters, batch_ids = ends.ours.adapters, itertools.count()
+    adapters, batch_ids = ends.ours.adapters, itertools.count(1)
     ends.open_window(1, 1, offsets(0), offsets(PAGE * NUM_PAGES))
 
     def write(link):
@@ -53,7 +53,7 @@ def check(ends):
         nbytes, seconds = np.subtract(adapters.uses.traffic()[route], before)
         assert (probe.peer_port, probe.left(), nbytes) == (route[2], 1, PAGE * NUM_PAGES)
         assert seconds > 0
-    num_writes = next(batch_ids)
+    num_writes = next(batch_ids) - 1
     assert len(ends.tags(num_writes)) == num_writes
 
 

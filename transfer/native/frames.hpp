@@ -10,7 +10,7 @@
 //   SCOPE command  requests the rkeys of a window (op, window, epoch, region). `count` may raise the limit of kMaxKeys.
 //   SCOPE reply    carries a status and the writable RemoteRanges.
 //   LANDED reply   replaces the SCOPE reply if batch `op` had fully arrived before an earlier connection failed.
-//   CLOSED reply   is unsolicited and revokes the rkeys. With the status busy, it asks for a RELEASE.
+//   CLOSED reply   is unsolicited and revokes the rkeys. With the status cancelled, it asks for a RELEASE.
 // In these three replies, `op` holds the window and `slice` holds the epoch.
 //   RELEASE command  promises that no write to the window follows the first `op` mailbox commands of the rail.
 #pragma once

@@ -368,7 +368,7 @@ bool VerbsLink::handle_reply(Rail& rail, const Reply& reply, const std::string& 
     auto found = rail.scopes.find(id);
     if (reply.kind == ReplyKind::closed) {
         if (found != rail.scopes.end() && found->second.known) rail.scopes.erase(found);
-        if (static_cast<Status>(reply.status) != Status::busy) return true;
+        if (static_cast<Status>(reply.status) != Status::cancelled) return true;
         Command release{kMagic, Kind::release};
         release.op = rail.commands;
         release.window = id.first;

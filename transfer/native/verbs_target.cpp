@@ -10,7 +10,7 @@ namespace {
 // Timeout for binds, invalidations and flushes, which are local to the NIC and do not depend on the peer.
 constexpr double kLocalSeconds = 5;
 // With region keys: how long an initiator may take to release a closed window, and how often an idle rail checks that.
-constexpr double kReleaseSeconds = 0.5;
+constexpr double kReleaseSeconds = 2;
 constexpr int kReleaseCheckMs = 50;
 constexpr int kPollsPerYield = 16;
 // After a slice of this size the thread sleeps. At line rate, spinning for the next would occupy a core per rail.
@@ -278,7 +278,7 @@ void VerbsTarget::Rail::revoke(uint64_t window, uint32_t epoch) {
     std::lock_guard lock(mutex);
     auto found = held.find({window, epoch});
     if (found == held.end()) return;
-    auto status = static_cast<uint8_t>(policy.region_keys ? Status::busy : Status::ok);
+    auto status = static_cast<uint8_t>(policy.region_keys ? Status::cancelled : Status::ok);
     control.enqueue(Reply{kMagic, ReplyKind::closed, status, 0, window, epoch, 0, 0});
     control.flush();
     if (policy.region_keys) {
