@@ -17,6 +17,7 @@ from tests.links.fabric import Fabric
 from tests.net.deployment import CONTROL, DATA, HTTP, SECONDS, WORKER
 
 _NUM_PROMPT_TOKENS = 400  # 307 kB of KV, or 65 ms at the line rate
+_MAX_IN_FLIGHT = 12  # The mock engine stalls if its pool fills up, as it would on an overloaded machine.
 
 
 class Request(NamedTuple):
@@ -108,8 +109,11 @@ class Fleet:
         """Send Poisson arrivals to the two routers in turn."""
 
         async def arrive():
+            running = set()
             for router in itertools.cycle(self.routers):
-                group.create_task(self._complete(router))
+                if len(running) < _MAX_IN_FLIGHT:
+                    running.add(task := group.create_task(self._complete(router)))
+                    task.add_done_callback(running.discard)
                 await asyncio.sleep(rng.expovariate(requests_per_second))
 
         async with asyncio.TaskGroup() as group:
