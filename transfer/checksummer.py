@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 # Hashing this much takes about as long as waking the checksum thread.
 _MAX_INLINE_BYTES = 512 << 10
+# Earlier steps leave up to this much for the end.
+_MAX_TAIL_BYTES = 128 << 10
 
 ChecksumCallback = Callable[[Sequence[int]], None]
 """Callback that receives checksums in the order of the grant's checked blocks."""
@@ -104,19 +106,20 @@ class RunningChecksums:
 
     def advance(self, num_layers: int) -> None:
         """Report that ``num_layers`` leading layers are final. To limit wake-ups, each step takes at least half of the rest."""
-        if self._has_much_left() and self._num_started + self._num_layers <= 2 * num_layers < 2 * self._num_layers:
+        is_due = self._num_started + self._num_layers <= 2 * num_layers < 2 * self._num_layers
+        if is_due and self._count_remaining_bytes() > _MAX_TAIL_BYTES:
             self._num_started = num_layers
             self._step = self._checks.submit(self._grant, lambda: self._hash(num_layers))
 
     def finish(self, on_done: ChecksumCallback) -> Sequence[int] | None:
         """Return the checksums if little work remains. Otherwise return None, and call ``on_done`` on another thread."""
-        if self._has_much_left() or (self._step is not None and not self._step.done()):
+        if self._count_remaining_bytes() > _MAX_INLINE_BYTES or (self._step is not None and not self._step.done()):
             self._checks.submit(self._grant, lambda: on_done(self._hash(self._num_layers)))
             return None
         return self._hash(self._num_layers)
 
-    def _has_much_left(self) -> bool:
-        return (self._num_layers - self._num_started) * self._layer_bytes > _MAX_INLINE_BYTES
+    def _count_remaining_bytes(self) -> int:
+        return (self._num_layers - self._num_started) * self._layer_bytes
 
     def _hash(self, num_layers: int) -> list[int]:
         return self._hasher.advance(self._checks.memory, num_layers, self._num_layers)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import logging
 import threading
+from array import array
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from types import MappingProxyType
+
+import numpy as np
 
 from kvferry.clock import Clock
 from kvferry.config import PathPolicy
@@ -35,7 +38,7 @@ from kvferry.transfer.connect import OtherNodeError, unreached
 from kvferry.transfer.credit import Credit
 from kvferry.transfer.link import Handoff, Link
 from kvferry.transfer.peer_links import Chance, LinkState, PeerLinks
-from kvferry.transfer.plan import Plans
+from kvferry.transfer.plan import Offsets, Plans
 from kvferry.transfer.rate_limit import RateLimiter
 from kvferry.transfer.transport import TrafficClass, Transport, TransportLink
 from kvferry.types import BlockId, NodeAddress, Path
@@ -122,14 +125,14 @@ class Engine:
             ConfigError: The path policy allows no path to the peer.
         """
         deadline = self._clock.now() + timeout_seconds
-        self._validate_source_blocks(source_blocks, ticket)
+        table = self._validate_source_blocks(source_blocks, ticket)
         layout = self._layout
         if layout.block_tokens != ticket.layout.block_tokens:
             layout = with_token_order(layout, ticket.fingerprint)
             ticket = replace(ticket, layout=with_token_order(ticket.layout, ticket.fingerprint))
         while True:
             link, fresh = self._get_link(ticket, deadline)
-            plans = _build_plans(layout, source_blocks, ticket)
+            plans = _build_plans(layout, table, ticket)
             start_checksums = partial(self._checks.start, source_blocks, ticket.layout, ticket.grant) if self._checks else None
             if start_checksums and layout is not self._layout:
                 start_checksums = partial(start_checksums, pool=layout)
@@ -160,14 +163,15 @@ class Engine:
         if self._checks is not None:
             self._checks.close()
 
-    def _validate_source_blocks(self, source_blocks: Sequence[BlockId], ticket: Ticket) -> None:
+    def _validate_source_blocks(self, source_blocks: Sequence[BlockId], ticket: Ticket) -> Offsets:
         needed = self._layout.blocks_for(ticket.grant.tokens)
         if len(source_blocks) < needed:
             raise InternalError(
                 f"got only {len(source_blocks)} source blocks for {ticket.grant.tokens} tokens", why=f"{needed} are needed"
             )
-        if not _are_in_pool(self._layout, source_blocks):
+        if (table := _to_table(self._layout, source_blocks)) is None:
             raise InternalError(f"a source block is outside the pool of {self._layout.blocks} blocks")
+        return table
 
     def _get_link(self, ticket: Ticket, deadline: float) -> tuple[Link, bool]:
         """Return the link to the ticket's target and whether it is new. Concurrent callers share one connection attempt."""
@@ -300,16 +304,20 @@ class Engine:
             self._ended = {other for other in self._ended if other.is_alive} | {link}
 
 
-def _build_plans(layout: Layout, source_blocks: Sequence[BlockId], ticket: Ticket) -> Plans:
+def _build_plans(layout: Layout, source_blocks: Offsets, ticket: Ticket) -> Plans:
     """Validate the ticket's blocks and return the hand-off's planner. Raises ProtocolError or LayoutMismatchError."""
     blocks = ticket.grant.blocks
     if len(blocks) < ticket.layout.blocks_for(ticket.grant.tokens):
         raise ProtocolError(f"the ticket has only {len(blocks)} blocks for {ticket.grant.tokens} tokens")
-    if not _are_in_pool(ticket.layout, blocks):
+    if (table := _to_table(ticket.layout, blocks)) is None:
         raise ProtocolError(f"the ticket has a block outside its pool of {ticket.layout.blocks} blocks")
-    return Plans(layout, source_blocks, ticket.layout, blocks, in_pools=True)
+    return Plans(layout, source_blocks, ticket.layout, table, in_pools=True)
 
 
-def _are_in_pool(layout: Layout, blocks: Sequence[BlockId]) -> bool:
-    # For a small hand-off with cold CPU caches, min() and max() take 5 us where numpy takes 25 us.
-    return not blocks or (min(blocks) >= 0 and max(blocks) < layout.blocks)
+def _to_table(layout: Layout, blocks: Sequence[BlockId]) -> Offsets | None:
+    """Return block IDs as an array, or None if one is outside the pool."""
+    try:
+        table = np.frombuffer(array("Q", blocks), np.uint64)  # This takes half the time of np.array().
+    except OverflowError:
+        return None
+    return None if len(table) and table.max() >= layout.blocks else table.view(np.int64)

@@ -275,7 +275,8 @@ def test_at_the_bound_no_more_is_taken_until_there_is_room(rig: Rig, path: Path)
     assert target.digest(ticket) == digest(source.pages(blocks, 1500))
 
 
-def test_frames_stay_small_whatever_is_announced(rig: Rig, path: Path) -> None:
+def test_frames_stay_small_whatever_is_announced(rig: Rig, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvferry.transfer.frame_size.MAX_SCALE", 1)
     target, source = rig.target(LARGE), rig.source(POLICIES[path], LARGE)
     grant = target.gate.open(150)
     hand_over(source, target, grant, [PagesReady(0, 2, 0, 150)])

@@ -1,5 +1,7 @@
 #include "link.hpp"
 
+#include "extent_buffers.hpp"
+
 namespace kvferry {
 
 Status Link::check(const Request& request, const std::vector<Extent>& extents, RegionRef& local) {
@@ -17,7 +19,11 @@ Status Link::prepare(const Request& request, std::vector<Extent>& extents, std::
     RegionRef local;
     Status status = check(request, extents, local);
     if (status != Status::ok) return status;
-    batch = std::make_shared<Batch>();
+    struct LargeBatch : Batch {
+        ~LargeBatch() { ExtentBuffers::give(std::move(extents)); }
+    };
+    if (ExtentBuffers::is_recycled(extents.capacity())) batch = std::make_shared<LargeBatch>();
+    else batch = std::make_shared<Batch>();
     batch->request = request;
     batch->local = std::move(local);
     batch->extents = std::move(extents);

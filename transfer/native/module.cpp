@@ -16,6 +16,7 @@
 #include "copying.hpp"
 #include "doorbell.hpp"
 #include "endpoint.hpp"
+#include "extent_buffers.hpp"
 #include "key_ranges.hpp"
 #include "baselines.hpp"
 #include "probes.hpp"
@@ -220,8 +221,7 @@ nb::object PyLink::submit(uint64_t batch, int op, int traffic, uint64_t window, 
             std::swap(local, remote);
             std::swap(local_step, remote_step);
         }
-        std::vector<Extent> extents;
-        extents.reserve(steps * count);
+        std::vector<Extent> extents = ExtentBuffers::take(steps * count);
         for (size_t k = 0; k < steps; ++k) {
             for (size_t i = 0; i < count; ++i) append(extents, {local_step[k] + local[i], remote_step[k] + remote[i], length[i]});
             if (!k && steps > 1) request.is_disjoint = Batches::are_copies_disjoint(extents, remote_step, steps);

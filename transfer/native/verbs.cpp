@@ -66,20 +66,34 @@ bool Chain::fill(const Route& route, uint64_t id, const Extent* extents, uint32_
     }
     const RemoteRange* first = find_range(route.ranges.data(), route.ranges.size(), low);
     const RemoteRange* end = find_range(first, static_cast<size_t>(&route.ranges.back() - first) + 1, high) + 1;
-    for (const Extent* e = extents; e != extents + count; ++e) {
-        uint64_t remote = route.read ? e->src : e->dst, local = route.read ? e->dst : e->src;
-        const RemoteRange* range = find_range(first, static_cast<size_t>(end - first), remote);
-        uint64_t within = remote - range->offset;
-        if (remote < range->offset || within > range->length || e->length > range->length - within) return false;
-        uint64_t address = range->address + within;
-        if (!size_ || address != next_address || range->key != key || static_cast<uint32_t>(last().num_sge) == route.max_sges) {
-            ibv_send_wr& next = add(opcode, id);
-            next.wr.rdma.remote_addr = address;
-            next.wr.rdma.rkey = key = range->key;
+    // Local copies stay in registers. Members would be reloaded after every store to a request.
+    const Route to = route;
+    ibv_send_wr* request = requests_.data();
+    ibv_sge* element = elements_.data();
+    uint32_t num_sges = to.max_sges;  // of the previous request
+    for (const Extent* e = extents; e != extents + count; ++e, ++element) {
+        uint64_t remote = to.read ? e->src : e->dst, local = to.read ? e->dst : e->src, length = e->length;
+        const RemoteRange range = *find_range(first, static_cast<size_t>(end - first), remote);
+        uint64_t within = remote - range.offset, address = range.address + within;
+        if (remote < range.offset || within > range.length || length > range.length - within) return false;
+        *element = {to.base + local, static_cast<uint32_t>(length), to.key};
+        if (address == next_address && range.key == key && num_sges < to.max_sges) {
+            request[-1].num_sge = static_cast<int>(++num_sges);
+        } else {
+            request->wr_id = id;
+            request->next = request + 1;
+            request->sg_list = element;
+            request->num_sge = static_cast<int>(num_sges = 1);
+            request->opcode = opcode;
+            request->send_flags = 0;
+            request->wr.rdma.remote_addr = address;
+            request->wr.rdma.rkey = key = range.key;
+            ++request;
         }
-        attach(route.base + local, static_cast<uint32_t>(e->length), route.key);
-        next_address = address + e->length;
+        next_address = address + length;
     }
+    size_ = static_cast<size_t>(request - requests_.data());
+    used_ = count;
     return true;
 }
 

@@ -12,6 +12,7 @@ from rich.progress import track
 from kvferry.bench.handoff.config import BenchHandoffConfig, BenchPath
 from kvferry.bench.transfer.contenders.registry import peer_impl
 from kvferry.bench.transfer.dependencies import check_dependencies
+from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.validation import require_values
 from kvferry.errors import ConfigError
 from kvferry.priority import go_first
@@ -45,6 +46,8 @@ def _check_config(config: BenchHandoffConfig) -> None:
         raise ConfigError("bench handoff needs the native core", why=why, hint="Reinstall kvferry with a C++ compiler available.")
     if BenchPath.NOOP in config.paths:
         require_core()
+    for path in config.paths:
+        find_ports(path.data_path, (), config.rdma)
     for peer in config.peer:
         if (error := check_dependencies(peer_impl(peer))) is not None:
             raise error

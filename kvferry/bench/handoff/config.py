@@ -8,9 +8,9 @@ from enum import Enum
 from functools import partial
 
 from kvferry.bench.transfer.config import BenchPeer
-from kvferry.config import Common
+from kvferry.config.rdma import RdmaOptions
 from kvferry.options import option, some_of
-from kvferry.types import Verify
+from kvferry.types import Path, Verify
 from kvferry.values import parse_duration, size_list
 
 __all__ = ["BenchHandoffConfig", "BenchModel", "BenchPath"]
@@ -30,11 +30,17 @@ class BenchPath(Enum):
 
     SHM = "shm"
     TCP = "tcp"
+    RDMA = "rdma"
     NOOP = "noop"
+
+    @property
+    def data_path(self) -> Path:
+        """The path that the sidecars connect by."""
+        return Path.TCP if self is BenchPath.NOOP else Path(self.value)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
-class BenchHandoffConfig(Common):
+class BenchHandoffConfig(RdmaOptions):
     """Measure hand-offs between two engine ranks and their sidecars on this host, and compare them with raw transfers."""
 
     models: tuple[BenchModel, ...] = _workload(
@@ -51,7 +57,7 @@ class BenchHandoffConfig(Common):
         1.0, "Simulated compute time per layer of a layer-wise hand-off, in milliseconds.", partial(parse_duration, unit="ms")
     )
     paths: tuple[BenchPath, ...] = option(
-        tuple(BenchPath),
+        (BenchPath.SHM, BenchPath.TCP, BenchPath.NOOP),
         "Data paths. noop runs the RDMA path without a device or payload, and measures only the software ceiling.",
         some_of(*BenchPath),
         group="transport",
@@ -61,7 +67,9 @@ class BenchHandoffConfig(Common):
     json: bool = option(False, "Print the results as JSON.", group="output")
 
     def warnings(self) -> Iterator[str]:
-        if set(self.paths) == {BenchPath.NOOP}:
-            yield from self._ignored("on the noop path", "peer")
+        if BenchPath.RDMA not in self.paths:
+            yield from self._ignored("without --paths rdma", *self.get_rdma_options())
+        if set(self.paths) <= {BenchPath.NOOP, BenchPath.RDMA}:
+            yield from self._ignored("without --paths shm or tcp", "peer")
         elif BenchPeer.MOONCAKE in self.peer and BenchPath.TCP not in self.paths:
             yield "--peer mooncake has no effect without --paths tcp"

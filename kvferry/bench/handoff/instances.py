@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
 
@@ -12,8 +12,10 @@ from kvferry.bench.handoff.config import BenchHandoffConfig, BenchPath
 from kvferry.bench.handoff.engine import Rank, run_engine
 from kvferry.bench.handoff.pools import BlockTables
 from kvferry.bench.handoff.sidecar import Counters, run_sidecar
+from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.transfer.memory import Region, WrongBytesError
 from kvferry.bench.transfer.processes import Children, PairError
+from kvferry.config import DaemonConfig, PathPolicy
 from kvferry.layout import Layout
 from kvferry.types import RequestId, Role
 
@@ -56,9 +58,16 @@ class Instances(Children):
         self._path = path
         self._layout = layout
         self._numbers = itertools.count()
-        self._sidecars = [
-            self.start(run_sidecar, directory / role.value, path, layout.pool_bytes, config.verify) for role in _ROLES
-        ]
+        self.ports = find_ports(path.data_path, (), config.rdma)
+        host = self.ports[1].host if self.ports else "127.0.0.1"
+        sidecar = DaemonConfig(
+            path=PathPolicy((path.data_path,)),
+            pool_bytes=layout.pool_bytes,
+            verify=config.verify,
+            data_listen=f"[{host}]:0" if ":" in host else f"{host}:0",
+            **config.get_rdma_options(),
+        )
+        self._sidecars = [self.start(run_sidecar, replace(sidecar, socket_dir=directory / role.value), path) for role in _ROLES]
         self._prefill, self._decode = (self.start(run_engine, directory / role.value, role, layout) for role in _ROLES)
         try:
             self._read_counters()

@@ -19,7 +19,6 @@ from kvferry.bench.transfer.processes import Pair, PairError
 from kvferry.bench.transfer.workload import Op, PageList, Task
 from kvferry.errors import InternalError
 from kvferry.transfer.transports.tcp import TcpOptions
-from kvferry.types import Path as DataPath
 
 __all__ = ["measure"]
 
@@ -40,7 +39,7 @@ class _RawTransfers:
         self._numbers = itertools.count(1)
 
     def run(self, impl: Impl, total: int, samples: Samples) -> None:
-        if self._path is BenchPath.NOOP or DataPath(self._path.value) not in impl.paths or impl.value in self.errors:
+        if self._path is BenchPath.NOOP or self._path.data_path not in impl.paths or impl.value in self.errors:
             return
         try:
             pair = self._pairs.get(impl) or self._start(impl)
@@ -59,7 +58,7 @@ class _RawTransfers:
     def _start(self, impl: Impl) -> Pair:
         spec = ChildSpec(
             impl=impl,
-            path=DataPath(self._path.value),
+            path=self._path.data_path,
             conductor=os.getpid(),
             mine=self._instances.target.fd,
             theirs=self._instances.source.fd,
@@ -69,6 +68,7 @@ class _RawTransfers:
             streams=TcpOptions().streams,
             target_pid=0,
             log=self._directory / f"{impl.value}.log",
+            ends=self._instances.ports[::-1],
         )
         pair = self._pairs[impl] = Pair(spec)
         return pair

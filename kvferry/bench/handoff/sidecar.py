@@ -8,16 +8,13 @@ import signal
 import threading
 import time
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import NamedTuple
 
 from kvferry.bench.handoff.config import BenchPath
 from kvferry.bench.handoff.noop import NoopProvider
 from kvferry.bench.transfer.child import report_failures
-from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.config import DaemonConfig
 from kvferry.transfer.native import _core
-from kvferry.types import Path as DataPath
-from kvferry.types import Verify
 
 __all__ = ["Counters", "run_sidecar"]
 
@@ -39,17 +36,16 @@ class Counters(NamedTuple):
     posted_bytes: int
 
 
-def run_sidecar(socket_dir: Path, path: BenchPath, pool_bytes: int, verify: Verify, pipe: Connection) -> None:
+def run_sidecar(config: DaemonConfig, path: BenchPath, pipe: Connection) -> None:
     """Serve until the pipe closes, and reply to each message with Counters."""
-    with report_failures(socket_dir.with_suffix(".log"), pipe):
+    with report_failures(config.socket_dir.with_suffix(".log"), pipe):
         from kvferry.kvstore.daemon.main import run
 
-        provider = NoopProvider(socket_dir.parent)
+        provider = NoopProvider(config.socket_dir.parent)
         if path is BenchPath.NOOP:
             provider.install()
         threading.Thread(target=_report, args=(provider, pipe), daemon=True).start()
-        policy = PathPolicy((DataPath.SHM if path is BenchPath.SHM else DataPath.TCP,))
-        run(DaemonConfig(socket_dir=socket_dir, path=policy, pool_bytes=pool_bytes, verify=verify))
+        run(config)
 
 
 def _report(provider: NoopProvider, pipe: Connection) -> None:

@@ -89,7 +89,7 @@ class PushQueues:
         return found.waiting[0] if found.waiting else None
 
     def taken(self, push: int) -> None:
-        """Dequeue the span that :meth:`first` returned."""
+        """Dequeue the span that :meth:`first` returned. Do not call :meth:`take` in between, which may extend it."""
         found = self._pushes.get(push)
         if found is not None and found.waiting:
             found.waiting.popleft()
@@ -133,7 +133,7 @@ class PushQueues:
             span = PagesReady(record.first_layer, record.layers, record.first_token, record.tokens)
             owed = clip_span(span, push.grant)
             if owed is not None:
-                push.waiting.append(owed)
+                _append(push.waiting, owed)
 
     def _buffer(self, record: Announcement, now: float) -> None:
         if self._early_records >= MAX_EARLY and record.push not in self._ended:
@@ -156,6 +156,19 @@ class PushQueues:
         self._ended[push] = None
         if len(self._ended) > _MAX_ENDED:
             del self._ended[next(iter(self._ended))]
+
+
+def _append(waiting: deque[PagesReady], span: PagesReady) -> None:
+    """Queue ``span``, as part of the last one if it has the next layers. A sidecar that falls behind then sends fewer frames."""
+    last = waiting[-1] if waiting else None
+    if last and (last.first_layer + last.layers, last.first_token, last.tokens) == (
+        span.first_layer,
+        span.first_token,
+        span.tokens,
+    ):
+        waiting[-1] = PagesReady(last.first_layer, last.layers + span.layers, last.first_token, last.tokens)
+    else:
+        waiting.append(span)
 
 
 def _find_problems(record: Announcement, layers: int, push: _Push) -> Iterator[str]:

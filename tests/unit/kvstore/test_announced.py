@@ -120,7 +120,7 @@ def test_whatever_lies_in_the_ring_a_correct_push_gets_its_own(records: list[Ann
     mixed = [one for layer in range(LAYERS) for one in (correct[layer], *records[layer * between : (layer + 1) * between])]
     announced.take([*mixed, last(mine)], 0.0)
     announced.check_invariants()
-    assert spans(announced, mine) == [PagesReady(layer, 1, 4, 6) for layer in range(LAYERS)]
+    assert spans(announced, mine) == [PagesReady(0, LAYERS, 4, 6)], "adjacent layers are merged"
     assert announced.is_whole(mine)
     try:
         for span in spans(announced, 1):

@@ -249,7 +249,7 @@ async def test_what_is_sent_is_its_namespace_s_also_where_stored_blocks_are_read
 
 async def test_a_full_hand_off_is_asked_again_and_holds_up_no_other(world: World) -> None:
     full = world.engine.handoff
-    spans = [PagesReady(0, 1, 4, 6), PagesReady(1, 1, 4, 6)]
+    spans = [PagesReady(1, 1, 4, 6), PagesReady(0, 1, 4, 6)]
     push = world.carry(*spans, None)
     await until(lambda: full.asked)
     assert full.taken == []

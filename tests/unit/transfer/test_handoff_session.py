@@ -224,15 +224,16 @@ class SessionMachine(RuleBasedStateMachine):
             assert self.session.ready(span, self.later())
             self.claimed |= cells(span)
 
-    @rule()
-    def take(self) -> None:
+    @rule(scale=st.sampled_from([1, 1, 3, 16]))
+    def take(self, scale: int) -> None:
+        self.session.scale_frames(scale)
         if not self.session.has_frames:
             return
         self.sequence += 1
         nbytes = self.session.next_bytes
         frame = self.session.take(self.sequence, self.later())
         assert span_bytes(LAYOUT, frame) == nbytes
-        assert span_bytes(LAYOUT, frame) <= FRAME_BYTES
+        assert span_bytes(LAYOUT, frame) <= scale * FRAME_BYTES
         assert cells(frame) <= self.claimed - self.arrived
         self.on_way[self.sequence] = frame
 

@@ -1,0 +1,85 @@
+"""Checksums that advance with the layers equal those that version 0.1 computes at the end."""
+
+import queue
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from random import Random
+from unittest import mock
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvferry.clock import ManualClock
+from kvferry.control import Receive
+from kvferry.errors import ChecksumMismatchError, Where
+from kvferry.handoff import Grant, PagesReady
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
+from kvferry.layout import FUSED, DType, Layout
+from kvferry.transfer import checksummer, checksums, native
+from kvferry.transfer.checksummer import Checksummer, begin_checksums
+from kvferry.transfer.regions import Regions
+from kvferry.types import Verify
+from tests.unit.transfer.layouts import AXES, byte_offsets, sides
+
+pytestmark = pytest.mark.skipif(native.Hasher is None, reason="only the native core hashes in steps")
+
+
+@contextmanager
+def open_pool(layout):
+    """Yield zeroed memory, its endpoint and its checksummer. Every step is large enough to run."""
+    memory = np.zeros(layout.pool_bytes, np.uint8)
+    with (
+        mock.patch.object(checksummer, "_MAX_TAIL_BYTES", 0),
+        closing(Regions()) as regions,
+        closing(Checksummer(layout, regions, regions.register(memory))) as checks,
+    ):
+        yield memory, regions.endpoint, checks
+
+
+@given(pair=sides(2), data=st.data())
+def test_steps_read_only_finished_layers(pair, data):
+    (source, target), _ = pair
+    pool = source.layout
+    order = data.draw(st.sampled_from([FUSED, AXES]) | st.permutations(AXES))
+    theirs = replace(data.draw(st.sampled_from([pool, target.layout])), order=tuple(order))
+    tokens = data.draw(st.integers(1, min(len(source.blocks) * pool.block_tokens, theirs.blocks * theirs.block_tokens)))
+    grant = Grant(0, 1, "r", tuple(range(theirs.blocks_for(tokens))), tokens, data.draw(st.integers(0, tokens - 1)), 2)
+    final = np.random.default_rng(0).integers(1, 256, pool.pool_bytes, np.uint8)
+    expected = native.checksums(final, *checksums._plan_blocks(pool, source.blocks, theirs, grant))
+    assert native.checksums(final, *checksums.checksummed(pool, source.blocks, theirs, grant)) == expected
+    with open_pool(pool) as (memory, _, checks):
+        if running := begin_checksums(checks, pool, source.blocks, theirs, grant):
+            for layer in range(pool.layers):
+                written = byte_offsets(pool, source.blocks, PagesReady(layer, 1, 0, tokens))
+                memory[written] = final[written]
+                running.advance(layer + 1)
+                checks.submit(grant, int).result()
+            assert running.finish(None) == expected
+
+
+@pytest.mark.parametrize("max_inline_bytes", [0, 1 << 20])
+@pytest.mark.parametrize("corrupt_layer", [None, 0, 5, 7])
+def test_store_detects_corruption_in_any_step(corrupt_layer, max_inline_bytes, monkeypatch):
+    monkeypatch.setattr(checksummer, "_MAX_INLINE_BYTES", max_inline_bytes)
+    layout, settled = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=128), queue.SimpleQueue()
+    sent = np.random.default_rng(0).integers(1, 256, (8, layout.pool_bytes // 8), np.uint8)
+    with open_pool(layout) as (memory, endpoint, checks):
+        identity = layout, Fingerprint("m", "r", "f"), GrantNumbers(Random(0))
+        store = Store(*identity, ManualClock(), endpoint, 0, settled.put, Verify.SAMPLED, checks)
+        grant = store.receive(Receive("r", 256, tuple(range(128)), 0, 60))
+        expected = native.checksums(sent.ravel(), *checksums.checksummed(layout, grant.blocks, layout, grant))
+        store.vouched(grant.grant, grant.epoch, expected, Where())
+        for layer in (0, 1, 2, 3, 5, 6, 4, 7):
+            memory.reshape(8, -1)[layer] = sent[layer] ^ (layer == corrupt_layer)
+            store.arrived(grant.grant, grant.epoch, PagesReady(layer, 1, 0, 256), sent[layer].nbytes)
+            checks.submit(grant, int).result()
+        assert settled.get_nowait() == grant.grant
+        if corrupt_layer is None:
+            assert store.adopt(grant.grant, grant.epoch) == grant.blocks
+        else:
+            with pytest.raises(ChecksumMismatchError):
+                store.adopt(grant.grant, grant.epoch)
+        assert not store._ledger.running
