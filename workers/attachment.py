@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from itertools import count
@@ -19,7 +19,7 @@ import grpc.aio
 
 from kvferry import tracing
 from kvferry.config import DEFAULT_SOCKET_DIR
-from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Seal
+from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Receive, Seal
 from kvferry.errors import (
     ConfigError,
     DeadlineExceededError,
@@ -31,7 +31,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.handoff import HandoffReport
+from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.arena import Arena, attach_arena
 from kvferry.kvstore.socket_paths import explain_denied, resolve_socket_dir
@@ -71,7 +71,7 @@ class Attachment:
     channel: grpc.aio.Channel
     _pushes: Iterator[int] = field(default_factory=lambda: count(1))
     framed: FramedChannel | None = None
-    """If set, :meth:`ask` uses it instead of ``channel``."""
+    """If set, :meth:`ask`, :meth:`push` and :meth:`receive` use it instead of ``channel``."""
     on_timeout: Callable[[], None] | None = None
     """Called before :meth:`ask` ends the session, after which the daemon reuses the held blocks."""
 
@@ -89,7 +89,15 @@ class Attachment:
 
     async def push(self, opening: PushOpen, timeout: float) -> HandoffReport:
         """Send pages as the doorbell reports them. Cancellation aborts the hand-off."""
+        if self.framed is not None:
+            return await self.framed.call(api.PUSH, opening, timeout, self.daemon)
         return await rpc.call(self.channel, api.PUSH, opening, timeout, self.daemon)
+
+    def receive(self, wanted: Receive) -> AsyncGenerator[Ticket, None]:
+        """Open a grant and yield its ticket. The stream ends when the grant does, and closing it revokes the grant."""
+        if self.framed is not None:
+            return self.framed.stream(api.RECEIVE, wanted, self.daemon)
+        return rpc.stream(self.channel, api.RECEIVE, wanted, None, self.daemon)
 
     async def release(self, owner: OwnerId) -> None:
         await self.ask(api.RELEASE, owner)
@@ -238,14 +246,22 @@ async def _attach_once(
     peer = f"daemon at {socket_dir}"
     channel = rpc.connect(f"unix:{socket_dir / 'control.sock'}")
     responses = rpc.stream(channel, api.ATTACH, worker, None, peer)
+    framed = None
+
+    async def disconnect() -> None:
+        if framed is not None:
+            framed.transport.abort()
+        await channel.close()
+
     try:
         first = await anext(responses)
+        framed = await FramedChannel.try_connect(socket_dir) if worker.gives_blocks else None
         try:
             arena, doorbell = await asyncio.to_thread(attach_memory, socket_dir, first, _CALL_SECONDS)
         except MemoryUnavailableError as error:  # A local shortage of descriptors or address space may pass.
             log.warning("cannot map the daemon's memory, retrying: %s", error)
             raise PeerUnavailableError(error.what, where=error.where, why=error.why) from error
-        await attached(Attachment(first, arena, doorbell, channel))
+        await attached(Attachment(first, arena, doorbell, channel, framed=framed))
         log.info("attached to %s: %d blocks of %d tokens", first.address, first.layout.blocks, first.layout.block_tokens)
         why = "the daemon closed the stream"
         try:
@@ -257,10 +273,10 @@ async def _attach_once(
             "the worker lost its daemon", where=Where(stage=Stage.ATTACH, peer=str(first.address)), why=why, hint="Retry."
         )
         log.warning("%s", lost)
-        await channel.close()
+        await disconnect()
         await detached(lost)
     except StopAsyncIteration:
         raise PeerUnavailableError("the daemon closed the Attach stream without a response", where=Where(peer=peer)) from None
     finally:
         await responses.aclose()
-        await channel.close()
+        await disconnect()

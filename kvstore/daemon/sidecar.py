@@ -220,8 +220,9 @@ class Sidecar:
         if _holds_weights(name):
             handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
         self._handlers[name] = {method.method: handler for method, handler in handlers}
-        if name.startswith(PoolPurpose.STORE.value):
-            await self._servers.enter_async_context(serve_framed(pool.sockets.path, attachment))
+        await self._servers.enter_async_context(
+            serve_framed(pool.sockets.path, [*attachment, *self._connector.outbound_handlers()])
+        )
         drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]  # For the engine container's preStop hook.
         server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")

@@ -1,25 +1,33 @@
-"""Carries the store calls of the Python client over a plain Unix socket.
+"""Carries the calls between an engine and its sidecar that are on a request's critical path over a plain Unix socket.
 
 A call through grpc.aio costs both ends about a millisecond of CPU time, as much as copying 8 MiB. The messages and handlers here
 are the same. A frame is a header (payload size, call number, tag) and a message. A request's tag is the method's index in
-``_METHODS``. A response's tag is 0, or 1 for an ErrorDetail. Call number 0 gets no response. Handlers start in the order
-of their requests, and cannot be cancelled, except by disconnecting.
+``_METHODS``, and any other tag is a ``_Tag``. Call number 0 gets no response. Handlers start in the order of their requests.
+
+A hand-off request begins with its timeout and metadata, and is cancelled with its caller. A store call is cancelled only by
+disconnecting. There are no keepalives, so close a channel when the attachment that it belongs to ends.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
+import math
 import struct
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from enum import IntEnum
 from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
 
+from kvferry import tracing
 from kvferry.errors import (
+    CancelledByCallerError,
     DeadlineExceededError,
     InternalError,
     KvferryError,
@@ -29,38 +37,89 @@ from kvferry.errors import (
 )
 from kvferry.proto import types_pb2
 from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.places import Places
 from kvferry.proto.codec.shared import read_error, write_error
+from kvferry.proto.codec.spans import continue_trace
 
-__all__ = ["FramedChannel", "serve_framed"]
+__all__ = ["RANK_SOCKET", "FramedChannel", "serve_framed"]
 
 log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
+RANK_SOCKET = "rank.sock"
+"""The socket on which an engine rank serves its sidecar."""
+
 _SOCKET_NAME = "calls.sock"
-_METHODS: tuple[rpc.Rpc[Any, Any], ...] = (api.LEASE, api.RESERVE, api.COMMIT, api.RELEASE)
+_HANDOFF_METHODS: tuple[rpc.Rpc[Any, Any], ...] = (api.RECEIVE, api.PUSH, api.HAND_OVER, api.PULL)
+_METHODS: tuple[rpc.Rpc[Any, Any], ...] = (api.LEASE, api.RESERVE, api.COMMIT, api.RELEASE, *_HANDOFF_METHODS)
+_FIRST_HANDOFF_TAG = len(_METHODS) - len(_HANDOFF_METHODS)
 _TAGS = {method.method: tag for tag, method in enumerate(_METHODS)}
 _HEADER = struct.Struct("<IQB")
+_CONTEXT = struct.Struct("<dHH")  # the timeout, and the sizes of the route and the trace headers that follow
 _MAX_PAYLOAD_BYTES = 4 << 20
+_MAX_ROUTE_BYTES = 4096
+_READ_BYTES = 64 << 10
 _ERROR = rpc.Wire(types_pb2.ErrorDetail, write_error, read_error)
 
 
-class _Frames(asyncio.Protocol):
+class _Tag(IntEnum):
+    RESULT = 0  # It is empty at the end of a stream.
+    ERROR = 1
+    ITEM = 2
+    CANCEL = 255
+
+
+class _Context:
+    """Decodes a hand-off request, and provides the part of gRPC's ServicerContext that handlers use."""
+
+    def __init__(self, payload: bytes) -> None:
+        try:
+            timeout, route_size, trace_size = _CONTEXT.unpack_from(payload)
+            trace_start = _CONTEXT.size + route_size
+            headers = dict(json.loads(payload[trace_start : trace_start + trace_size])) if trace_size else {}
+        except (struct.error, TypeError, ValueError) as error:
+            raise ProtocolError("invalid call context", why=str(error)) from error
+        self._deadline: float = time.monotonic() + timeout
+        self._metadata = ((rpc.ROUTE_KEY, payload[_CONTEXT.size : trace_start]), *headers.items())
+        self.message = payload[trace_start + trace_size :]
+
+    @staticmethod
+    def encode(timeout: float, route: str) -> bytes:
+        headers, address = tracing.get_headers(), route.encode(errors="replace")[:_MAX_ROUTE_BYTES]
+        trace = json.dumps(headers).encode() if headers else b""
+        return _CONTEXT.pack(timeout, len(address), len(trace)) + address + trace
+
+    def time_remaining(self) -> float | None:
+        return max(0.0, self._deadline - time.monotonic()) if math.isfinite(self._deadline) else None
+
+    def invocation_metadata(self) -> Sequence[tuple[str, object]]:
+        return self._metadata
+
+    def peer(self) -> str:
+        return "unix:"
+
+
+class _Frames(asyncio.BufferedProtocol):
     """One end of a connection. ``on_frame`` gets the call number, tag and payload."""
 
     def __init__(self, on_frame: Callable[[int, int, bytes], None]) -> None:
         self.transport: asyncio.Transport
         self._on_frame = on_frame
         self._buffer = bytearray()
+        self._received = memoryview(bytearray(_READ_BYTES))  # A plain Protocol would allocate 256 KiB for every read.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
 
-    def data_received(self, data: bytes) -> None:
-        self._buffer += data
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._received
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._buffer += self._received[:nbytes]
         while len(self._buffer) >= _HEADER.size:
             size, number, tag = _HEADER.unpack_from(self._buffer)
-            if size > _MAX_PAYLOAD_BYTES or tag >= len(_METHODS):
+            if size > _MAX_PAYLOAD_BYTES or len(_METHODS) <= tag < _Tag.CANCEL:
                 self.transport.abort()
                 return
             if len(self._buffer) < (end := _HEADER.size + size):
@@ -69,9 +128,10 @@ class _Frames(asyncio.Protocol):
             del self._buffer[:end]
             self._on_frame(number, tag, payload)
 
-    def send(self, number: int, tag: int, message: Message) -> None:
-        payload = message.SerializeToString()
-        self.transport.write(_HEADER.pack(len(payload), number, tag) + payload)
+    def send(self, number: int, tag: int, message: Message | None = None, context: bytes = b"") -> None:
+        if not self.transport.is_closing():
+            payload = b"" if message is None else context + message.SerializeToString()
+            self.transport.write(_HEADER.pack(len(payload), number, tag) + payload)
 
 
 class FramedChannel(_Frames):
@@ -80,58 +140,96 @@ class FramedChannel(_Frames):
     def __init__(self) -> None:
         super().__init__(self._resolve)
         self._numbers = count(1)
-        self._calls: dict[int, asyncio.Future[tuple[int, bytes] | None]] = {}
+        self._calls: dict[int, asyncio.Queue[tuple[int, bytes] | None]] = {}
 
     @staticmethod
-    async def connect(socket_dir: Path) -> FramedChannel:
+    async def connect(socket_dir: Path, name: str = _SOCKET_NAME) -> FramedChannel:
         try:
-            return (await asyncio.get_running_loop().create_unix_connection(FramedChannel, str(socket_dir / _SOCKET_NAME)))[1]
+            return (await asyncio.get_running_loop().create_unix_connection(FramedChannel, str(socket_dir / name)))[1]
         except OSError as error:
             raise PeerUnavailableError(f"cannot connect to the pool at {socket_dir}", why=str(error)) from error
 
-    async def call(self, method: rpc.Rpc[Any, A], request: object, timeout: float, peer: str) -> A:
-        """Make a call, with the errors of :func:`rpc.call`."""
-        number, response = next(self._numbers), None
+    @staticmethod
+    async def try_connect(socket_dir: Path, name: str = _SOCKET_NAME) -> FramedChannel | None:
+        """Return None if nothing listens there, as with version 0.1."""
+        with suppress(PeerUnavailableError, OSError):
+            if (socket_dir / name).is_socket():
+                return await FramedChannel.connect(socket_dir, name)
+        return None
+
+    @property
+    def is_open(self) -> bool:
+        return not self.transport.is_closing()
+
+    async def call(self, method: rpc.Rpc[Any, A], request: object, timeout: float, peer: str, route: str = "") -> A:
+        """Make a call, with the errors of :func:`rpc.call`. See :func:`rpc.with_route` for ``route``."""
+        number = self._begin(method, request, timeout, route)
         try:
-            if not self.transport.is_closing():
-                self.send(number, _TAGS[method.method], method.request.write(request))
-                self._calls[number] = asyncio.get_running_loop().create_future()
-                async with asyncio.timeout(timeout):
-                    response = await self._calls[number]
+            async with asyncio.timeout(timeout):
+                _, payload = await self._receive(number, method, peer)
         except TimeoutError:
-            raise DeadlineExceededError(f"{method.method} timed out", where=Where(peer=peer)) from None
+            raise DeadlineExceededError(f"{method.method} timed out", where=Where(stage=method.stage, peer=peer)) from None
         finally:
-            self._calls.pop(number, None)
-        if response is None:
-            raise PeerUnavailableError(f"{method.method} failed", where=Where(peer=peer), why="the connection was closed")
-        is_error, payload = response
-        if is_error:
-            raise _read(_ERROR, payload)
+            self._cancel(number, method)
         return _read(method.response, payload)
+
+    async def stream(self, method: rpc.Rpc[Any, A], request: object, peer: str) -> AsyncGenerator[A, None]:
+        """Make a server-streaming call without a timeout or flow control. Closing the iterator cancels it."""
+        number = self._begin(method, request, math.inf, "")
+        try:
+            while (response := await self._receive(number, method, peer))[0] == _Tag.ITEM:
+                yield _read(method.response, response[1])
+        finally:
+            self._cancel(number, method)
 
     def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
         """Make a call whose outcome does not matter."""
-        if not self.transport.is_closing():
-            self.send(0, _TAGS[method.method], method.request.write(request))
+        self.send(0, _TAGS[method.method], method.request.write(request))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for call in self._calls.values():
-            if not call.done():
-                call.set_result(None)
+        for responses in self._calls.values():
+            responses.put_nowait(None)
+
+    def _begin(self, method: rpc.Rpc[Any, Any], request: object, timeout: float, route: str) -> int:
+        number, tag = next(self._numbers), _TAGS[method.method]
+        self.send(
+            number, tag, method.request.write(request), _Context.encode(timeout, route) if tag >= _FIRST_HANDOFF_TAG else b""
+        )
+        self._calls[number] = asyncio.Queue()
+        if not self.is_open:
+            self._calls[number].put_nowait(None)
+        return number
+
+    async def _receive(self, number: int, method: rpc.Rpc[Any, Any], peer: str) -> tuple[int, bytes]:
+        if (response := await self._calls[number].get()) is None:
+            where = Where(stage=method.stage, peer=peer)
+            raise PeerUnavailableError(f"{method.method} did not reach its peer", where=where, why="the connection was closed")
+        if response[0] != _Tag.ITEM:
+            del self._calls[number]
+        if response[0] == _Tag.ERROR:
+            raise _read(_ERROR, response[1])
+        return response
+
+    def _cancel(self, number: int, method: rpc.Rpc[Any, Any]) -> None:
+        """Abandon a call, unless it has ended."""
+        if self._calls.pop(number, None) is not None and _TAGS[method.method] >= _FIRST_HANDOFF_TAG:
+            self.send(number, _Tag.CANCEL)
 
     def _resolve(self, number: int, tag: int, payload: bytes) -> None:
-        if (call := self._calls.get(number)) is not None and not call.done():
-            call.set_result((tag, payload))
+        if (responses := self._calls.get(number)) is not None:
+            responses.put_nowait((tag, payload))
 
 
 class _Served(_Frames):
-    """The serving end. Only restores wait, and the pool limits their number."""
+    """The serving end. Of the store calls, only restores wait, and the pool limits their number."""
 
     def __init__(self, handlers: dict[str, rpc.Handler], connections: set[_Served]) -> None:
         super().__init__(self._start)
         self._handlers = handlers
         self._connections = connections
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._places = {method.method: Places(method.method) for method in _HANDOFF_METHODS}
+        self._cancellable: dict[int, asyncio.Task[None]] = {}
+        self.tasks: set[asyncio.Task[None]] = set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -139,12 +237,12 @@ class _Served(_Frames):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connections.discard(self)
-        for task in self._tasks:
+        for task in self.tasks:
             task.cancel()
 
-    def send(self, number: int, tag: int, message: Message) -> None:
+    def send(self, number: int, tag: int, message: Message | None = None, context: bytes = b"") -> None:
         if number:
-            super().send(number, tag, message)
+            super().send(number, tag, message, context)
 
     def pause_writing(self) -> None:
         self.transport.pause_reading()
@@ -153,34 +251,67 @@ class _Served(_Frames):
         self.transport.resume_reading()
 
     def _start(self, number: int, tag: int, payload: bytes) -> None:
-        task = asyncio.create_task(self._serve(number, _METHODS[tag], payload))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        if tag == _Tag.CANCEL:
+            if (cancelled := self._cancellable.get(number)) is not None:
+                asyncio.get_running_loop().call_soon(cancelled.cancel)  # Its handler starts first.
+            return
+        task = asyncio.create_task(self._serve(number, tag, payload))
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        if tag >= _FIRST_HANDOFF_TAG:
+            self._cancellable[number] = task
 
-    async def _serve(self, number: int, method: rpc.Rpc[Any, Any], payload: bytes) -> None:
+    async def _serve(self, number: int, tag: int, payload: bytes) -> None:
+        method = _METHODS[tag]
         try:
-            response = await self._handlers[method.method](_read(method.request, payload), cast("rpc.Call", None))
-            self.send(number, 0, method.response.write(response))
+            if (handler := self._handlers.get(method.method)) is None:
+                raise ProtocolError(f"{method.method} was refused by its peer", why="it does not serve this method")
+            if tag >= _FIRST_HANDOFF_TAG:
+                await self._serve_handoff(number, method, handler, _Context(payload))
+            else:
+                response = await handler(_read(method.request, payload), cast("rpc.Call", None))
+                self.send(number, _Tag.RESULT, method.response.write(response))
+        except asyncio.CancelledError:  # The caller is still waiting if the handler's own work was cancelled.
+            self.send(number, _Tag.ERROR, write_error(CancelledByCallerError(f"{method.method} was cancelled")))
+            raise
         except KvferryError as error:
-            self.send(number, 1, write_error(error))
+            self.send(number, _Tag.ERROR, write_error(error))
         except Exception as error:
             log.exception("internal error in %s", method.path)
-            self.send(number, 1, write_error(InternalError(f"{method.method} failed", why=repr(error))))
+            self.send(number, _Tag.ERROR, write_error(InternalError(f"{method.method} failed", why=repr(error))))
+        finally:
+            self._cancellable.pop(number, None)
+
+    async def _serve_handoff(self, number: int, method: rpc.Rpc[Any, Any], handler: rpc.Handler, context: Any) -> None:
+        with continue_trace(method.service, method.method, context), self._places[method.method].taken(""):
+            running = handler(_read(method.request, context.message), rpc.Call(context))
+            if not method.streams_out:
+                self.send(number, _Tag.RESULT, method.response.write(await running))
+                return
+            async with aclosing(running) as responses:
+                async for response in responses:
+                    self.send(number, _Tag.ITEM, method.response.write(response))
+            self.send(number, _Tag.RESULT)
 
 
 @asynccontextmanager
-async def serve_framed(socket_dir: Path, handlers: Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]]) -> AsyncIterator[None]:
-    """Serve the store calls among ``handlers``, which get no call context, in a pool's private socket directory."""
-    by_name, path = {method.method: handler for method, handler in handlers}, socket_dir / _SOCKET_NAME
+async def serve_framed(
+    socket_dir: Path, handlers: Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]], name: str = _SOCKET_NAME
+) -> AsyncIterator[Callable[[], list[asyncio.Task[None]]]]:
+    """Serve ``handlers`` in a pool's private socket directory, and yield a function that lists the calls in flight."""
+    by_name, path = {method.method: handler for method, handler in handlers}, socket_dir / name
     connections: set[_Served] = set()
     server = await asyncio.get_running_loop().create_unix_server(lambda: _Served(by_name, connections), path)
+    inode = path.stat().st_ino
     try:
-        yield
+        yield lambda: [task for connection in connections for task in connection.tasks]
     finally:
+        with suppress(OSError):
+            if path.stat().st_ino == inode:  # A restarted engine may have replaced it.
+                path.unlink()
         server.close()
         for connection in connections:
             connection.transport.abort()
-        path.unlink(missing_ok=True)
 
 
 def _read(wire: rpc.Wire[A], payload: bytes) -> A:

@@ -29,7 +29,20 @@ from kvferry.proto.codec.spans import add_trace, continue_trace
 from kvferry.proto.codec.tls import Guard, SecureChannel
 from kvferry.refusals import Refused
 
-__all__ = ["Call", "Handler", "Rpc", "Wire", "bind", "call", "connect", "new_server", "serve", "stream", "with_route"]
+__all__ = [
+    "ROUTE_KEY",
+    "Call",
+    "Handler",
+    "Rpc",
+    "Wire",
+    "bind",
+    "call",
+    "connect",
+    "new_server",
+    "serve",
+    "stream",
+    "with_route",
+]
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +80,7 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
 # TLS verifies a certificate only when a connection opens. Calls in flight outlive this limit, and new ones reconnect.
 _MAX_CONNECTION_AGE_MS = 300_000
 
-_ROUTE_KEY = "kvferry-route-bin"
+ROUTE_KEY = "kvferry-route-bin"
 _call_options: WeakKeyDictionary[grpc.aio.Channel, dict[str, Any]] = WeakKeyDictionary()
 _guards: WeakKeyDictionary[grpc.aio.Server, Guard] = WeakKeyDictionary()
 
@@ -118,7 +131,7 @@ class Call:
     @property
     def route(self) -> str:
         """The route in the caller's target (see :func:`with_route`), or "" if it has none."""
-        routes = (value for key, value in self._context.invocation_metadata() or () if key == _ROUTE_KEY)
+        routes = (value for key, value in self._context.invocation_metadata() or () if key == ROUTE_KEY)
         return next((value.decode(errors="replace") for value in routes if isinstance(value, bytes)), "")
 
     @property
@@ -155,7 +168,7 @@ def connect(target: str, credentials: security.Credentials | None = None) -> grp
     else:
         channel = cast("grpc.aio.Channel", SecureChannel(address, credentials, _OPTIONS))
     if route:
-        _call_options[channel] = {"metadata": ((_ROUTE_KEY, route.encode(errors="replace")),)}
+        _call_options[channel] = {"metadata": ((ROUTE_KEY, route.encode(errors="replace")),)}
     return channel
 
 

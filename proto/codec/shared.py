@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -95,7 +95,8 @@ def inverse(table: dict[K, V], value: V, what: str) -> K:
 
 
 def read_blocks(ids: Iterable[int]) -> tuple[BlockId, ...]:
-    return tuple(map(BlockId, ids))
+    # Slicing a repeated field is several times faster than iterating over it.
+    return cast("tuple[BlockId, ...]", tuple(ids[:] if isinstance(ids, Sequence) else ids))
 
 
 def read_name(text: str) -> str:
@@ -292,12 +293,18 @@ def read_grant(message: types_pb2.Grant) -> Grant:
     )
 
 
+@lru_cache(maxsize=256)
+def _write_ticket_layout(value: Layout) -> types_pb2.Layout:
+    """Return a shared message, which a ticket copies."""
+    return write_layout(value)
+
+
 def write_ticket(value: Ticket) -> types_pb2.Ticket:
     return types_pb2.Ticket(
         grant=write_grant(value.grant),
         target=write_address(value.target),
         endpoint=write_endpoint(value.endpoint),
-        layout=write_layout(value.layout),
+        layout=_write_ticket_layout(value.layout),
         fingerprint=write_fingerprint(value.fingerprint),
     )
 

@@ -9,7 +9,6 @@ from contextlib import aclosing
 from kvferry.control import PushOpen, Receive
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport, Ticket
-from kvferry.proto.codec import api, rpc
 from kvferry.transfer.doorbell import Kind
 from kvferry.types import OwnerId, decode_owner
 from kvferry.workers.attachment import Attachment
@@ -50,7 +49,7 @@ class IncomingGrant:
         await asyncio.wait((self._ticket, self._stream), return_when=asyncio.FIRST_COMPLETED)
 
     async def _follow(self, wanted: Receive) -> None:
-        async with aclosing(rpc.stream(self.attachment.channel, api.RECEIVE, wanted, None, self.attachment.daemon)) as tickets:
+        async with aclosing(self.attachment.receive(wanted)) as tickets:
             async for ticket in tickets:  # There is one. The stream ends when the grant does.
                 self._ticket.set_result(ticket)
 

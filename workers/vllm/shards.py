@@ -51,7 +51,7 @@ class HeadShards:
 
     def blocks(self, blocks: Sequence[BlockId], part: int) -> tuple[BlockId, ...]:
         """Return the IDs, in the shard layout, of the local shard ``part`` of ``blocks``."""
-        return tuple(BlockId(block * self.own + part) for block in blocks)
+        return tuple(blocks) if self.own == 1 else tuple(BlockId(block * self.own + part) for block in blocks)
 
     @property
     def first(self) -> int:

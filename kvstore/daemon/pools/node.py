@@ -80,6 +80,7 @@ class Node:
     costs: CostModel = field(default_factory=CostModel)
     control: str = ""
     changed: Callable[[], None] = lambda: None
+    on_detach: Callable[[], None] = field(default=lambda: None, kw_only=True)
     disk: Callable[[], DiskUse | None] = lambda: None
     objects: Callable[[], TierUse | None] = lambda: None
     lifecycle: Lifecycle = field(default_factory=Lifecycle)
@@ -234,6 +235,7 @@ class Node:
         if self._session is not session:
             return
         self._session = None
+        self.on_detach()
         self.costs.worker_left()
         self.lifecycle.worker_left()
         self._close_reader(session)

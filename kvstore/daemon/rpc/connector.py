@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -31,6 +31,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.proto.codec.framed import RANK_SOCKET, FramedChannel
 from kvferry.types import RequestId
 
 __all__ = ["ConnectorService"]
@@ -43,14 +44,32 @@ _LOAD_SECONDS = 1.0
 _MAX_OUTCOMES = 4096
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Rank:
     info: OpenRank
     node: Node
     channel: grpc.aio.Channel
+    socket_dir: Path
+    _framed: FramedChannel | None = None
+    _connecting: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def call(self, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
-        return await rpc.call(self.channel, method, request, seconds, f"engine rank {self.info.rank} of {self.node.address}")
+        peer = f"engine rank {self.info.rank} of {self.node.address}"
+        if method in (api.HAND_OVER, api.PULL):
+            async with self._connecting:
+                if self._framed is None or not self._framed.is_open:
+                    self._framed = await FramedChannel.try_connect(self.socket_dir, RANK_SOCKET)
+            if self._framed is not None and self.node.worker_or_none:  # The attachment's keepalives detect a frozen engine.
+                return await self._framed.call(method, request, seconds, peer)
+        return await rpc.call(self.channel, method, request, seconds, peer)
+
+    def close_framed(self) -> None:
+        if self._framed is not None:
+            self._framed.transport.abort()
+
+    async def close(self) -> None:
+        self.close_framed()
+        await self.channel.close()
 
 
 class ConnectorService:
@@ -80,9 +99,10 @@ class ConnectorService:
     async def register(self, rank: OpenRank, node: Node, socket: Path) -> None:
         """Record that ``rank`` is about to attach to ``node`` and listen on ``socket``."""
         previous = self._ranks.get(rank.local_rank)
-        self._ranks[rank.local_rank] = _Rank(rank, node, rpc.connect(f"unix:{socket}"))
+        self._ranks[rank.local_rank] = _Rank(rank, node, rpc.connect(f"unix:{socket}"), socket.parent)
+        node.on_detach = self._ranks[rank.local_rank].close_framed
         if previous is not None:
-            await previous.channel.close()
+            await previous.close()
 
     async def count_requests(self) -> int:
         """Return the engine's number of unfinished requests. An attached rank that does not respond counts as busy."""
@@ -91,7 +111,7 @@ class ConnectorService:
         return max((1 if isinstance(load, BaseException) else load.running + load.waiting for load in loads), default=0)
 
     async def close(self) -> None:
-        await asyncio.gather(*(rank.channel.close() for rank in self._ranks.values()))
+        await asyncio.gather(*(rank.close() for rank in self._ranks.values()))
 
     async def _call_peer(self, method: rpc.Rpc[Q, A], request: Q, call: rpc.Call) -> A:
         if not (peer := call.route):

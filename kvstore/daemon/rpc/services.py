@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
@@ -210,8 +211,11 @@ class AttachmentService:
         try:
             yield Ticket(grant, node.address, node.endpoint, node.generation.store.layout, node.generation.store.fingerprint)
             await node.incoming.await_quiescence(grant)
-        finally:
+        except BaseException:
             node.generation.store.release(decode_owner(request.request))
+            raise
+        # Notify the engine first. The release still precedes any call that the engine makes in response.
+        asyncio.get_running_loop().call_soon(node.generation.store.release, decode_owner(request.request))
 
     def await_evictions(self, _: Empty, __: rpc.Call) -> AsyncIterator[tuple[BlockKey, ...]]:
         return self._evictions.follow()

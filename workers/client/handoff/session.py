@@ -64,7 +64,7 @@ class TransferSession(PoolSession):
             self._handoffs.discard(task)
 
     async def pull(self, source: Source, request: Pull, seconds: float) -> Pulled:
-        return await self._endpoint.call(source.sidecar, api.PULL, request, seconds)
+        return await self._endpoint.call(source.sidecar, api.PULL, request, seconds, via=self.attachment)
 
     async def open_pool(self, socket_dir: Path) -> Path:
         await self._endpoint.close()  # Channels to a lost sidecar would wait before they reconnect.

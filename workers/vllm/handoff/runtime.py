@@ -74,7 +74,7 @@ class Runtime:
     async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
         """Call a prefill instance. Without a sidecar the call is direct, so that the peer can still be told to release its KV."""
         is_relayed = self.has_sidecar() and not self.endpoint.is_direct
-        return await self.endpoint.call(address, method, request, seconds, is_relayed=is_relayed)
+        return await self.endpoint.call(address, method, request, seconds, is_relayed=is_relayed, via=self.connection.attachment)
 
     def _run(self) -> None:
         go_first()

@@ -1,0 +1,86 @@
+"""Hand-off calls keep gRPC's deadlines, routes, streams and cancellation on the framed socket."""
+
+import asyncio
+from contextlib import aclosing, asynccontextmanager, closing
+
+import pytest
+
+from kvferry import errors
+from kvferry.control import HandOver, Receive
+from kvferry.handoff import DataEndpoint, Grant, Ticket
+from kvferry.keys import Fingerprint
+from kvferry.layout import DType, Layout
+from kvferry.proto.codec import api, framed, places
+from kvferry.proto.codec.framed import FramedChannel, serve_framed
+from kvferry.types import NodeAddress
+
+LAYOUT = Layout(1, 1, 1, 1, DType.UINT8, block_tokens=4, blocks=1)
+TICKET = Ticket(
+    Grant(1, 1, "r", (0,), 4, 0), NodeAddress("d", "0"), DataEndpoint("h", "", ""), LAYOUT, Fingerprint("m", "r", "f")
+)
+
+
+@asynccontextmanager
+async def connected(directory):
+    """Yield a channel, and a queue of what its handlers see."""
+    seen = asyncio.Queue()
+
+    async def stall(_, call):
+        seen.put_nowait((call.route, call.remaining_seconds()))
+        try:
+            await asyncio.Event().wait()
+        finally:
+            seen.put_nowait("cancelled")
+
+    async def receive(request, call):
+        yield TICKET
+        if request.request == "fails":
+            raise errors.StaleGrantError("revoked")
+        if request.request == "stalls":
+            await stall(request, call)
+
+    async with serve_framed(directory, [(api.HAND_OVER, stall), (api.RECEIVE, receive)]):
+        channel = await FramedChannel.connect(directory)
+        with closing(channel.transport):
+            yield channel, seen
+
+
+async def test_call_has_route_deadline_limit_and_cancellation(tmp_path, monkeypatch):
+    monkeypatch.setattr(places, "_MAX_PER_CALLER", 1)
+    async with connected(tmp_path) as (channel, seen):
+        call = asyncio.create_task(channel.call(api.HAND_OVER, HandOver("r", TICKET), 600, "peer", "prefill:1"))
+        route, seconds = await seen.get()
+        assert (route, 500 < seconds < 600) == ("prefill:1", True)
+        with pytest.raises(errors.OverloadedError):
+            await channel.call(api.HAND_OVER, HandOver("s", TICKET), 600, "peer")
+        call.cancel()
+        assert await seen.get() == "cancelled"
+
+
+async def test_stream_ends_normally_only_if_its_handler_does(tmp_path):
+    async with connected(tmp_path) as (channel, seen):
+
+        async def open_grant(name):
+            tickets = channel.stream(api.RECEIVE, Receive(name, 4, (0,), 0, 60), "sidecar")
+            assert await anext(tickets) == TICKET
+            return tickets
+
+        assert await anext(await open_grant("completes"), None) is None
+        with pytest.raises(errors.StaleGrantError):
+            await anext(await open_grant("fails"))
+        async with aclosing(await open_grant("stalls")):
+            assert await seen.get() == ("", None)
+        assert await seen.get() == "cancelled"
+        stalled = await open_grant("stalls")
+    with pytest.raises(errors.PeerUnavailableError):
+        await anext(stalled)
+
+
+async def test_invalid_calls_fail_alone(tmp_path, monkeypatch):
+    assert await FramedChannel.try_connect(tmp_path) is None
+    async with connected(tmp_path) as (channel, _):
+        monkeypatch.setattr(framed._Context, "encode", lambda *_: framed._CONTEXT.pack(1, 0, 1) + b"7")
+        with pytest.raises(errors.ProtocolError, match="context"):
+            await channel.call(api.HAND_OVER, HandOver("r", TICKET), 60, "peer")
+        with pytest.raises(errors.ProtocolError, match="does not serve"):
+            await channel.call(api.RELEASE, "owner", 60, "peer")
