@@ -394,6 +394,7 @@ def read_queue(value: Any) -> QueueAddress:
         port="" if fields.get("port", "") == "" else checked.name(fields["port"]),
         mbps=checked.number(fields.get("mbps", 0), 1 << 32),
         num_failures=checked.number(fields.get("num_failures", 0), 1 << 16),
+        num_link_failures=checked.number(fields.get("num_link_failures", 0), 1 << 16),
         is_only_layer=checked.flag(fields.get("is_only_layer", False)),
     )
 

@@ -104,7 +104,7 @@ class RdmaTransport(NativeTransport):
                 _allow_fallback(target),
                 dial(destination, target, Path.RDMA, timeout) as sock,
                 adapters.toward(peer := ip_address(sock.getpeername()[0]), partial(choose, peer), seed) as way,
-                link.trying(way.adapter.port) as num_failures,
+                link.trying(way.adapter.port) as (on_port, on_link),
             ):
                 queue = sending_queue(way.adapter, token)
                 try:
@@ -114,7 +114,9 @@ class RdmaTransport(NativeTransport):
                         token,
                         num_attempts,
                         (),
-                        replace(queue.address(way.gid), num_failures=num_failures & _MAX_ATTEMPT),
+                        replace(
+                            queue.address(way.gid), num_failures=on_port & _MAX_ATTEMPT, num_link_failures=on_link & _MAX_ATTEMPT
+                        ),
                         checksums=not self._regions.has_device_memory,
                     )
                     num_attempts = num_attempts % _MAX_ATTEMPT + 1
@@ -200,8 +202,8 @@ class RdmaLink(ReconnectingLink):
         self._ports.set_tiers({port: rank_route(port, gid, self._steering.gpu, avoided) for port, gid in self._ways})
 
     @contextlib.contextmanager
-    def trying(self, port: Port) -> Iterator[int]:
-        """Wrap a connection attempt on ``port``, yielding its consecutive failures. An exception puts the port in backoff."""
+    def trying(self, port: Port) -> Iterator[tuple[int, int]]:
+        """Wrap a connection attempt on ``port``, yielding the failure counts. An exception puts the port in backoff."""
         try:
             yield self._ports.count_failures(port)
         except BaseException:

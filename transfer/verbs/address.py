@@ -22,6 +22,7 @@ class QueueAddress:
         port: Name of the port, such as ``mlx5_0/1``.
         mbps: Its rate in megabits per second.
         num_failures: From an initiator: its consecutive failures to connect on this port.
+        num_link_failures: From an initiator: its failed attempts and rails on any port since a rail last connected.
         is_only_layer: From a target: whether all its ports have this port's link layer.
     """
 
@@ -34,6 +35,7 @@ class QueueAddress:
     port: str = ""
     mbps: int = 0
     num_failures: int = 0
+    num_link_failures: int = 0
     is_only_layer: bool = False
 
     @property

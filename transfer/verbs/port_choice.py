@@ -37,6 +37,7 @@ class PortChoice:
         self._backoffs: dict[Port, _Backoff] = {}
         self._tiers: Mapping[Port, Tier] = {}
         self._num_failures: Counter[Port] = Counter()
+        self._num_link_failures = 0
         self._next_move: float | None = None  # Cached, because every poll of the link asks for it.
 
     def set_tiers(self, tiers: Mapping[Port, Tier]) -> None:
@@ -65,14 +66,15 @@ class PortChoice:
 
         return min(ways, key=order) if failed else self.choose(ways, now)
 
-    def count_failures(self, port: Port) -> int:
-        """Return the number of consecutive failures to connect on ``port``."""
-        return self._num_failures[port]
+    def count_failures(self, port: Port) -> tuple[int, int]:
+        """Return the consecutive failures to connect on ``port``, and all failures since a rail last connected."""
+        return self._num_failures[port], self._num_link_failures
 
     def made(self, port: Port) -> None:
         """Record that a rail connected on ``port``, which ends its backoff."""
         self._rails[port] += 1
         self._next_move = None
+        self._num_link_failures = 0
         del self._num_failures[port]
         if port in self._backoffs:  # Keep the history so that a flapping port backs off longer each time.
             self._backoffs[port] = replace(self._backoffs[port], until=-math.inf)
@@ -100,6 +102,7 @@ class PortChoice:
 
     def _back_off(self, port: Port, now: float) -> None:
         self._next_move = None
+        self._num_link_failures += 1
         previous = self._backoffs.get(port)
         if previous and now < previous.until:
             self._backoffs[port] = replace(previous, failed_at=now)

@@ -85,5 +85,7 @@ def choose_inbound(
         return (*fit, tier.gpu_distance, loads.get(str(port), 0), shuffle_key(seed, port))
 
     best, *others = sorted(ports_toward(matching, peer.ip, None), key=order)
+    if str(best[0]) != peer.port:  # Every port of the initiator would get this one, which may be the one that is failing.
+        return [best, *others][peer.num_link_failures % (1 + len(others))]
     # Retries alternate with the best port, which is the only one that can recover if rails are isolated from each other.
     return others[peer.num_failures // 2 % len(others)] if others and peer.num_failures % 2 else best

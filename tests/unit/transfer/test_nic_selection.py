@@ -22,6 +22,7 @@ from kvferry.transfer.verbs.adapters import Adapters
 from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.device import PciLocation, discover, locate_pci_device
 from kvferry.transfer.verbs.gid import choose_gid, find_routes
+from kvferry.transfer.verbs.port_choice import PortChoice
 from kvferry.transfer.verbs.selection import choose_inbound, select_ports
 from kvferry.transfer.verbs.steering import Steering
 from kvferry.transfer.wire import read_queue
@@ -128,6 +129,17 @@ def test_target_prefers_the_same_rail_then_its_gpu_then_the_least_used_port(host
     assert accept(host.ports, IB_PEER, loads=loads) == FAST[0]
     retries = [accept(host.ports, replace(aligned, num_failures=count)) for count in range(14)]
     assert (set(retries[::2]), set(retries)) == ({FAST[2]}, set(FAST))
+
+
+def test_retry_from_another_port_avoids_the_dead_port_beside_the_gpu_of_the_target(host):
+    choice, accepted = PortChoice(), []
+    for port in host.ports[:2]:
+        on_port, on_link = choice.count_failures(port)
+        peer = read_queue(asdict(replace(IB_PEER, num_failures=on_port, num_link_failures=on_link)))
+        accepted.append(accept(host.ports, peer, gpu=host.gpus[4]))
+        choice.failed(port, 0)
+    assert accepted[0] == FAST[4]
+    assert accepted[1] in FAST[5:]
 
 
 def test_doctors_pair_ports_of_one_link_layer(host):
