@@ -64,7 +64,7 @@ TABLE: tuple[Metric, ...] = (
         Kind.COUNTER,
         ("why",),
         "vLLM requests that were prefilled on the decode instance, by cause: no_prefill_server, not_kept, several_prompts, "
-        "prompt_logprobs, same_instance, stateful or endpoint.",
+        "prompt_logprobs, local_prefill, same_instance, stateful or endpoint.",
     ),
     Metric("ttft_seconds", Kind.HISTOGRAM, (), "Time to first token (TTFT), from the arrival of the request.", _SECONDS),
     Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),

@@ -131,7 +131,7 @@ class Cluster:
 
     def set_link_health(self, health: LinkHealth) -> None:
         """Make degraded paths more costly for placement."""
-        self.scheduler.network.get_health = health.get_factor
+        self.scheduler.network.health = health
 
     def report_stall(self, name: str, error: KvferryError) -> None:
         """Let the requests that are waiting for a hung instance move elsewhere."""

@@ -79,7 +79,8 @@ class Feedback:
 
     def _note_report(self, report: HandoffReport | None) -> None:
         if self.flight and report:
-            self.flight.transfer_done(self._now(), report.tokens, report.bytes, report.transfer_seconds, report.tail_seconds)
+            seconds = max(report.transfer_seconds, report.tail_seconds)  # Only the tail includes waits for a rate cap.
+            self.flight.transfer_done(self._now(), report.tokens, report.bytes, seconds, report.tail_seconds)
 
 
 def _find_count(pattern: re.Pattern[bytes], body: bytes) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from enum import Enum
 
@@ -120,7 +121,8 @@ class Flight:
 
         The report may be late. ``num_tokens`` is the whole prompt, including any part that was not sent.
         """
-        if self._transfer is None or not self._note(Progress.TRANSFER_DONE, now):
+        is_valid = 0 <= seconds < math.inf and 0 <= tail_seconds < math.inf
+        if self._transfer is None or not is_valid or not self._note(Progress.TRANSFER_DONE, now):
             return
         plan, self._tail_seconds = self.prediction.plan, tail_seconds
         self._network.close(self._transfer)
@@ -143,8 +145,8 @@ class Flight:
         if not self._note(Progress.FINISHED, now):
             return
         self.release_prefill(now)
-        if self._transfer:
-            self._network.close(self._transfer)
+        for transfer in filter(None, (self._fetch, self._transfer)):
+            self._network.close(transfer)
         if output_tokens > 0 and not self.demand.aggregated:
             self._learn_decode(now, output_tokens)
         self.decode.load -= 1

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from operator import attrgetter, itemgetter
 
 from kvferry.router.records import Record
@@ -57,10 +58,11 @@ class Joint(PlacementPolicy):
         prefills, decodes = _rotate(candidates.prefills, offset), _rotate(candidates.decodes, offset)
         prefills.sort(key=lambda each: max(each.backlog.busy_until - now, 1e-3 * each.load))
         decodes.sort(key=lambda each: each.backlog.decode_tokens + mean_tokens * (each.load + 2 * each.backlog.num_foreign))
-        receivers = _shortlist(decodes, forecast.demand)
+        senders = _shortlist(prefills, forecast.demand, forecast.network.health.senders)
+        receivers = _shortlist(decodes, forecast.demand, forecast.network.health.receivers)
         if candidates.allows_local and (not prefills or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
             yield from (forecast.predict(self._plan(each, forecast), each) for each in receivers if candidates.allows(each, each))
-        plans = sorted((self._plan(each, forecast) for each in _shortlist(prefills, forecast.demand)), key=self._rank_plan)
+        plans = sorted((self._plan(each, forecast) for each in senders), key=self._rank_plan)
         near: dict[str, list[Record]] = {plan.record.instance.rack: [] for plan in plans[:_NUM_PLANS]}
         for each in decodes if any(near) else ():
             if each.instance.rack in near:
@@ -77,9 +79,7 @@ class Joint(PlacementPolicy):
         if plan.record is option.decode:
             cost += self.decode_weight * plan.compute * (option.decode.backlog.num_decodes + option.decode.backlog.num_foreign)
         else:
-            cost += _DEGRADED_SECONDS * (
-                1 / forecast.network.get_health(plan.record.instance.label, option.decode.instance.label) - 1
-            )
+            cost += _DEGRADED_SECONDS * (1 / forecast.network.get_health(plan.record.instance, option.decode.instance) - 1)
         if 0 < self.tpot_objective < option.tpot:
             cost += self.excess_weight * (option.tpot - self.tpot_objective) * num_outputs
         return cost
@@ -107,7 +107,9 @@ def _rotate(records: Sequence[Record], offset: float) -> list[Record]:
     return [*records[start:], *records[:start]]
 
 
-def _shortlist(by_load: list[Record], demand: Demand) -> list[Record]:
+def _shortlist(by_load: list[Record], demand: Demand, degraded: Collection[str]) -> list[Record]:
+    """Degraded instances tend to be idle, so they must not crowd out the others."""
+    healthy = islice((each for each in by_load if each.instance.label not in degraded), _NUM_IDLE)
     hits = demand.hit_ratios
     warm = sorted([each for each in by_load if each.instance.name in hits], key=lambda each: -hits[each.instance.name])
-    return list(dict.fromkeys(warm[:_NUM_WARM] + by_load[:_NUM_IDLE]))
+    return list(dict.fromkeys((*warm[:_NUM_WARM], *healthy, *by_load[:2])))

@@ -44,9 +44,7 @@ class LeastLoad(PlacementPolicy):
                 if (prefill_cost + decode_cost, miss, turn, decode_turn) >= best_rank or num_degraded >= limit:
                     break
                 if candidates.allows(prefill, decode):
-                    health = (
-                        1.0 if prefill is decode else forecast.network.get_health(prefill.instance.label, decode.instance.label)
-                    )
+                    health = 1.0 if prefill is decode else forecast.network.get_health(prefill.instance, decode.instance)
                     num_degraded += health < 1
                     cost = prefill_cost + decode_cost + _DEGRADED_COST * (1 / health - 1)
                     if (rank := (cost, miss, turn, decode_turn)) < best_rank:

@@ -44,6 +44,7 @@ def test_small_run(capsys):
     [row], [best] = result["rows"], result["best_hit_ratios"]
     assert 0 < row["hit_ratio"] == best < 1  # A lone chat stays on one prefill instance.
     assert (row["router"], row["busiest_share"], result["fleet"]["instances"]) == ("kvferry", 1, 6)
+    assert [each["instances"] for each in result["decisions"] if each["placement"] == "joint"] == [6, 6, 64, 64]
 
 
 @pytest.mark.parametrize(("flag", "message"), [("--instances=1", "at least 2"), ("--vllm-router=./absent", "not an executable")])

@@ -17,18 +17,21 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.bench.router.config import BenchRouterConfig
+from kvferry.bench.router.decisions import DecisionResult, measure_decisions
 from kvferry.bench.router.engine import MockEngine
 from kvferry.bench.router.fleet import FleetResult
 from kvferry.bench.router.routers import build_commands, find_executable, spawn, start_router
 from kvferry.bench.router.serving import Round, measure_round
 from kvferry.bench.router.workload import Turn, compute_best_hit_ratio, generate_chats
 from kvferry.bench.validation import require_at_least
+from kvferry.config import Placement
 from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import run_directory
 
 __all__ = ["run"]
 
 _NUM_PREFILLS, _NUM_DECODES = 4, 2
+_SMALL_FLEET = 64
 _METRICS = {
     "hit_ratio": ("prefix hit ratio", ".3f"),
     "busiest_share": ("share of busiest prefill", ".2f"),
@@ -46,6 +49,13 @@ def run(config: BenchRouterConfig) -> int:
     """
     require_at_least(2, output_tokens=config.output_tokens, instances=config.instances or 2)
     peer = find_executable("vllm-router", config.vllm_router)
+    decisions = _time_decisions(config)
+    if config.only_decisions:
+        if config.json:
+            print(json.dumps({"decisions": list(map(asdict, decisions))}))
+        else:
+            _show_decisions(decisions)
+        return 0
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each instance takes a connection.
     workloads = [list(islice(generate_chats(seed), config.chats)) for seed in range(config.rounds)]
@@ -55,9 +65,19 @@ def run(config: BenchRouterConfig) -> int:
     best = [compute_best_hit_ratio(chats) for chats in workloads]
     if config.json:
         rows = [{"router": name, "seed": seed, **asdict(each)} for name in rounds for seed, each in enumerate(rounds[name])]
-        print(json.dumps({"rows": rows, "best_hit_ratios": best, "fleet": fleet and asdict(fleet)}))
+        print(
+            json.dumps(
+                {
+                    "rows": rows,
+                    "best_hit_ratios": best,
+                    "fleet": fleet and asdict(fleet),
+                    "decisions": list(map(asdict, decisions)),
+                }
+            )
+        )
     else:
         _show(rounds, median(best), fleet)
+        _show_decisions(decisions)
     return 0
 
 
@@ -84,13 +104,30 @@ async def _measure_fleet(config: BenchRouterConfig, run_dir: Path) -> FleetResul
     print(f"{config.instances:,} instances: kvferry", file=sys.stderr)
     result, log = run_dir / "fleet.json", run_dir / "fleet.log"
     async with MockEngine({}).serve() as engine:
-        arguments = map(str, (result, engine.url, config.instances, config.decisions))
+        arguments = map(str, (result, engine.url, config.instances))
         async with spawn([sys.executable, "-P", "-m", FleetResult.__module__, *arguments], log) as process:
             if status := await process.wait():
                 why = log.read_text(errors="replace").strip().rpartition("\n")[2] or f"exit status {status}"
                 hint = "Lower --instances, or raise the limit on open files."
                 raise PeerUnavailableError(f"the router failed with {config.instances} instances", why=why, hint=hint)
     return FleetResult(**json.loads(result.read_text()))
+
+
+def _time_decisions(config: BenchRouterConfig) -> list[DecisionResult]:
+    results = []
+    for size in sorted({_SMALL_FLEET, config.instances or _SMALL_FLEET}):
+        print(f"{size:,} instances: decisions", file=sys.stderr)
+        for placement, has_stores in ((Placement.PREFIX, False), (Placement.JOINT, False), (Placement.JOINT, True)):
+            results.append(asyncio.run(measure_decisions(placement, size, config.decisions, has_stores=has_stores)))
+    return results
+
+
+def _show_decisions(results: list[DecisionResult]) -> None:
+    table = Table("CPU per decision", "instances", "p50, ms", "p99, ms", box=box.SIMPLE_HEAD)
+    for each in results:
+        name = f"{each.placement}, with KV stores" if each.has_stores else each.placement
+        table.add_row(name, f"{each.instances:,}", f"{each.p50_ms:.2f}", f"{each.p99_ms:.2f}")
+    Console().print(table)
 
 
 def _show(rounds: dict[str, list[Round]], best_hit_ratio: float, fleet: FleetResult | None) -> None:
@@ -104,7 +141,6 @@ def _show(rounds: dict[str, list[Round]], best_hit_ratio: float, fleet: FleetRes
     if fleet:
         table = Table(f"{fleet.instances:,} instances", "kvferry", box=box.SIMPLE_HEAD)
         table.add_row("CPU per join, ms", f"{fleet.join_ms:.1f}")
-        table.add_row("CPU per decision p50 / p99, ms", f"{fleet.decision_p50_ms:.2f} / {fleet.decision_p99_ms:.2f}")
         table.add_row("CPU while idle, cores", f"{fleet.idle_cores:.2f}")
         table.add_row("peak memory, MB", f"{fleet.peak_mb:.0f}")
         console.print(table)

@@ -26,5 +26,8 @@ class BenchRouterConfig(Common):
     streams: int = _workload(64, "Concurrent streams for measuring the CPU time per token.", positive=True)
     output_tokens: int = _workload(128, "Tokens per stream. At least 2.")
     instances: int = _workload(2000, "Size of the large fleet. At least 2, or 0 to skip that measurement.")
-    decisions: int = _workload(10_000, "Routing decisions to time with the large fleet.", positive=True)
+    decisions: int = _workload(
+        5000, "Routing decisions to time per placement, with 64 instances and the large fleet.", positive=True
+    )
+    only_decisions: bool = _workload(False, "Skip all other measurements.")
     json: bool = option(False, "Print the results as JSON.", group="output")

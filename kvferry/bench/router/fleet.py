@@ -8,13 +8,11 @@ import math
 import re
 import sys
 import time
-from collections import deque
 from dataclasses import asdict, dataclass
-from itertools import chain, islice
 from pathlib import Path
 from statistics import median
 
-from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, generate_chats
+from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.errors import InternalError
@@ -24,18 +22,16 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType, Layout
 from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
 from kvferry.router.app import Router
-from kvferry.router.backends.vllm.request import Call, VllmRequest
 from kvferry.router.instances import VLLM
-from kvferry.router.scheduling.policy import Failures, Flight
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
-__all__ = ["FleetResult"]
+__all__ = ["FleetResult", "describe_node"]
 
 _NUM_JOINS = 9
 _TTL_SECONDS = 3600.0
 _START_SECONDS = 120.0
 _IDLE_SECONDS = 5.0
-_REQUESTS_PER_INSTANCE = 2
+_RACK_SIZE = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,46 +40,46 @@ class FleetResult:
 
     Attributes:
         join_ms: Median from the announcement of one more instance until it is ready.
-        decision_p50_ms: Median for hashing a prompt, choosing its instances and recording the choice.
         idle_cores: CPU seconds per second for health checks and directory polling.
         peak_mb: Peak resident memory of the process.
     """
 
     instances: int
     join_ms: float
-    decision_p50_ms: float
-    decision_p99_ms: float
     idle_cores: float
     peak_mb: float
 
 
-async def _measure(url: str, num_instances: int, num_decisions: int) -> FleetResult:
+async def _measure(url: str, num_instances: int) -> FleetResult:
     router = Router(RouterConfig(), EmbeddedDirectory(SystemClock()))
     try:
         await _announce_fleet(router, url, num_instances)
         idle_cores = await _measure_idle(router, num_instances)
-        decisions = sorted(await _time_decisions(router, num_decisions))
         joins = [await _time_join(router, url, num_instances + number) for number in range(_NUM_JOINS)]
     finally:
         await router.close()
-    p99 = decisions[math.ceil(0.99 * num_decisions) - 1]
-    return FleetResult(num_instances, 1e3 * median(joins), 1e3 * median(decisions), 1e3 * p99, idle_cores, _read_peak_mb())
+    return FleetResult(num_instances, 1e3 * median(joins), idle_cores, _read_peak_mb())
 
 
-def _describe_node(url: str, number: int) -> NodeInfo:
+def describe_node(url: str, number: int) -> NodeInfo:
     """Return a sidecar's announcement. Two of every three instances prefill."""
     layout = Layout(layers=32, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=BLOCK_TOKENS)
     role, target = Role.PREFILL if number % 3 else Role.DECODE, url.removeprefix("http://")
     worker = WorkerInfo(role, "", MODEL, "", 8192, layout, Fingerprint(MODEL, "0", "bfloat16"))
     address = NodeAddress(NodeId(f"bench-{number}"), Incarnation(f"{number:016x}"))
     return NodeInfo(
-        address, target, DataEndpoint("bench", "", target), None, engine=EngineInfo(VLLM, f"{url}/{number}", 1, worker)
+        address,
+        target,
+        DataEndpoint("bench", "", target),
+        None,
+        engine=EngineInfo(VLLM, f"{url}/{number}", 1, worker),
+        rack=f"rack-{number // _RACK_SIZE}",
     )
 
 
 async def _announce_fleet(router: Router, url: str, num_instances: int) -> None:
     for number in range(num_instances):
-        await router.cluster.directory.announce(_describe_node(url, number), _TTL_SECONDS)
+        await router.cluster.directory.announce(describe_node(url, number), _TTL_SECONDS)
 
 
 async def _measure_idle(router: Router, num_instances: int) -> float:
@@ -101,26 +97,10 @@ async def _measure_idle(router: Router, num_instances: int) -> float:
         await asyncio.wait([watching])
 
 
-async def _time_decisions(router: Router, num_decisions: int) -> list[float]:
-    cluster, seconds = router.cluster, []
-    in_flight: deque[Flight] = deque()
-    for turn in islice(chain.from_iterable(generate_chats(0)), num_decisions):
-        call = Call("/v1/chat/completions", {}, turn.to_body(), 0)
-        before = time.process_time()
-        request = VllmRequest("bench", call, router.backend.vllm, 0.0, math.inf, math.inf)
-        flight = await cluster.acquire(await request.prepare(), Failures(), math.inf)
-        request.start(flight.pair)
-        seconds.append(time.process_time() - before)
-        in_flight.append(flight)
-        if len(in_flight) > _REQUESTS_PER_INSTANCE * len(cluster.registry.records):
-            in_flight.popleft().finish(cluster.clock.now())
-    return seconds
-
-
 async def _time_join(router: Router, url: str, number: int) -> float:
     await _announce_fleet(router, url, number)  # Renewals arrive as new objects, which cost more to compare.
     await asyncio.sleep(0.01)  # Lets overdue timers run before the measurement.
-    cluster, node = router.cluster, _describe_node(url, number)
+    cluster, node = router.cluster, describe_node(url, number)
     before = time.process_time()
     await cluster.directory.announce(node, _TTL_SECONDS)
     cluster.apply_listing(await cluster.directory.nodes(), router.backend)
@@ -136,5 +116,5 @@ def _read_peak_mb() -> float:
     return int(re.findall(r"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_text())[0]) * 1024 / 1e6
 
 
-if __name__ == "__main__":  # Arguments: the result file, the mock engine's URL, and the numbers of instances and decisions.
-    Path(sys.argv[1]).write_text(json.dumps(asdict(asyncio.run(_measure(sys.argv[2], *map(int, sys.argv[3:]))))))
+if __name__ == "__main__":  # Arguments: the result file, the mock engine's URL, and the number of instances.
+    Path(sys.argv[1]).write_text(json.dumps(asdict(asyncio.run(_measure(sys.argv[2], int(sys.argv[3]))))))

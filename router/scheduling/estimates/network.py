@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import chain
 
 from kvferry.router.instances import Instance
+from kvferry.router.links.health import LinkHealth
 from kvferry.router.scheduling.estimates.fits import Ratio
 
 __all__ = ["Network", "Transfer"]
@@ -76,15 +77,20 @@ class Network:
     """The links between instances.
 
     Attributes:
-        get_health: Returns the health in (0, 1] of the path between the labels of a sender and a receiver.
+        health: The degraded links that monitoring has found.
     """
 
     def __init__(self) -> None:
-        self.get_health: Callable[[str, str], float] = lambda _sender, _receiver: 1.0
+        self.health = LinkHealth()
         self._nics: dict[str, tuple[_Link, _Link]] = {}
         self._uplinks: dict[str, tuple[_Link, _Link]] = {}
         self._typical_nic, self._typical_uplink = _Capacity(_NUM_FLEET_SAMPLES), _Capacity(_NUM_FLEET_SAMPLES)
         self._mean_bytes = Ratio(0.0)
+
+    def get_health(self, sender: Instance, receiver: Instance) -> float:
+        """Return the fraction of its usual bandwidth that a path has left."""
+        health = self.health
+        return health.get_factor(sender.label, receiver.label) if health.senders or health.receivers or health.paths else 1.0
 
     def predict_seconds(self, sender: Instance, receiver: Instance, num_bytes: float, start: float, now: float) -> float:
         """Return how long a transfer that begins at ``start`` takes at its share of the tightest link."""
@@ -96,11 +102,11 @@ class Network:
                 if other.start < end and other.end > start:
                     shared += min(alone, other.end - max(start, other.start))
             seconds = max(seconds, shared)
-        return seconds / self.get_health(sender.label, receiver.label)
+        return seconds / self.get_health(sender, receiver)
 
     def open(self, sender: Instance, receiver: Instance, start: float, end: float) -> Transfer:
         """Count a planned transfer on its links until :meth:`close`."""
-        transfer = Transfer(self._find_route(sender, receiver), self.get_health(sender.label, receiver.label), start, end)
+        transfer = Transfer(self._find_route(sender, receiver), self.get_health(sender, receiver), start, end)
         for link in transfer.links:
             link.open[transfer] = None
         return transfer

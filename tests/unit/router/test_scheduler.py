@@ -1,0 +1,244 @@
+"""The estimates, the joint policy and plug-ins, driven through the scheduler with known engine and link speeds."""
+
+import math
+from collections import Counter
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from kvferry.config import Placement
+from kvferry.errors import ConfigError, PeerUnavailableError
+from kvferry.router.backends.proxy.bodies import measure_prompt
+from kvferry.router.instances import VLLM, Instance, KvFormat, Pair
+from kvferry.router.links.health import LinkHealth
+from kvferry.router.registry import Registry
+from kvferry.router.scheduling.estimates.engines import prefill_features
+from kvferry.router.scheduling.estimates.fits import LinearFit
+from kvferry.router.scheduling.joint import Joint
+from kvferry.router.scheduling.least_load import LeastLoad
+from kvferry.router.scheduling.plugins import GuardedPolicy, create_policy
+from kvferry.router.scheduling.policy import Choice, Demand, Failures
+from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.types import Role
+
+KV_BYTES, BANDWIDTH, STEP = 300_000, 10e9, 0.02
+ERROR = PeerUnavailableError("down")
+each_policy = pytest.mark.parametrize("policy", [Joint(), LeastLoad()])
+
+
+def time_prefill(num_tokens, num_cached=0):
+    return 0.01 + 1e-4 * (num_tokens - num_cached) + 4e-9 * (num_tokens**2 - num_cached**2) / 2
+
+
+class Fleet:
+    """Instances whose names give their role and their rack, as in ``p1``."""
+
+    def __init__(self, names, policy=None):
+        self.registry, self.now, self.rng = Registry(), 0.0, Random(0)
+        self.scheduler, roles = Scheduler(self.registry, policy or Joint()), {"p": Role.PREFILL, "d": Role.DECODE}
+        self.instances = {
+            name: Instance(name, roles[name[0]], ("m",), KvFormat(engine=VLLM), standalone=True, rack=name[1:])
+            for name in names.split()
+        }
+        self.registry.set_instances(list(self.instances.values()), 0)
+        for status in self.registry.statuses():
+            self.registry.record_probe(status.pair, None, 0)
+
+    def place(self, num_tokens=8000, failures=None, **fields):
+        demand = Demand("m", engine=VLLM, prompt_tokens=num_tokens, **fields)
+        return self.scheduler.place(demand, failures or Failures(), self.now, self.rng)
+
+    def choose(self, **fields):
+        flight = self.place(**fields)
+        flight.finish(self.now)
+        return flight
+
+    def count_choices(self, **fields):
+        return Counter("-".join(self.choose(**fields).pair.key) for _ in range(40))
+
+    def train(self, get_bandwidth=lambda *_: BANDWIDTH, **fields):
+        """Serve uncached requests on random pairs, one at a time, without telling the scheduler their lengths."""
+        policy, pick = self.scheduler.policy, self.rng.choice
+        self.scheduler.policy = guard(lambda each: Choice(pick(each.prefills), pick(each.decodes)))
+        for _ in range(32):
+            length = self.rng.randrange(1000, 12_000)
+            flight = self.place(0, prompt_bytes=3 * length, **fields)
+            prefilled, wire = self.now + time_prefill(length), length * KV_BYTES / get_bandwidth(*flight.pair.key)
+            flight.prefill_done(prefilled, length, 0)
+            flight.first_token(first := prefilled + wire + STEP)
+            flight.transfer_done(first, length, length * KV_BYTES, wire, wire)
+            self.now = first + 49 * STEP
+            flight.finish(self.now, 50)
+        self.scheduler.policy = policy
+        return self
+
+
+def guard(choose, **methods):
+    return GuardedPolicy("test", SimpleNamespace(choose=lambda _, candidates, *__: choose(candidates), **methods), LeastLoad())
+
+
+@pytest.mark.parametrize("scale", [0.1, 1, 300])
+def test_fit_recovers_the_curve_despite_noise_stalls_and_a_wrong_prior(scale):
+    fit, rng = LinearFit(0.02, 6e-5, 2e-9), Random(0)
+    for number in range(400):
+        length = round(2 ** rng.uniform(7, 17))
+        cached = rng.randrange(length)
+        noise = rng.uniform(0.8, 1.2) * (1 if number % 50 else 100)
+        fit.add(prefill_features(length, length - cached), scale * noise * time_prefill(length, cached))
+    for length, cached in ((500, 0), (100_000, 0), (100_000, 90_000)):
+        assert fit.predict(*prefill_features(length, length - cached)) == pytest.approx(
+            scale * time_prefill(length, cached), rel=0.1
+        )
+
+
+def test_estimate_matches_the_engines_and_includes_the_queue():
+    fleet, demand = Fleet("p d", LeastLoad()).train(), Demand("m", engine=VLLM, prompt_bytes=24_000)
+    idle = fleet.scheduler.estimate(demand, fleet.now)
+    expected = time_prefill(8000) + 8000 * KV_BYTES / BANDWIDTH + STEP
+    assert (idle.ttft, idle.tpot, idle.uncached_tokens) == pytest.approx((expected, STEP, 8000), rel=0.03)
+    assert fleet.scheduler.estimate(demand, fleet.now) == idle
+    fleet.place()
+    assert fleet.scheduler.estimate(demand, fleet.now).ttft == pytest.approx(expected + time_prefill(8000), rel=0.03)
+    assert fleet.scheduler.sum_queued_seconds(fleet.now) == pytest.approx({(VLLM, "m"): time_prefill(8000)}, rel=0.03)
+
+
+def test_sharing_a_link_is_not_mistaken_for_slowness():
+    fleet = Fleet("p d")
+    network, ends = fleet.scheduler.network, fleet.instances.values()
+    for transfer in [network.open(*ends, 0, 4) for _ in range(4)]:
+        network.close(transfer)
+        network.learn(transfer, 10**9, 4, 4)
+    assert network.predict_seconds(*ends, 1e9, 5, 5) == pytest.approx(1)
+    network.open(*ends, 5, 9)
+    assert network.predict_seconds(*ends, 1e9, 5, 5) == pytest.approx(2)
+
+
+def test_slow_uplinks_keep_transfers_within_a_rack():
+    fleet = Fleet("p1 p2 d1 d2").train(lambda sender, receiver: BANDWIDTH / (1 if sender[1] == receiver[1] else 3))
+    assert set(fleet.count_choices(needs_handoff=True)) == {"p1-d1", "p2-d2"}
+
+
+def test_slow_nic_is_avoided_and_later_tried_again():
+    fleet = Fleet("p1 p2 d").train(lambda sender, _: BANDWIDTH / (4 if sender == "p1" else 1))
+    assert set(fleet.count_choices(needs_handoff=True)) == {"p2-d"}
+    fleet.now += 100
+    assert set(fleet.count_choices(needs_handoff=True)) == {"p1-d", "p2-d"}
+
+
+@each_policy
+@pytest.mark.parametrize("size", [2, 12])
+def test_degraded_links_are_avoided_but_not_excluded(policy, size):
+    fleet = Fleet(" ".join(f"p{number} d{number}" for number in range(size)), policy)
+    senders, receivers = ({f"{role}{number}": 0.3 for number in range(1, size)} for role in "pd")
+    fleet.scheduler.network.health = LinkHealth(senders, receivers)
+    assert set(fleet.count_choices()) == {"p0-d0"}
+    assert not fleet.choose(failures=Failures(excluded={"p0"})).pair.is_aggregated
+
+
+@each_policy
+def test_failures_and_cooldowns_outweigh_cache_hits(policy):
+    fleet = Fleet("p1 p2 p3 d1 d2 d3", policy)
+    fleet.registry.instance_failed("p1", ERROR, 0)
+    fleet.registry.pair_failed(Pair(fleet.instances["p2"], fleet.instances["d2"]), ERROR, 0)
+    failures = Failures({("p2", "d3"), ("p3", "d2")}, decodes={"d1": ERROR})
+    assert set(fleet.count_choices(failures=failures, hit_ratios={"p1": 1, "p2": 1, "d1": 1, "d2": 1})) == {"p3-d3"}
+
+
+@pytest.mark.parametrize(
+    ("objective", "needs_handoff", "prefill"), [(0, False, "d"), (0.1, False, "d"), (0.021, False, "p"), (0, True, "p")]
+)
+def test_local_prefill_relieves_a_queue_within_the_tpot_bound(objective, needs_handoff, prefill):
+    fleet = Fleet("p d", Joint(objective)).train()
+    for _ in range(3):
+        fleet.place(needs_handoff=True)
+    assert fleet.choose(needs_handoff=needs_handoff).pair.prefill.name == prefill
+
+
+def test_unstreamed_local_prefill_leaves_the_queue_at_its_predicted_time():
+    fleet = Fleet("p d").train()
+    assert fleet.place(streams=False).pair.is_aggregated
+    fleet.now += 30
+    assert fleet.choose(aggregated=True).prediction.plan.queue == 0
+
+
+@pytest.mark.parametrize(("bandwidth", "num_uncached"), [(BANDWIDTH, 2000), (BANDWIDTH / 20, 8000)])
+def test_stored_prefix_is_fetched_only_over_a_fast_link(bandwidth, num_uncached):
+    fleet = Fleet("p d").train(lambda *_: bandwidth)
+    flight = fleet.choose(stored_ratios={"d": 0.75}, needs_handoff=True)
+    assert (flight.fetch, flight.prediction.uncached_tokens) == (num_uncached < 8000, num_uncached)
+    assert fleet.choose(stored_ratios={"d": 0.75}, fetchers=(), needs_handoff=True).prediction.uncached_tokens == 8000
+
+
+def test_hits_that_never_materialize_are_discounted():
+    hits = {"p": 0.9, "d": 0.9}
+    prediction = Fleet("p d").train(hit_ratios=hits).choose(hit_ratios=hits, needs_handoff=True).prediction
+    assert (prediction.uncached_tokens, prediction.wire) == pytest.approx((8000, 8000 * KV_BYTES / BANDWIDTH), rel=0.01)
+
+
+def test_ties_are_random_and_other_routers_requests_count():
+    fleet = Fleet("p1 p2 d1 d2")
+    assert len(fleet.count_choices()) == 4
+    for name in ("p1", "d2"):
+        fleet.scheduler.report_engine_load(name, 20, 0)
+    assert set(fleet.count_choices()) == {"p2-d1"}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_any_order_of_reports_keeps_predictions_finite_and_leaks_nothing(seed):
+    fleet, rng, flights = Fleet("p1 p2 d1 d2"), Random(seed), []
+    for _ in range(300):
+        sizes = rng.choices((0, 1, 900, 10**9 - 1), k=3)
+        flags = {"streams": rng.random() < 0.5, "needs_handoff": rng.random() < 0.5}
+        flights.append(fleet.place(sizes[0], hit_ratios={"d1": 1, "p1": 1}, stored_ratios={"p2": rng.random()}, **flags))
+        assert 0 <= flights[-1].prediction.ttft + flights[-1].prediction.tpot < math.inf
+        times = rng.choices((0, 1e-9, 5, -1, math.nan, math.inf), k=2)
+        reports = {"prefill_done": sizes[1:], "transfer_done": (*sizes[1:], *times), "first_token": (), "finish": sizes[2:]}
+        for name in rng.choices(list(reports), k=6):
+            fleet.now += rng.choice((0, 0, 1e-6, 1, 1e4))
+            getattr(rng.choice(flights[-2:]), name)(fleet.now, *reports[name])
+    for flight in flights:
+        flight.finish(fleet.now)
+    for each in fleet.registry.records.values():
+        assert (each.load, each.backlog.num_prefills, each.backlog.num_decodes, each.backlog.decode_tokens) == (0, 0, 0, 0)
+    assert not any(link.open for links in fleet.scheduler.network._nics.values() for link in links)
+
+
+@pytest.mark.parametrize(
+    "choose",
+    [
+        lambda _: 1 / 0,
+        lambda _: "p",
+        lambda _: Choice("p", "d"),
+        lambda each: each.decodes.clear(),
+        lambda each: Choice(each.decodes[0], each.prefills[0]),
+        lambda each: Choice(each.decodes[0], each.decodes[0]),
+        lambda each: Choice(each.prefills[0], each.decodes[0], cost="low"),
+    ],
+)
+def test_faulty_plugin_falls_back_and_is_logged_once(choose, caplog):
+    assert Fleet("p d", guard(choose)).count_choices(needs_handoff=True) == {"p-d": 40}
+    assert len(caplog.records) == 1
+
+
+def test_plugin_whose_observer_raises_still_decides():
+    policy = guard(lambda each: Choice(each.decodes[0], each.decodes[0]), observe=lambda *_: 1 / 0)
+    assert Fleet("p d", policy).count_choices() == {"d-d": 40}
+
+
+def test_documented_plugin_loads_from_its_entry_point(tmp_path, monkeypatch, pytestconfig):
+    manual = (pytestconfig.rootpath / "docs/scheduling.md").read_text()
+    (tmp_path / "same_rack.py").write_text(manual.partition("```python\n")[2].partition("```")[0])
+    (info := tmp_path / "same_rack-1.dist-info").mkdir()
+    (info / "entry_points.txt").write_text("[kvferry.placement]\nsame-rack = same_rack:SameRack\nbroken = builtins:object\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert Fleet("p1 p2 d2 d3", create_policy(Placement.PREFIX, "same-rack")).count_choices() == {"p2-d2": 40}
+    for name, message in (("absent", "broken, same-rack"), ("broken", "choose")):
+        with pytest.raises(ConfigError, match=message):
+            create_policy(Placement.PREFIX, name)
+
+
+def test_inline_media_does_not_count_as_text():
+    assert measure_prompt({"prompt": [1, 2, 3]}) == (3, 0)
+    for part in ({"image_url": {"url": "data:image/png;base64," + "A" * 10**6}}, {"input_audio": {"data": "A" * 10**6}}):
+        assert 14_000 < measure_prompt({"messages": [{"content": [part, {"text": "a" * 10_000}]}]})[1] < 14_200
