@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import resource
+import signal
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack
+from contextlib import nullcontext
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 
@@ -14,7 +18,9 @@ from kvferry.bench.router.live.config import LiveConfig
 from kvferry.bench.router.live.contenders import Contender, list_contenders
 from kvferry.bench.router.live.engines import MockCluster
 from kvferry.bench.router.live.replay import replay
+from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import directory_of, run_directory
+from kvferry.lifeline import die_with_parent
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.inputs import build_cluster, build_objectives, load_windows
 from kvferry.sim.model.spec import ClusterSpec, Request
@@ -27,6 +33,11 @@ __all__ = ["run"]
 
 _SETTLE_SECONDS = 3.0  # A router serves requests before it has checked all instances.
 _PROGRESS_SECONDS = 15.0
+_STAGGER_SECONDS = 0.7  # Keeps the routers' bursts from competing for the CPU.
+_GRACE_SECONDS = 480.0  # Covers a router's start and the HTTP client's timeout for the last request.
+
+_Run = tuple[list[Outcome | None], float]
+"""The outcomes of the requests, and the 99th percentile of the mock engines' timer lag."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +46,7 @@ class _Row:
     live: Summary
     simulated: Summary | None
     ttft_p50_error: float | None
+    timer_lag_p99: float
 
 
 def run(config: LiveConfig) -> int:
@@ -49,20 +61,20 @@ def run(config: LiveConfig) -> int:
     spec, requests = apply_scenario(config.scenario, base, load_windows(config, 1, config.requests)[0])
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each request takes up to three connections.
-    outcomes, lag = asyncio.run(_measure(contenders, spec, requests))
-    for contender, measured in zip(contenders, outcomes, strict=True):
+    for contender, (measured, lag) in zip(contenders, _measure_all(contenders, spec, requests), strict=True):
         live, routing = summarize(measured, objectives), contender.routing
         simulated = summarize(Simulation(spec, routing).run(requests), objectives) if routing else None
         error = simulated.ttft_p50 / live.ttft_p50 - 1 if simulated and simulated.ttft_p50 and live.ttft_p50 else None
-        rows.append(_Row(contender.name, live, simulated, error))
+        rows.append(_Row(contender.name, live, simulated, error, lag))
     if config.json:
-        print_json(scenario=config.scenario, requests=len(requests), rate=measure_rate(requests), timer_lag_p99=lag, rows=rows)
+        print_json(scenario=config.scenario, requests=len(requests), rate=measure_rate(requests), rows=rows)
         return 0
     workload = f"{len(requests):,} requests at {measure_rate(requests):.1f} per second"
     print(f"{config.prefill}P{config.decode}D, {DESCRIPTIONS[config.scenario]}: {workload}.")
     print_assumptions(spec, objectives)
     print_table("router", _list_lines(rows))
-    print(f"The mock engines run the simulator's hardware model. Their timers were {1e3 * lag:.0f} ms late at p99.")
+    lag = max(row.timer_lag_p99 for row in rows)
+    print(f"The mock engines run the simulator's hardware model. Their timers were up to {1e3 * lag:.0f} ms late at p99.")
     return 0
 
 
@@ -73,26 +85,40 @@ def _list_lines(rows: Sequence[_Row]) -> Iterator[tuple[str, list[Summary]]]:
             yield "  simulated" + ("" if row.ttft_p50_error is None else f" (p50 {row.ttft_p50_error:+.1%})"), [row.simulated]
 
 
-async def _measure(
-    contenders: Sequence[Contender], spec: ClusterSpec, requests: Sequence[Request]
-) -> tuple[list[list[Outcome | None]], float]:
-    """Return each router's outcomes, and the 99th percentile of the mock engines' timer lag."""
-    async with AsyncExitStack() as stack:
-        clusters, routers = [await stack.enter_async_context(MockCluster(spec).serve()) for _ in contenders], []
-        run_dirs = [stack.enter_context(run_directory(None)) for _ in contenders]
-        for contender, cluster, run_dir in zip(contenders, clusters, run_dirs, strict=True):
+def _measure_all(contenders: Sequence[Contender], spec: ClusterSpec, requests: Sequence[Request]) -> list[_Run]:
+    """Give each router's clients and engines a process, so that one router's traffic does not delay another's responses."""
+    with (
+        run_directory(None) as run_dir,
+        multiprocessing.get_context("spawn").Pool(len(contenders), _set_up_worker) as pool,
+    ):
+        started, pending = time.monotonic(), []
+        for number, contender in enumerate(contenders):
             print_progress(f"starting {contender.name}")
-            routers.append(await stack.enter_async_context(contender.start(cluster, run_dir)))
-        for contender, cluster, run_dir in zip(contenders, clusters, run_dirs, strict=True):
-            if not contender.executable:
-                await stack.enter_async_context(cluster.serve_sidecars(directory_of(run_dir)))
-        await asyncio.sleep(_SETTLE_SECONDS)
-        async with asyncio.TaskGroup() as group:
-            runs, elapsed = [], 0.0
-            for router in routers:
-                runs.append(group.create_task(replay(router.session, requests, spec.engine.block_tokens)))
-                await asyncio.sleep(1 / len(routers))  # Keeps the routers' bursts from competing for the CPU.
-            while (await asyncio.wait(runs, timeout=_PROGRESS_SECONDS))[1]:
-                elapsed += _PROGRESS_SECONDS
-                print_progress(f"{elapsed:.0f} s; the last request arrives at {requests[-1].seconds:.0f} s")
-    return [each.result() for each in runs], float(np.percentile([lag for each in clusters for lag in each.clock.lags], 99))
+            (run_dir / str(number)).mkdir()
+            pending.append(pool.apply_async(_measure, (contender, spec, requests, run_dir / str(number))))
+            pending[-1].wait(_STAGGER_SECONDS)
+        while len(runs := [each.get() for each in pending if each.ready()]) < len(pending):
+            elapsed, duration = time.monotonic() - started, requests[-1].seconds
+            if elapsed > duration + _GRACE_SECONDS:
+                raise PeerUnavailableError("a live run did not finish", hint="Check whether its process was killed.")
+            print_progress(f"{elapsed:.0f} s: {len(runs)} of {len(pending)} routers are done; arrivals last {duration:.0f} s")
+            min(pending, key=lambda each: each.ready()).wait(_PROGRESS_SECONDS)
+    return runs
+
+
+def _set_up_worker() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent ends the pool.
+    die_with_parent(signal.SIGKILL)
+
+
+def _measure(contender: Contender, spec: ClusterSpec, requests: Sequence[Request], run_dir: Path) -> _Run:
+    async def serve() -> _Run:
+        async with (
+            MockCluster(spec).serve() as cluster,
+            contender.start(cluster, run_dir) as router,
+            nullcontext() if contender.executable else cluster.serve_sidecars(directory_of(run_dir)),
+        ):
+            await asyncio.sleep(_SETTLE_SECONDS)
+            return await replay(router.session, requests, spec.engine.block_tokens), float(np.percentile(cluster.clock.lags, 99))
+
+    return asyncio.run(serve())

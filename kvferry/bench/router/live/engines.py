@@ -60,7 +60,7 @@ class MockCluster:
     async def serve_sidecars(self, directory: str) -> AsyncIterator[None]:
         """Announce the instances and their racks to a kvferry router, and serve hand-off reports.
 
-        Start all processes first, because forking is unsafe once gRPC has threads.
+        Start the router first, because forking is unsafe once gRPC has threads.
         """
         server = await rpc.new_server([[(api.GET_HANDOFF, self._get_report)]])
         control = rpc.bind(server, f"{HOST}:0")
