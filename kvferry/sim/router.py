@@ -135,7 +135,7 @@ class Simulation:
                 stored[name], hits[name] = ratio, max(ratio, hits.get(name, 0.0))
         return Demand(
             _MODEL,
-            hit_ratios=hits,
+            hit_ratios={name: ratio for name, ratio in hits.items() if ratio},
             hit_weight=_HIT_WEIGHT,
             engine=VLLM,
             needs_handoff=is_sglang or self._routing.policy == JOINT_REMOTE,

@@ -47,7 +47,7 @@ class Chats:
         # The first turns are discarded, so that the lengths of the histories have reached their steady state.
         for number in range(-10 * _NUM_OPEN_CHATS, num_requests):
             chat = rng.randrange(_NUM_OPEN_CHATS)
-            length, keys = histories.pop(chat, None) or (self.system_tokens, rng.choice(systems))
+            length, keys = histories.pop(chat) if chat in histories else (self.system_tokens, rng.choice(systems))
             length, num_output = length + draw_length(self.user_tokens), draw_length(self.output_tokens)
             keys += tuple(islice(new_keys, length // block_tokens - len(keys)))
             if rng.random() * self.num_turns > 1 and length + num_output < _MAX_CHAT_TOKENS:

@@ -12,18 +12,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 
-from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL
+from kvferry.bench.router.engine import describe_node
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.errors import InternalError
-from kvferry.handoff import DataEndpoint
-from kvferry.keys import Fingerprint
 from kvferry.kvstore.directory import EmbeddedDirectory
-from kvferry.layout import DType, Layout
-from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
+from kvferry.node import NodeInfo
 from kvferry.router.app import Router
-from kvferry.router.instances import VLLM
-from kvferry.types import Incarnation, NodeAddress, NodeId, Role
+from kvferry.types import Role
 
 __all__ = ["FleetResult", "describe_node"]
 
@@ -63,18 +59,8 @@ async def _measure(url: str, num_instances: int) -> FleetResult:
 
 def describe_node(url: str, number: int) -> NodeInfo:
     """Return a sidecar's announcement. Two of every three instances prefill."""
-    layout = Layout(layers=32, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=BLOCK_TOKENS)
-    role, target = Role.PREFILL if number % 3 else Role.DECODE, url.removeprefix("http://")
-    worker = WorkerInfo(role, "", MODEL, "", 8192, layout, Fingerprint(MODEL, "0", "bfloat16"))
-    address = NodeAddress(NodeId(f"bench-{number}"), Incarnation(f"{number:016x}"))
-    return NodeInfo(
-        address,
-        target,
-        DataEndpoint("bench", "", target),
-        None,
-        engine=EngineInfo(VLLM, f"{url}/{number}", 1, worker),
-        rack=f"rack-{number // _RACK_SIZE}",
-    )
+    role = Role.PREFILL if number % 3 else Role.DECODE
+    return describe_node(f"bench-{number}", role, f"{url}/{number}", url.removeprefix("http://"))
 
 
 async def _announce_fleet(router: Router, url: str, num_instances: int) -> None:

@@ -33,7 +33,7 @@ def plot_plan(file: Path, results: Mapping[tuple[int, int], Summary], target: fl
 def plot_comparison(file: Path, results: Mapping[Scenario, Mapping[str, Sequence[Summary]]]) -> None:
     """Plot each policy's goodput and mean TTFT, with one column per scenario."""
     with write_figure(file, 3 + 2 * len(results), 5.5) as figure:
-        grid = figure.subplots(2, len(results), squeeze=False, sharey=True, sharex="row")
+        grid = figure.subplots(2, len(results), squeeze=False, sharey=True)
         for (top, bottom), (scenario, by_policy) in zip(grid.T, results.items(), strict=True):
             for axes, statistic in ((top, "goodput"), (bottom, "ttft_mean")):
                 for row, (name, rounds) in enumerate(by_policy.items()):
@@ -42,6 +42,6 @@ def plot_comparison(file: Path, results: Mapping[Scenario, Mapping[str, Sequence
                         axes.plot(points, [row] * 3, marker="o", markevery=[1], color=color)
                 axes.set_yticks(range(len(by_policy)), map(label_policy, by_policy))
                 axes.grid(alpha=0.3)
-            top.set(title=scenario.value, xlabel="goodput")
-            bottom.set(xlabel="mean TTFT, s", xscale="log")
+            top.set(title=scenario.value, xlabel="goodput", xlim=(0, 1.05))
+            bottom.set(xlabel="mean TTFT, s", xlim=(0, None))
         figure.suptitle("Simulated mean and range (*: our reimplementation)")

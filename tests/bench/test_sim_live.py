@@ -1,0 +1,48 @@
+"""``kvferry sim live``: the mock engines' protocols, and a small run through the real router."""
+
+import asyncio
+import json
+
+import aiohttp
+import pytest
+
+from kvferry.bench.router.engine import MockEngine
+from kvferry.bench.router.live.config import LiveConfig
+from kvferry.bench.router.live.engines import MockCluster
+from kvferry.cli import main
+from kvferry.sim.inputs import build_cluster
+
+SPEC = build_cluster(LiveConfig(model="llama-3-8b"), 1, 1, 0)
+
+
+async def post(url, path="/v1/completions", **body):
+    async with aiohttp.request("POST", url + path, json={"max_tokens": 2, **body}, raise_for_status=True) as response:
+        return await response.json()
+
+
+async def test_both_protocols_use_one_prefix_cache():
+    async with MockCluster(SPEC).serve() as cluster:
+        prefill, decode = cluster.urls.values()
+        first, _ = await asyncio.gather(*(post(url, prompt="text" * 600, bootstrap_room=7) for url in (prefill, decode)))
+        second = await post(prefill, prompt="text" * 900, kv_transfer_params={"do_remote_decode": True})
+        result = await post(decode, prompt="text" * 900, kv_transfer_params=second["kv_transfer_params"])
+    assert [each["kv_transfer_params"]["remote_prefill_cached_tokens"] for each in (first, second)] == [0, 512]
+    assert result["usage"] == {"prompt_tokens": 900, "completion_tokens": 2, "total_tokens": 902}
+
+
+async def test_all_mock_engines_tokenize_so_that_vllm_router_can_match_prefixes():
+    async with MockCluster(SPEC).serve() as cluster, MockEngine({}).serve() as engine:
+        for url in (cluster.urls["prefill-0"], engine.url):
+            chats = [[{"role": "user", "content": "the " * 50 + ending}] for ending in ("red fox", "old dog")]
+            one, other = [(await post(url, "/tokenize", messages=chat))["tokens"] for chat in chats]
+            assert one[:50] == other[:50]
+            assert one != other
+
+
+@pytest.mark.slow
+def test_small_run_serves_every_request(capsys):
+    flags = "--model=llama-3-8b --requests=10 --output-tokens=4 --prefill=2 --decode=1 --json"
+    assert main(["sim", "live", *flags.split()]) == 0
+    joint, prefix = json.loads(capsys.readouterr().out)["rows"]
+    assert (joint["router"], joint["live"]["unserved"], prefix["live"]["unserved"]) == ("kvferry joint", 0, 0)
+    assert prefix["live"]["local"] == prefix["simulated"]["local"] == 0

@@ -1,0 +1,56 @@
+"""The decisions of the reimplemented rules, and what the simulator shows a policy."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvferry.router.backends.proxy.request import _HIT_WEIGHT
+from kvferry.router.scheduling.policy import Demand, Failures, PlacementPolicy
+from kvferry.sim.config import CompareConfig
+from kvferry.sim.inputs import build_cluster, build_routing
+from kvferry.sim.model.spec import Request
+from kvferry.sim.router import Simulation
+
+CONFIG = CompareConfig(rack_size=2)
+SPEC = build_cluster(CONFIG, 2, 2, 0)
+
+
+@pytest.mark.parametrize(
+    ("policy", "num_queued", "hit", "pair"),
+    [
+        ("round-robin", 100, 0.9, (1, 1)),
+        ("sglang", 90_000, 0.9, (0, 1)),
+        ("sglang", 100, 0.2, (1, 1)),
+        ("dynamo", 19_000, 0.5, (0, 1)),
+        ("dynamo", 21_000, 0.5, (1, 1)),
+        ("dynamo-topology", 19_000, 0.5, (0, 0)),
+        ("llm-d", 20_000, 0.9, (0, 1)),
+        ("llm-d", 20_000, 0.4, (1, 1)),
+        ("llm-d", 40_000, 0.9, (1, 1)),
+        ("mooncake", 4000, 0.5, (0, 1)),
+        ("mooncake", 6000, 0.5, (1, 1)),
+    ],
+)
+def test_rule_weighs_a_hit_against_a_queue(policy, num_queued, hit, pair):
+    scheduler = Simulation(SPEC, build_routing(CONFIG, policy, 0)).scheduler
+    for length, hits in ((num_queued, {}), (10_000, {"prefill-0": hit})):
+        flight = scheduler.place(
+            Demand("simulated", engine="vllm", prompt_tokens=length, hit_ratios=hits), Failures(), 0, Random(0)
+        )
+    assert flight.pair.key == (f"prefill-{pair[0]}", f"decode-{pair[1]}")
+
+
+@pytest.mark.parametrize(("has_events", "hit", "length"), [(True, 0, 2048), (False, 1, 0)])
+def test_policy_sees_evictions_and_token_counts_only_with_kv_events(has_events, hit, length):
+    demands = []
+
+    class Spy(PlacementPolicy):
+        def choose(self, demand, *_):
+            demands.append(demand)
+
+    config = replace(CONFIG, kv_tokens=2100, kv_events=has_events)
+    requests = [Request(n, 10 * n, 2048, 2, tuple(range(first, first + 4))) for n, first in enumerate((0, 4, 0))]
+    outcomes = Simulation(build_cluster(config, 1, 1, 0), build_routing(config, "prefix", 0), Spy()).run(requests)
+    assert (outcomes[-1].num_cached_tokens, demands[-1].prompt_tokens, demands[-1].hit_weight) == (0, length, _HIT_WEIGHT)
+    assert demands[-1].hit_ratios.get("prefill-0", 0) == pytest.approx(hit, abs=0.125)
