@@ -63,7 +63,7 @@ def examine(config: DoctorConfig) -> list[Row]:
         *([network.directory(config.directory)] if config.directory and may_connect else []),
         *rdma.examine(config.pool_bytes, needs_rdma, settings=config.rdma),
         *peer_rows,
-        *(gpu.examine() if config.gpu else [software.gpu()]),
+        *(gpu.examine(config.rdma) if config.gpu else [software.gpu()]),
         software.cores(),
         software.packages("router", "the router"),
         software.packages("worker", "the reference worker"),

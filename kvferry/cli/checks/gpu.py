@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from kvferry.cli.checks.row import Row, State, shown_bytes
+from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import KvferryError
 from kvferry.kvstore.arena import create_arena
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import discover
+from kvferry.transfer.verbs.selection import select_ports
 from kvferry.workers.device.base import Device, open_device
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, PageCopy
@@ -33,7 +35,7 @@ _MIN_BYTES_PER_SECOND = 5e9  # about a third of PCIe 3.0 x16
 _HINT = "Do not use the connector on this device. Report the output of kvferry doctor --gpu --json."
 
 
-def examine() -> list[Row]:
+def examine(rdma: RdmaSettings = DEFAULT_RDMA) -> list[Row]:
     """Check every visible accelerator. Finding none is a failure."""
     hint = "Run this in the engine's container, with access to its GPUs."
     try:
@@ -50,14 +52,14 @@ def examine() -> list[Row]:
         try:
             torch.accelerator.set_device_index(index)
             cache = torch.zeros(_SHAPE, dtype=torch.uint8, device=torch.device(accelerator.type, index))
-            rows.extend(replace(row, what=f"GPU {index} {row.what}") for row in examine_device(open_device(cache), cache))
+            rows.extend(replace(row, what=f"GPU {index} {row.what}") for row in examine_device(open_device(cache), cache, rdma))
         except (RuntimeError, KvferryError) as error:
             hint = "The check needs 256 MiB of free device memory and its own CUDA context."
             rows.append(Row(f"GPU {index}", State.MISSING, str(error), hint, needed=True))
     return rows
 
 
-def examine_device(device: Device, cache: torch.Tensor) -> Iterator[Row]:
+def examine_device(device: Device, cache: torch.Tensor, rdma: RdmaSettings = DEFAULT_RDMA) -> Iterator[Row]:
     """Check copies between an arena and a random half of ``cache``, a zeroed uint8 tensor [layers, blocks, page_bytes]."""
     num_layers, num_slots, page_bytes = cache.shape[0], cache.shape[1] // 2, cache.shape[2]
     nbytes = num_layers * num_slots * page_bytes
@@ -76,7 +78,7 @@ def examine_device(device: Device, cache: torch.Tensor) -> Iterator[Row]:
             failure = check(copier, copy, cache, host)
             yield Row(what, State.MISSING, failure, _HINT, needed=True) if failure else Row(what, State.OK, success, needed=True)
         yield _measure_rate(copier, copy, nbytes)
-    yield _check_gpudirect(device, cache)
+    yield _check_gpudirect(device, cache, rdma)
 
 
 def _check_bytes(copier: Copier, copy: PageCopy, cache: torch.Tensor, host: Bytes) -> str | None:
@@ -117,12 +119,12 @@ def _measure_rate(copier: Copier, copy: PageCopy, nbytes: int) -> Row:
     return Row("rate", State.OK, why)
 
 
-def _check_gpudirect(device: Device, cache: torch.Tensor) -> Row:
+def _check_gpudirect(device: Device, cache: torch.Tensor, rdma: RdmaSettings) -> Row:
     hint = 'Only "gpudirect": true needs this.'
     try:
         fd, offset = device.export_dma_buf(cache.view(-1))
         try:
-            ports = [port for port in discover() if port.active and not port.iwarp]
+            ports = [port for port in select_ports(discover(), rdma) if port.active and not port.iwarp]
             for port in ports:
                 with closing(Adapter(port)) as adapter:
                     adapter.register_dma_buf(fd, offset, cache.nbytes).close()
