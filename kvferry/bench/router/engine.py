@@ -23,7 +23,17 @@ from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
 from kvferry.router.instances import VLLM
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
-__all__ = ["HOST", "TOKEN", "VOCAB_SIZE", "MockEngine", "describe_node", "encode_tokens", "get_health", "get_models", "listen"]
+__all__ = [
+    "HOST",
+    "TOKEN",
+    "VOCAB_SIZE",
+    "MockEngine",
+    "build_announcement",
+    "encode_tokens",
+    "get_health",
+    "get_models",
+    "listen",
+]
 
 log = logging.getLogger(__name__)
 # sglang-router tries gRPC on each instance's HTTP port.
@@ -54,7 +64,7 @@ async def listen(application: web.Application) -> AsyncIterator[int]:
         await runner.cleanup()
 
 
-def describe_node(name: str, role: Role, url: str, control: str, rack: str = "") -> NodeInfo:
+def build_announcement(name: str, role: Role, url: str, control: str, rack: str = "") -> NodeInfo:
     """Return the announcement of a sidecar at ``control`` whose engine serves ``url``."""
     layout = Layout(layers=32, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=BLOCK_TOKENS)
     worker = WorkerInfo(role, "", MODEL, "", _MAX_MODEL_TOKENS, layout, Fingerprint(MODEL, "0", "bfloat16"))

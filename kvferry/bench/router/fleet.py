@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 
-from kvferry.bench.router.engine import describe_node
+from kvferry.bench.router.engine import build_announcement
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.errors import InternalError
@@ -60,7 +60,7 @@ async def _measure(url: str, num_instances: int) -> FleetResult:
 def describe_node(url: str, number: int) -> NodeInfo:
     """Return a sidecar's announcement. Two of every three instances prefill."""
     role = Role.PREFILL if number % 3 else Role.DECODE
-    return describe_node(f"bench-{number}", role, f"{url}/{number}", url.removeprefix("http://"))
+    return build_announcement(f"bench-{number}", role, f"{url}/{number}", url.removeprefix("http://"))
 
 
 async def _announce_fleet(router: Router, url: str, num_instances: int) -> None:

@@ -13,7 +13,7 @@ import numpy as np
 from aiohttp import web
 from pydantic_core import from_json, to_json
 
-from kvferry.bench.router.engine import HOST, TOKEN, VOCAB_SIZE, describe_node, encode_tokens, get_health, get_models, listen
+from kvferry.bench.router.engine import HOST, TOKEN, VOCAB_SIZE, build_announcement, encode_tokens, get_health, get_models, listen
 from kvferry.bench.router.live.realtime import RealTime
 from kvferry.bench.router.workload import MODEL
 from kvferry.control import Announce
@@ -69,7 +69,7 @@ class MockCluster:
         try:
             async with rpc.connect(directory) as channel:
                 for name, rack in self.spec.assign_racks().items():
-                    node = describe_node(
+                    node = build_announcement(
                         name, Role.PREFILL if name in self.spec.prefills else Role.DECODE, self.urls[name], control, rack
                     )
                     await rpc.call(channel, api.ANNOUNCE, Announce(node, _TTL_SECONDS), _CALL_SECONDS, "the router")
