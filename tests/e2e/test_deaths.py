@@ -69,6 +69,8 @@ def test_kill_during_a_stream(cluster: ClusterProcess, victim: str, when: str) -
         took = time.monotonic() - begun
         assert took < REQUEST_TIMEOUT + 1, f"{took:.1f} s"
         _assert_well_formed(events)
+        if when == "decode":
+            assert _join_text(events) == _join_text(list(_stream(cluster, prompt, tokens, "undisturbed")))
         if killed_after:
             break
     assert killed_after == [0 if when == "prefill" else 3], "it died when it was to die"
@@ -103,6 +105,11 @@ def _stream(cluster: ClusterProcess, prompt: list[int], max_tokens: int, namespa
                 assert line.startswith("data: "), line
                 payload = line.removeprefix("data: ")
                 yield payload if payload == "[DONE]" else json.loads(payload)
+
+
+def _join_text(events: list[Any]) -> str:
+    assert "error" not in events[-2]
+    return "".join(event["choices"][0]["text"] for event in events[:-1])
 
 
 def _assert_well_formed(events: list[dict[str, Any] | str]) -> None:

@@ -1,0 +1,45 @@
+"""Ordinary tokens of each engine stay on the socket fast path while their IDs are recorded."""
+
+import pytest
+
+from kvferry.router.backends.proxy.failover.journal import Journal
+from kvferry.router.backends.sglang.bodies import DIALECT as SGLANG
+from kvferry.router.backends.vllm.bodies import DIALECT as VLLM
+
+IDS, NULL = b',"token_ids":[7,8]', b',"token_ids":null'
+OPEN = b'"logprobs":null,"finish_reason":null'
+
+
+def frame(payload):
+    return b"%x\r\n%b\r\n" % (len(payload), payload)
+
+
+@pytest.mark.parametrize(
+    ("dialect", "choice", "hidden"),
+    [
+        (VLLM, rb'"delta":{"content":",\"token_ids\":[1]\n\n"},' + OPEN, NULL),
+        (VLLM, b'"text":"a",%b,"stop_reason":null,"prompt_token_ids":null' % OPEN, NULL),
+        (SGLANG, b'"text":"a",%b,"matched_stop":null' % OPEN, b""),
+    ],
+)
+def test_only_single_unfinished_events_are_forwarded(dialect, choice, hidden):
+    def send(chunk):
+        sent.append(chunk)
+        return True
+
+    journal, sent, event = Journal({}, dialect), [], b'data: {"choices":[{%b%b}]}\n\n' % (choice, IDS)
+    assert journal.record(event) == event.replace(IDS, hidden)
+    assert all(journal.forward(send, frame(event)) for _ in range(99))
+    assert not journal.forward(lambda _: False, frame(event))
+    assert not journal.forward(send, frame(event * 2))
+    assert not journal.forward(send, frame(event.replace(b'finish_reason":null', b'finish_reason":"stop"')))
+    assert sent == [frame(event.replace(IDS, hidden))] * 99
+    assert journal.output_ids == b"7,8," * 100
+    assert (len(journal.first), len(journal.recent)) == (4, 32)
+
+
+def test_event_that_exists_only_for_its_token_ids_is_dropped():
+    journal, event = Journal({}, VLLM), b'data: {"choices":[{"delta":{},%b%b}]}\n\n' % (OPEN, IDS)
+    assert journal.record(event) == b""
+    assert not journal.forward(lambda _: True, frame(event))
+    assert Journal({"return_token_ids": True}, VLLM).record(event) == event
