@@ -32,7 +32,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.cli.bench.ferry": "kvferry.bench.transfer.contenders.endpoint",
     "kvferry.cli.bench.implementation": "kvferry.bench.transfer.contenders.base",
     "kvferry.cli.bench.layer_rounds": "kvferry.bench.transfer.layers",
-    "kvferry.cli.bench.layers": "kvferry.bench.transfer.handoff",
+    "kvferry.cli.bench.layers": "kvferry.bench.transfer.layer_pair",
     "kvferry.cli.bench.limit": "kvferry.bench.transfer.contenders.baseline",
     "kvferry.cli.bench.memory": "kvferry.bench.transfer.memory",
     "kvferry.cli.bench.mooncake": "kvferry.bench.transfer.contenders.mooncake",
@@ -177,8 +177,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "layer_steps": "kvferry.bench.transfer.layers:count_layer_steps",
     },
     "kvferry.cli.bench.layers": {
-        "HandoffTaken": "kvferry.bench.transfer.handoff:HandoffTiming",
-        "layer_layout": "kvferry.bench.transfer.handoff:build_layout",
+        "HandoffTaken": "kvferry.bench.transfer.layer_pair:HandoffTiming",
+        "layer_layout": "kvferry.bench.transfer.layer_pair:build_layout",
     },
     "kvferry.cli.bench.limit": {
         "BareInitiator": "kvferry.bench.transfer.contenders.baseline:SocketInitiator",

@@ -77,7 +77,7 @@ class RdmaOptions(Common):
     rdma_queue_depth: int = _integer_option(
         DEFAULT_RDMA.queue_depth, 2048, 32768, "Send queue entries per queue pair. Each allows 2 KiB in flight."
     )
-    rdma_chain_length: int = _integer_option(0, 0, 1024, "Work requests per doorbell. 0 posts each slice of up to 1 MiB at once.")
+    rdma_chain_length: int = _integer_option(0, 0, 1024, "Work requests per doorbell. 0 posts each slice of 1 to 4 MiB at once.")
     rdma_protection: Protection = _option(
         Protection.WINDOW,
         "What a sender can write. window: the pages of its grants. region: the whole arena, for NICs without memory windows.",

@@ -20,7 +20,7 @@ import numpy as np
 
 from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.transfer.contenders.registry import Impl
-from kvferry.bench.transfer.handoff import LayerPair
+from kvferry.bench.transfer.layer_pair import LayerPair
 from kvferry.kvstore.arena import Arena, create_arena
 from kvferry.layout import DType, Layout
 from kvferry.transfer.native import Endpoint, Link, Verb, create_ring

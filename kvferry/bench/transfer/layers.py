@@ -9,7 +9,7 @@ from pathlib import Path as FilePath
 
 from kvferry.bench.transfer.config import BenchConfig, BenchPattern
 from kvferry.bench.transfer.contenders.registry import Impl, count_data_threads
-from kvferry.bench.transfer.handoff import HandoffTiming, LayerPair, build_layout
+from kvferry.bench.transfer.layer_pair import HandoffTiming, LayerPair, build_layout
 from kvferry.bench.transfer.memory import WrongBytesError
 from kvferry.bench.transfer.processes import PairError, Usage
 from kvferry.bench.transfer.results import Row

@@ -1,4 +1,4 @@
-"""Runs hand-offs between the transfer engine and the receiver, as two daemons do, with simulated computation.
+"""Runs the transfer engine against a receiver without sidecars or RPCs, for ``--cost`` and ``--patterns layers``.
 
 The sender sleeps for the time that a layer would take on an accelerator and then announces it, so layer l is transferred while
 layer l + 1 is computed. The decode instance waits only for the tail: the time from the last announcement to the last arrival.
