@@ -72,6 +72,7 @@ class Probe:
         unreachable: It could not start because the peer's control port did not respond.
         latency_seconds: Round-trip time of a small write.
         cross_bytes_per_second: Other traffic during the probe, in the busiest direction of the two ports.
+        cpu_wait_fraction: The fraction of the probe for which its thread was waiting for a CPU.
         counters: Recent increases of both ports' error and congestion counters.
     """
 
@@ -85,6 +86,7 @@ class Probe:
     counters: Mapping[str, int] = field(default_factory=dict)
     error: str = ""
     unreachable: bool = False
+    cpu_wait_fraction: float = 0.0
     age_seconds: float = 0.0
 
 

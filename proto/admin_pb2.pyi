@@ -389,7 +389,7 @@ class RailLink(_message.Message):
     """An RDMA port or a --data-from address, if there is one."""
     receiver_port: _builtins.str
     state: _builtins.str
-    """"healthy", "busy" (other traffic made the probe inconclusive), "suspect" or "degraded"."""
+    """"healthy", "busy" (other traffic or a lack of CPU made the probe inconclusive), "suspect" or "degraded"."""
     bytes_per_second: _builtins.float
     expected_bytes_per_second: _builtins.float
     cross_bytes_per_second: _builtins.float

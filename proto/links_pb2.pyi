@@ -180,6 +180,7 @@ class ProbeResult(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
+    CPU_WAIT_FRACTION_FIELD_NUMBER: _builtins.int
     peer: _builtins.str
     path: _builtins.str
     """"rdma", "tcp" or "shm". Empty if the probe could not start."""
@@ -194,6 +195,8 @@ class ProbeResult(_message.Message):
     age_seconds: _builtins.float
     unreachable: _builtins.bool
     """The probe could not start because the peer's control port did not respond."""
+    cpu_wait_fraction: _builtins.float
+    """The fraction of the probe for which its thread was waiting for a CPU."""
     @_builtins.property
     def counters(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Recent increases of both ports' error and congestion counters."""
@@ -212,10 +215,11 @@ class ProbeResult(_message.Message):
         error: _builtins.str = ...,
         age_seconds: _builtins.float = ...,
         unreachable: _builtins.bool = ...,
+        cpu_wait_fraction: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "bytes_per_second", b"bytes_per_second", "counters", b"counters", "cross_bytes_per_second", b"cross_bytes_per_second", "error", b"error", "latency_seconds", b"latency_seconds", "path", b"path", "peer", b"peer", "peer_rail", b"peer_rail", "rail", b"rail", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "bytes_per_second", b"bytes_per_second", "counters", b"counters", "cpu_wait_fraction", b"cpu_wait_fraction", "cross_bytes_per_second", b"cross_bytes_per_second", "error", b"error", "latency_seconds", b"latency_seconds", "path", b"path", "peer", b"peer", "peer_rail", b"peer_rail", "rail", b"rail", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -126,7 +126,7 @@ groups:
           description: The blocks were not used. Check the disk or the object store.
 
       - alert: KvferryLinkDegraded
-        expr: min by (job, scope, sender, receiver, path, port) (kvferry_link_incident_bandwidth_ratio)
+        expr: min by (namespace, job, scope, sender, receiver, path, port) (kvferry_link_incident_bandwidth_ratio)
         for: 2m
         labels:
           severity: warning

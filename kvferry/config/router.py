@@ -116,8 +116,8 @@ class RouterConfig(AdmissionOptions):
         2, "How often a stream may continue on another instance after its decode instance fails. 0 disables failover."
     )
     link_probe_interval: float = routing_option(
-        20.0,
-        "How often each sidecar measures its links to four peers on other hosts. It grows in fleets of more than 250. "
+        15.0,
+        "How often each sidecar measures its links to four peers on other hosts. It grows in fleets of 150 or more. "
         "0 or none turns link monitoring off.",
         _parse_probe_interval,
         metavar="DURATION",

@@ -130,7 +130,7 @@ class Incidents:
             links, num_links = self._list_links(culprit)
             if culprit.scope in (Scope.SENDER, Scope.RECEIVER) and 2 * sum(each.is_unsettled for each in links) > num_links:
                 yield culprit
-            elif link not in waiting and not self._has_slow_acks(link):
+            elif link.is_persistent and link not in waiting and not self._has_slow_acks(link):
                 yield culprit if culprit.scope is Scope.PATH else _blame(link, Scope.UNKNOWN)
 
     def _has_slow_acks(self, link: LinkSeries) -> bool:

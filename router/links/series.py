@@ -21,6 +21,8 @@ _HYSTERESIS = 1.2
 _WINDOW, _NUM_SLOW_TO_DEGRADE, _NUM_GOOD_TO_CLEAR = 5, 3, 2
 # Nothing predicts a probe's share of a port once other traffic takes this much of it.
 _BUSY_FRACTION = 0.5
+# A probe that waits this much for a CPU measures the host, not the link.
+_STARVED_FRACTION = 0.3
 # A flapping port runs at full speed between flaps, and TCP between timeouts, so these faults count as fixed ratios at best.
 _MIN_RATIO, _FLAPPING_RATIO, _LOSSY_RATIO = 0.01, 0.1, 0.2
 # Retransmissions are a fault above this fraction and this multiple of the link's usual one, unless other traffic fills queues.
@@ -58,7 +60,7 @@ class LinkSeries:
         expected: Bytes per second on an idle link: its own baseline, or the fleet's until it has one.
         slow_since: Time of the first probe of the current slow period.
         last_slow: The latest slow probe.
-        is_busy: The latest probe was inconclusive because of other traffic.
+        is_busy: The latest probe was inconclusive because of other traffic or a lack of CPU.
     """
 
     sender: End
@@ -90,6 +92,11 @@ class LinkSeries:
     @property
     def is_still_slow(self) -> bool:
         return self.is_degraded and self._verdicts[-1].is_slow
+
+    @property
+    def is_persistent(self) -> bool:
+        """Whether its probes justify an incident without support from other links."""
+        return sum(each.is_slow for each in self._verdicts) > _NUM_SLOW_TO_DEGRADE
 
     @property
     def ratio(self) -> float:
@@ -135,6 +142,8 @@ class LinkSeries:
         if not self.expected:
             return 0.0
         share, cross = probe.bytes_per_second / self.expected, probe.cross_bytes_per_second / self.expected
+        if probe.cpu_wait_fraction > _STARVED_FRACTION:
+            return 1.0 if share >= _MAX_SLOW_RATIO and _compute_loss(probe) <= _LOSS_FRACTION else None
         if self._losses and _compute_loss(probe) > max(_LOSS_FRACTION, _LOSS_MULTIPLE * median_low(self._losses)):
             return min(share, _LOSSY_RATIO) if cross < _QUIET_FRACTION else None
         if cross < _BUSY_FRACTION:

@@ -34,7 +34,7 @@ class ModelledFabric:
             tracker.set_nodes(self.nodes)
 
     def add_router(self, *, steers=True):
-        self.trackers.append(LinkTracker(20, steers=steers))
+        self.trackers.append(LinkTracker(15, steers=steers))
         self.refresh_nodes()
         return self.trackers[-1]
 

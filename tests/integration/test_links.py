@@ -9,6 +9,7 @@ import pytest
 
 from kvferry.cli import links as links_cli
 from kvferry.config import PathPolicy
+from kvferry.config.choices import Placement
 from kvferry.config.links import LinksConfig
 from kvferry.control import Empty
 from kvferry.errors import OverloadedError, ProtocolError, StaleGrantError
@@ -16,8 +17,10 @@ from kvferry.kvstore.daemon.links import prober
 from kvferry.links import MAX_ORDERS, AvoidedRail, CloseProbe, ProbeOrder, ReportLinks
 from kvferry.options import parse
 from kvferry.proto.codec import links
+from kvferry.router.links.health import LinkHealth
 from tests import released
 from tests.fakes.cluster import eventually
+from tests.fakes.vllm import vllm_cluster
 from tests.integration.daemons import Daemon
 from tests.integration.test_admin_api import KEY, admin_api
 from tests.integration.test_sidecar import call, cluster_in, hand_off
@@ -118,6 +121,21 @@ async def test_malformed_polls_are_refused(tmp_path):
         ):
             with pytest.raises(ProtocolError, match="invalid message"):
                 await call(control, links.REPORT_LINKS, request)
+
+
+@pytest.mark.parametrize("placement", Placement)
+async def test_vllm_requests_avoid_a_degraded_sender_but_are_served_if_all_links_are_degraded(placement):
+    async with vllm_cluster(placement=placement) as fleet:
+        router = fleet.cluster.router
+        await fleet.until(lambda body: body["whole"])
+        instances = [each.instance for each in router.cluster.registry.records.values()]
+        names = [each.label for each in sorted(instances, key=lambda each: not each.role.prefills)]
+        router.admin.links.on_health(LinkHealth(senders={names[0]: 0.2}))
+        for _ in range(4):
+            (await fleet.ask()).raise_for_status()
+        assert [sum("kv_transfer_params" in each.body for each in server.asked) for server in fleet.prefill] == [0, 4]
+        router.admin.links.on_health(LinkHealth(dict.fromkeys(names, 0.01), dict.fromkeys(names, 0.01)))
+        (await fleet.ask()).raise_for_status()
 
 
 @pytest.mark.slow

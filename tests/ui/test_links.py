@@ -15,7 +15,7 @@ def test_probing_fills_the_matrix(ui):
     ui.show("Links")
     ui.click("Probe now")
     cells = ui.panel("Link matrix").locator("[data-level]")
-    expect(cells).to_have_text([re.compile(r"iB/s")] * 6)
+    expect(cells).to_have_text([re.compile(r"B/s")] * 6)
     ui.click("Latency")
     expect(cells).to_have_text([re.compile(r"[µm]s")] * 6)
 
@@ -31,7 +31,7 @@ def test_a_faulty_port_is_a_stripe_with_evidence(ui, tmp_path):
     ui.page.route("**/GetLinks", lambda route: route.fulfill(body=body, content_type="application/json"))
     ui.show("Links")
     expect(ui.panel("Link matrix")).to_contain_text("16 of 40 sidecars")
-    expect(ui.row("Link matrix", re.compile("^prefill-3")).locator("[data-level='3']")).to_have_text(["7.45 GiB/savoided"] * 4)
+    expect(ui.row("Link matrix", re.compile("^prefill-3")).locator("[data-level='3']")).to_have_text(["8.0 GB/savoided"] * 4)
     for summary, evidence in (("Sending from prefill-3", "ACK timeouts: 40"), ("Receiving at decode-1", MARKUP)):
         ui.panel("Incidents").get_by_text(summary).click()
         expect(ui.panel("Incidents").get_by_text(evidence).first).to_be_visible()

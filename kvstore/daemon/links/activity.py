@@ -12,7 +12,7 @@ from pathlib import Path
 from kvferry.transfer.fabric import netlink
 from kvferry.transfer.verbs.device import Port
 
-__all__ = ["RECENT_SECONDS", "ByteCounts", "Carriers", "find_interface", "read_byte_counts"]
+__all__ = ["RECENT_SECONDS", "ByteCounts", "Carriers", "find_interface", "read_byte_counts", "read_cpu_wait"]
 
 RECENT_SECONDS = 10.0
 """How long a flap or an error count is reported with a port's probes."""
@@ -58,6 +58,13 @@ def read_byte_counts(rdma_ports: Iterable[Port], root: Path = Path("/")) -> Byte
                 counts[str(port)] = unit * int((folder / sent).read_bytes()), unit * int((folder / received).read_bytes())
                 break
     return ByteCounts(time.monotonic(), counts)
+
+
+def read_cpu_wait() -> float:
+    """Return the seconds that the calling thread has spent on a run queue, or 0 if the kernel does not count them."""
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    return 0.0
 
 
 def find_interface(address: str) -> str:

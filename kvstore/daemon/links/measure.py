@@ -13,6 +13,7 @@ import numpy as np
 
 from kvferry.clock import SystemClock
 from kvferry.errors import KvferryError, Where
+from kvferry.kvstore.daemon.links.activity import read_cpu_wait
 from kvferry.kvstore.daemon.links.scratch import EPOCH, SCRATCH_BYTES, Scratch
 from kvferry.links import ProbeGrant
 from kvferry.transfer.fabric.diagnosis import Signal
@@ -45,6 +46,7 @@ class Measurement:
     latency_seconds: float = 0.0
     bytes_per_second: float = 0.0
     bytes: int = 0
+    cpu_wait_fraction: float = 0.0
     counters: Counter[Signal] = field(default_factory=Counter)
     error: KvferryError | None = None
 
@@ -58,6 +60,7 @@ def measure(scratch: Scratch, grant: ProbeGrant, path: Path, rail: str) -> Measu
         connections.add(peer, sock)
 
     local, remote = (scratch.identity, scratch.regions), (grant.endpoint, grant.target, _CONNECT_SECONDS)
+    started, waited = time.monotonic(), read_cpu_wait()
     link: TransportLink
     try:
         if path is Path.RDMA:
@@ -76,6 +79,7 @@ def measure(scratch: Scratch, grant: ProbeGrant, path: Path, rail: str) -> Measu
                 link.end()
     except KvferryError as error:
         result.error = error
+    result.cpu_wait_fraction = max(0.0, read_cpu_wait() - waited) / (time.monotonic() - started)
     return result
 
 

@@ -199,6 +199,7 @@ class Prober:
             max(cross_rate, remote.cross_bytes_per_second),
             dict(counters),
             describe_error(result.error) if result.error else "",
+            cpu_wait_fraction=result.cpu_wait_fraction,
         )
         return probe, result.bytes
 

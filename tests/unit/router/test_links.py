@@ -19,7 +19,7 @@ UNREACHABLE = {"path": "", "bytes_per_second": 0.0, "error": "timed out", "unrea
 
 
 def plant(effects, names="abcde", seconds=30, **options):
-    fabric = ModelledFabric(names, **options).run(70)
+    fabric = ModelledFabric(names, **options).run(50)
     fabric.effects = effects
     return fabric.run(seconds)
 
@@ -51,6 +51,11 @@ def test_noise_and_other_traffic_are_not_incidents(cross):
     busy = {"bytes_per_second": 0.8 * RATE * (1 - cross), "cross_bytes_per_second": RATE * cross}
     incidents = plant({("a", None, None): busy}, seconds=150).tracker.incidents
     assert (incidents.open, list(incidents.closed)) == ({}, [])
+
+
+def test_a_sidecar_that_lacks_cpu_is_not_a_slow_link():
+    tracker = plant({("a", None, None): {"bytes_per_second": RATE / 5, "cpu_wait_fraction": 0.7}}).tracker
+    assert (list_open(tracker), {link.state for link in tracker.matrix.list_from("a")}) == ([], {"busy"})
 
 
 def test_a_slow_path_is_found_beside_other_traffic():

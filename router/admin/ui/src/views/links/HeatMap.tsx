@@ -1,7 +1,7 @@
 import type { RailLink } from "../../api/schema";
 import { Legend, Name } from "../../components/basics";
 import { compareNames } from "../../lib/collections";
-import { formatAge, formatDuration, formatRate } from "../../lib/format";
+import { formatAge, formatDuration } from "../../lib/format";
 import { linkWith } from "../../lib/route";
 
 export const MEASURES = { bandwidth: "Bandwidth", latency: "Latency" };
@@ -9,6 +9,12 @@ type Measure = keyof typeof MEASURES;
 
 /** How many times worse than the rail's median a link must be to reach each further color. Latency varies more. */
 const STEPS: Record<Measure, number[]> = { bandwidth: [1.25, 2, 4, 8], latency: [2, 4, 10, 100] };
+
+/** Uses decimal units, like line rates and the evidence of incidents. */
+function formatRate(bytesPerSecond: number): string {
+  const power = [3, 2, 1].find((each) => bytesPerSecond >= 1000 ** each) ?? 0;
+  return `${(bytesPerSecond / 1000 ** power).toFixed(1)} ${["B", "kB", "MB", "GB"][power]}/s`;
+}
 
 const getCost = (link: RailLink, measure: Measure): number =>
   link.error ? Infinity : measure === "latency" ? link.latencySeconds : 1 / link.bytesPerSecond;
