@@ -156,9 +156,15 @@ def block_keys(
     Every field is length-prefixed before hashing, so different inputs never serialize to the same bytes.
     """
     parent = _hash(namespace.encode(), fingerprint.to_json().encode(), struct.pack("<I", block_tokens), *extra_keys)
+    num_tokens, block_bytes = len(token_ids) - len(token_ids) % block_tokens, 4 * block_tokens
+    packed = struct.pack(f"<{num_tokens}I", *token_ids[:num_tokens])
+    # The loop computes _hash(parent, block), with the constant parts prepared once.
+    initial, length = hashlib.blake2b(struct.pack("<I", KEY_BYTES), digest_size=KEY_BYTES), struct.pack("<I", block_bytes)
     keys = []
-    for start in range(0, len(token_ids) - block_tokens + 1, block_tokens):
-        parent = _hash(parent, struct.pack(f"<{block_tokens}I", *token_ids[start : start + block_tokens]))
+    for start in range(0, len(packed), block_bytes):
+        state = initial.copy()
+        state.update(parent + length + packed[start : start + block_bytes])
+        parent = state.digest()
         keys.append(BlockKey(parent))
     return keys
 

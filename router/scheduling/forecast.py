@@ -49,7 +49,7 @@ class Prediction(NamedTuple):
 
     @property
     def ttft(self) -> float:
-        return self.plan.seconds + self.transfer + self.first_step
+        return self.plan.queue + self.plan.fetch + self.plan.compute + self.transfer + self.first_step
 
     @property
     def uncached_tokens(self) -> int:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from operator import attrgetter, itemgetter
 
 from kvferry.router.records import Record
@@ -14,12 +14,15 @@ from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Forecas
 __all__ = ["Joint"]
 
 # Shortlists keep the number of predictions independent of the size of the fleet.
-_NUM_IDLE, _NUM_WARM, _NUM_NEAR, _NUM_PLANS = 4, 2, 2, 5
+_NUM_IDLE, _NUM_WARM, _NUM_NEAR = 4, 2, 2
+_MAX_SAMPLE_SIZE = 128
 _NUM_RUNNERS_UP = 3
 # Until this many prefills have been timed, the harm that a local one does to decoding is unknown.
 _MIN_SAMPLES = 4
 # The cost of a path at half of its usual speed, besides the transfer time, which is unknown without hand-off reports.
 _DEGRADED_SECONDS = 0.02
+
+_Option = tuple[float, Prediction]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,36 +46,55 @@ class Joint(PlacementPolicy):
     jitter: float = 0.03
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
-        options = list(self.list_options(candidates, forecast, now, rng.random()))
-        costs = [(self.compute_cost(each, forecast) + self.jitter * each.ttft * rng.random(), each) for each in options]
-        if not costs:
+        options = self.search(candidates, forecast, now, rng.random())
+        if not options:
             return None
-        (cost, best), *others = sorted(costs, key=itemgetter(0))[: 1 + _NUM_RUNNERS_UP]
+        options.sort(key=lambda each: each[0] + self.jitter * each[1].ttft * rng.random())
+        (cost, best), *others = options[: 1 + _NUM_RUNNERS_UP]
         # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
         fetch = best.plan.source is not None or forecast.plan_fetch(best.plan) is None
         return Choice(best.plan.record, best.decode, fetch, cost, [each for _, each in others], self._explain(best, options))
 
-    def list_options(self, candidates: Candidates, forecast: Forecast, now: float, offset: float = 0.0) -> Iterator[Prediction]:
-        """Predict the promising options. ``offset``, in [0, 1), selects among equally loaded instances."""
-        mean_tokens = forecast.profile.prompt_tokens.value
-        prefills, decodes = _rotate(candidates.prefills, offset), _rotate(candidates.decodes, offset)
-        prefills.sort(key=lambda each: max(each.backlog.busy_until - now, 1e-3 * each.load))
-        decodes.sort(key=lambda each: each.backlog.decode_tokens + mean_tokens * (each.load + 2 * each.backlog.num_foreign))
-        senders = _shortlist(prefills, forecast.demand, forecast.network.health.senders)
-        receivers = _shortlist(decodes, forecast.demand, forecast.network.health.receivers)
-        if candidates.allows_local and (not prefills or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
-            yield from (forecast.predict(self._plan(each, forecast), each) for each in receivers if candidates.allows(each, each))
-        plans = sorted((self._plan(each, forecast) for each in senders), key=self._rank_plan)
-        near: dict[str, list[Record]] = {plan.record.instance.rack: [] for plan in plans[:_NUM_PLANS]}
-        for each in decodes if any(near) else ():
-            if each.instance.rack in near:
-                near[each.instance.rack].append(each)
-        for plan in plans[:_NUM_PLANS]:
-            for decode in dict.fromkeys(receivers + near[plan.record.instance.rack][:_NUM_NEAR]):
-                if candidates.allows(plan.record, decode):
-                    yield forecast.predict(plan, decode)
+    def search(self, candidates: Candidates, forecast: Forecast, now: float, offset: float = 0.0) -> list[_Option]:
+        """Return the promising options with their costs. ``offset``, in [0, 1), selects among equally loaded instances."""
+        mean_tokens, health = forecast.profile.prompt_tokens.value, forecast.network.health
 
-    def compute_cost(self, option: Prediction, forecast: Forecast) -> float:
+        def get_queue(record: Record) -> float:
+            return record.backlog.busy_until - now if record.backlog.busy_until > now else 1e-3 * record.load
+
+        def get_batch(record: Record) -> float:
+            return record.backlog.decode_tokens + mean_tokens * (record.load + 2 * record.backlog.num_foreign)
+
+        def evaluate(plan: PrefillPlan, decodes: Iterable[Record]) -> list[_Option]:
+            predictions = [forecast.predict(plan, each) for each in decodes if candidates.allows(plan.record, each)]
+            return [(self._compute_cost(each, forecast), each) for each in predictions]
+
+        senders = _shortlist(candidates.prefills, get_queue, forecast.demand, health.senders, offset)
+        receivers = _shortlist(candidates.decodes, get_batch, forecast.demand, health.receivers, offset)
+        options: list[_Option] = []
+        if candidates.allows_local and (not senders or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
+            for each in receivers:
+                options += evaluate(self._plan(each, forecast), [each])
+        plans = sorted([self._plan(each, forecast) for each in senders], key=self._rank_plan)
+        racks = {plan.record.instance.rack for plan in plans} - {""}
+        nearby = sorted([each for each in candidates.decodes if each.instance.rack in racks], key=get_batch) if racks else []
+        max_rank = math.inf
+        for index, plan in enumerate(plans):
+            rank, rack = self._rank_plan(plan), plan.record.instance.rack
+            if index > 1 and rank > max_rank:  # The second plan is always kept, as a runner-up.
+                break
+            near = [each for each in nearby if each.instance.rack == rack][:_NUM_NEAR]
+            if found := evaluate(plan, dict.fromkeys(receivers + near)):
+                options += found
+                best = min(found, key=itemgetter(0))[1]
+                receivers = [best.decode]  # Outside its own rack, every sender has about the same best receiver.
+                if (
+                    forecast.network.get_health(plan.record.instance, best.decode.instance) == 1
+                ):  # Others can only save the transfer.
+                    max_rank = min(max_rank, rank + best.transfer + self.wire_weight * best.wire + self.jitter * best.ttft)
+        return options
+
+    def _compute_cost(self, option: Prediction, forecast: Forecast) -> float:
         num_outputs, plan = forecast.profile.output_tokens.value, option.plan
         cost = option.ttft + self.compute_weight * plan.compute + self.wire_weight * (option.wire + plan.fetch)
         cost += self.decode_weight * option.tpot * num_outputs
@@ -84,8 +106,8 @@ class Joint(PlacementPolicy):
             cost += self.excess_weight * (option.tpot - self.tpot_objective) * num_outputs
         return cost
 
-    def _explain(self, best: Prediction, options: Sequence[Prediction]) -> str:
-        fastest = min(options, key=attrgetter("ttft"))
+    def _explain(self, best: Prediction, options: Sequence[_Option]) -> str:
+        fastest = min((each for _, each in options), key=attrgetter("ttft"))
         if len(options) == 1:
             return "This was the only option."
         if best.ttft <= (1 + self.jitter) * fastest.ttft:
@@ -102,14 +124,15 @@ class Joint(PlacementPolicy):
         return plan.seconds + self.compute_weight * plan.compute + self.wire_weight * plan.fetch
 
 
-def _rotate(records: Sequence[Record], offset: float) -> list[Record]:
-    start = int(offset * len(records))
-    return [*records[start:], *records[:start]]
-
-
-def _shortlist(by_load: list[Record], demand: Demand, degraded: Collection[str]) -> list[Record]:
-    """Degraded instances tend to be idle, so they must not crowd out the others."""
-    healthy = islice((each for each in by_load if each.instance.label not in degraded), _NUM_IDLE)
-    hits = demand.hit_ratios
-    warm = sorted([each for each in by_load if each.instance.name in hits], key=lambda each: -hits[each.instance.name])
-    return list(dict.fromkeys((*warm[:_NUM_WARM], *healthy, *by_load[:2])))
+def _shortlist(
+    records: Sequence[Record], get_load: Callable[[Record], float], demand: Demand, degraded: Collection[str], offset: float
+) -> list[Record]:
+    """Return the instances with the longest hits, and the least loaded of a sample."""
+    hits, start = demand.hit_ratios, int(offset * len(records))
+    rotated = [*records[start:], *records[:start]]
+    warm = sorted([each for each in rotated if each.instance.name in hits], key=get_load) if hits else []
+    warm.sort(key=lambda each: hits[each.instance.name], reverse=True)
+    idle = sorted(rotated[:: 1 + len(records) // _MAX_SAMPLE_SIZE], key=get_load)
+    if degraded:  # These tend to be idle, and must not crowd out the others.
+        idle[1:] = sorted(idle[1:], key=lambda each: each.instance.label in degraded)
+    return list(dict.fromkeys(warm[:_NUM_WARM] + idle[:_NUM_IDLE]))

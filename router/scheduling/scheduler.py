@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from operator import itemgetter
 
 from kvferry.router.instances import Instance
 from kvferry.router.registry import Registry
@@ -57,14 +57,14 @@ class Scheduler:
         """Predict the best option for a request without placing it. Only ``joint`` is credited with optional local prefills."""
         joint = self.policy if isinstance(self.policy, Joint) else Joint()
         for classes in find_candidates(self.registry, demand, Failures(), now):
-            options: list[Prediction] = []
+            options: list[tuple[float, Prediction]] = []
             for candidates in classes:
                 forecast = self._create_forecast(demand, candidates, now)
                 takes_any = joint is self.policy or not candidates.prefills
-                found = joint.list_options(candidates, forecast, now)
-                options += (each for each in found if takes_any or each.plan.record.instance.role.prefills)
+                found = joint.search(candidates, forecast, now)
+                options += (each for each in found if takes_any or each[1].plan.record.instance.role.prefills)
             if options:
-                return min(options, key=partial(joint.compute_cost, forecast=forecast))
+                return min(options, key=itemgetter(0))[1]
         return None
 
     def get_profile(self, instance: Instance) -> Profile:

@@ -33,11 +33,11 @@ class FakeSglang:
 
 
 @contextlib.asynccontextmanager
-async def serve_pair(prefill_mode="prefill"):
+async def serve_pair(prefill_mode="prefill", **options):
     prefill, decode = FakeSglang(prefill_mode), FakeSglang("decode")
     async with RawTestServer(prefill.handle) as first, RawTestServer(decode.handle) as second:
         urls = {"prefill": (f"http://127.0.0.1:{first.port}",), "decode": (f"http://127.0.0.1:{second.port}",)}
-        async with serving([], wait_ready=False, engine=Engine.SGLANG, **urls) as cluster:
+        async with serving([], wait_ready=False, engine=Engine.SGLANG, **urls, **options) as cluster:
             records = cluster.router.cluster.registry.records
             await eventually(lambda: sum(each.was_probed for each in records.values()) == 2, "both are probed", 60)
             yield cluster, prefill, decode

@@ -7,7 +7,7 @@ import contextlib
 from collections import ChainMap
 from collections.abc import Container, Hashable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -26,8 +26,9 @@ from kvferry.types import NodeAddress
 __all__ = ["PrefixFinder"]
 
 _TOKENIZE_SECONDS = 0.25
+_NUM_TOKENIZERS = 16  # Compared per request.
 # Longer prompts are hashed off the event loop.
-_MAX_INLINE_TOKENS = 2048
+_MAX_INLINE_TOKENS = 8192
 # With more publishers of KV events, small hits are not measured, because a common system prompt matches all of them.
 _MAX_FULL_SEARCHES = 128
 _PROMPT_FIELDS = (
@@ -102,11 +103,13 @@ class PrefixFinder:
         return demand
 
     def _choose_tokenizer(self, model: str) -> Monitor | None:
-        """Return the least loaded tracked instance of a role in which there is a choice, preferring prefill instances."""
+        """Return a lightly loaded tracked instance of a role in which there is a choice, preferring prefill instances."""
         for groups in zip(*self._cluster.registry.find_ready(model, VLLM), strict=True):
-            records = dict.fromkeys(chain.from_iterable(groups))
-            tracked = [each for each in records if each.instance.name in self._monitors]
-            if tracked and (self._is_predictive or len(records) > 1):
+            records = list(chain.from_iterable(groups))
+            start = self._cluster.rng.randrange(len(records))
+            rotated = records[start:] + records[:start]
+            tracked = list(islice((each for each in rotated if each.instance.name in self._monitors), _NUM_TOKENIZERS))
+            if tracked and (self._is_predictive or any(each is not records[0] for each in records)):
                 return self._monitors[min(tracked, key=attrgetter("load")).instance.name]
         return None
 

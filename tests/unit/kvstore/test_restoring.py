@@ -183,3 +183,14 @@ async def test_who_lets_go_while_it_is_asked_for_is_told_at_once_and_gets_no_blo
         with pytest.raises(CancelledByCallerError):
             await asking
     assert all_free(node)
+
+
+async def test_skip_peer_fetch_reads_only_the_disk_and_does_not_bind_a_waiting_request(node: Node) -> None:
+    disk, peers = shelf(node, 0, is_open=False), shelf(node, 2)
+    restorer = Restorer(node, [disk, peers], disk)
+    recomputing = asyncio.create_task(restorer.acquire(Acquire(OwnerId("a/prefill"), KEYS[:2], 2, skip_peer_fetch=True)))
+    fetching = asyncio.create_task(restorer.acquire(request("b/prefill", KEYS[:2], 2)))
+    await disk.reached.wait()
+    disk.open.set()
+    assert ((await recomputing).cached_blocks, (await fetching).cached_blocks) == (0, 2)
+    assert (len(disk.asked), len(peers.asked)) == (2, 1)
