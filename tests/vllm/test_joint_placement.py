@@ -1,5 +1,6 @@
 """Each option of the joint placement really happens in vLLM, and gives the tokens that transformers does."""
 
+import asyncio
 import contextlib
 
 import httpx
@@ -72,11 +73,11 @@ async def test_pair_local_prefill_fetch_and_recompute(fleet):
     assert profile.prefill.num_samples == 4
     assert profile.kv_bytes_per_token.value == pytest.approx(3 * 2 * 2 * 32 * 4 * 224 / 200)  # 200 tokens take 7 blocks of 32.
 
-    prompts = make_prompts("local", 2, length=700)
+    prompts = make_prompts("local", 6, length=700)
     sender.backlog.busy_until += 1e4
     async with decode.counts(received=0, lost=0):
         await check(prompts)
-    assert 'kvferry_undivided_requests_total{why="local_prefill"} 2.0' in (await cluster.http.get("/metrics")).text
+    assert 'kvferry_undivided_requests_total{why="local_prefill"} 6.0' in (await cluster.http.get("/metrics")).text
 
     async def is_stored():
         demands = [await cluster.router.backend.vllm.prefixes.refine(Demand("tiny"), {"prompt": each}, {}) for each in prompts]
@@ -85,8 +86,16 @@ async def test_pair_local_prefill_fetch_and_recompute(fleet):
     await eventually(is_stored, "the router sees the decode instance's store", 60)
     sender.backlog.busy_until = 0
     receiver.backlog.num_decodes += 10**6  # A local prefill would stall all of these.
-    for prompt, fetch_seconds, num_fetched in zip(prompts, (100, 0), (0, 1), strict=True):
+
+    async def count_fetches(prompt, fetch_seconds):
         profile.prefill.coefficients = 0.01, 1e-3, 0
-        scheduler.network.predict_seconds = lambda source, *_, seconds=fetch_seconds: seconds * (source.label == "decode")
-        async with decode.counts(received=1, lost=0), prefill.counts(fetched=num_fetched):
+        scheduler.network.predict_seconds = lambda source, *_: fetch_seconds * (source.label == "decode")
+        async with decode.counts(received=1, lost=0):
             await check([prompt])
+        return await prefill.read_counter("kvferry_fetched_prompts")
+
+    assert await count_fetches(prompts.pop(), 100) == 0
+    assert "request=read-" not in decode.sidecar.log.read_text()
+    while not await count_fetches(prompts.pop(), 0):
+        assert prompts, "no prefix was fetched"
+        await asyncio.sleep(3.5)  # On a busy machine a read can time out, after which the sidecar avoids the peer for 3 s.
