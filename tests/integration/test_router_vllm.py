@@ -67,14 +67,20 @@ async def test_large_requests_and_repeated_headers_are_passed_on_whole() -> None
         assert router.decode[0].asked[0].headers["baggage"] == "a=1, b=2"
 
 
-async def test_without_tracing_only_a_client_s_traceparent_is_sent() -> None:
-    """A vLLM without tracing logs a warning when it receives one."""
-    async with vllm_cluster([{}], [{}]) as router:
+async def test_both_servers_trace_one_request() -> None:
+    """As the client names its trace, or as the router does."""
+    async with vllm_cluster() as router:
         given = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
-        for headers in ({}, {"traceparent": given}):
+        for headers in ({}, {}, {"traceparent": given}):
             await router.http.post("/v1/completions", json=REQUEST, headers=headers)
-        for server in (*router.prefill, *router.decode):
-            assert [asked.headers.get("traceparent") for asked in server.asked] == [None, given]
+        traces = [
+            {asked.headers["traceparent"] for server in servers for asked in server.asked}
+            for servers in (router.prefill, router.decode)
+        ]
+        assert traces[0] == traces[1]
+        assert len(traces[0]) == 3
+        assert given in traces[0]
+        assert all(re.fullmatch("00-[0-9a-f]{32}-[0-9a-f]{16}-01", trace) for trace in traces[0])
 
 
 async def test_chats_are_limited_by_both_names() -> None:

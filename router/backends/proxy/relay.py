@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import secrets
 from functools import partial
 from typing import Any
 
@@ -47,7 +48,8 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange) -> None:
 
 
 def build_headers(exchange: Exchange) -> dict[str, str]:
-    return {**filter_headers(exchange.headers), "x-request-id": exchange.id, "accept-encoding": "identity"}
+    trace = f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"  # W3C Trace Context, so that both instances share a trace.
+    return {"traceparent": trace, **filter_headers(exchange.headers), "x-request-id": exchange.id, "accept-encoding": "identity"}
 
 
 async def _relay(request: ProxyRequest[Any], exchange: Exchange) -> None:
