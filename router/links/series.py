@@ -21,7 +21,7 @@ _HYSTERESIS = 1.2
 _WINDOW, _NUM_SLOW_TO_DEGRADE, _NUM_GOOD_TO_CLEAR = 5, 3, 2
 # Nothing predicts a probe's share of a port once other traffic takes this much of it.
 _BUSY_FRACTION = 0.5
-# A probe that waits this much for a CPU measures the host, not the link.
+# A probe that fails after waiting this much for a CPU says nothing about the link.
 _STARVED_FRACTION = 0.3
 # A flapping port runs at full speed between flaps, and TCP between timeouts, so these faults count as fixed ratios at best.
 _MIN_RATIO, _FLAPPING_RATIO, _LOSSY_RATIO = 0.01, 0.1, 0.2
@@ -142,13 +142,13 @@ class LinkSeries:
         if not self.expected:
             return 0.0
         share, cross = probe.bytes_per_second / self.expected, probe.cross_bytes_per_second / self.expected
-        if probe.cpu_wait_fraction > _STARVED_FRACTION:
-            return 1.0 if share >= _MAX_SLOW_RATIO and _compute_loss(probe) <= _LOSS_FRACTION else None
         if self._losses and _compute_loss(probe) > max(_LOSS_FRACTION, _LOSS_MULTIPLE * median_low(self._losses)):
             return min(share, _LOSSY_RATIO) if cross < _QUIET_FRACTION else None
-        if cross < _BUSY_FRACTION:
-            return share / (1 - cross)
-        return 1.0 if share >= _MAX_SLOW_RATIO else None
+        if cross >= _BUSY_FRACTION:
+            return 1.0 if share >= _MAX_SLOW_RATIO else None
+        ratio, waited = share / (1 - cross), probe.cpu_wait_fraction
+        is_starved = waited > _STARVED_FRACTION if probe.error else _MAX_SLOW_RATIO * (1 - waited) <= ratio < _MAX_SLOW_RATIO
+        return None if is_starved else ratio
 
     def _compute_threshold(self) -> float:
         logs = [math.log(rate / self.expected) for rate in self._rates if rate] if self.has_baseline and self.expected else []

@@ -7,7 +7,7 @@ import socket
 import time
 from collections import Counter
 from dataclasses import dataclass, field
-from statistics import median
+from statistics import fmean
 
 import numpy as np
 
@@ -33,7 +33,8 @@ _WRITE_SECONDS = 1.0
 _NUM_PINGS, _PING_BYTES = 5, 64
 _MIN_ROUND_BYTES, _MAX_GROWTH = 64 << 10, 4
 _NUM_ROUNDS, _ROUND_SECONDS = 3, 0.04
-# No further write starts after this time, so a slow link is loaded no longer than a fast one.
+_DELAY_MULTIPLE = 4
+# After this time, one round is enough, so a slow link is loaded no longer than a fast one.
 _BUDGET_SECONDS = 0.3
 
 
@@ -79,7 +80,7 @@ def measure(scratch: Scratch, grant: ProbeGrant, path: Path, rail: str) -> Measu
                 link.end()
     except KvferryError as error:
         result.error = error
-    result.cpu_wait_fraction = max(0.0, read_cpu_wait() - waited) / (time.monotonic() - started)
+        result.cpu_wait_fraction = max(0.0, read_cpu_wait() - waited) / (time.monotonic() - started)
     return result
 
 
@@ -102,11 +103,15 @@ def _time_writes(link: TransportLink, window: int, result: Measurement) -> None:
     while len(pings) < _NUM_PINGS and sum(pings) < _ROUND_SECONDS:
         pings.append(write(_PING_BYTES))
     result.latency_seconds = min(pings)
-    nbytes, rates, end = _MIN_ROUND_BYTES, list[float](), time.monotonic() + _BUDGET_SECONDS
-    while len(rates) < _NUM_ROUNDS and (not rates or time.monotonic() < end):
+    nbytes, rounds, end = _MIN_ROUND_BYTES, list[tuple[float, float]](), time.monotonic() + _BUDGET_SECONDS
+    while len(rounds) < _NUM_ROUNDS and (not rounds or time.monotonic() < end):
+        waited = read_cpu_wait()
         seconds = write(nbytes)
-        if seconds >= _ROUND_SECONDS / 2 or nbytes == SCRATCH_BYTES:
-            rates.append(nbytes / seconds)
+        waited = min(max(0.0, read_cpu_wait() - waited), seconds)
+        # A round must be long compared with the latency and scheduling delays in it.
+        min_seconds = min(max(_ROUND_SECONDS / 2, _DELAY_MULTIPLE * max(waited, fmean(pings))), _BUDGET_SECONDS / _NUM_ROUNDS)
+        if seconds >= min_seconds or nbytes == SCRATCH_BYTES:
+            rounds.append((nbytes / seconds, waited / seconds))
         else:  # Too short to count. It has opened the congestion window, and shows that any slower round was an outlier.
-            nbytes, rates = min(int(nbytes * min(_ROUND_SECONDS / seconds, _MAX_GROWTH)), SCRATCH_BYTES), []
-    result.bytes_per_second = median(rates)
+            nbytes, rounds = min(int(nbytes * min(2 * min_seconds / seconds, _MAX_GROWTH)), SCRATCH_BYTES), []
+    result.bytes_per_second, result.cpu_wait_fraction = sorted(rounds)[len(rounds) // 2]

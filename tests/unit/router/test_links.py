@@ -56,6 +56,7 @@ def test_noise_and_other_traffic_are_not_incidents(cross):
 def test_a_sidecar_that_lacks_cpu_is_not_a_slow_link():
     tracker = plant({("a", None, None): {"bytes_per_second": RATE / 5, "cpu_wait_fraction": 0.7}}).tracker
     assert (list_open(tracker), {link.state for link in tracker.matrix.list_from("a")}) == ([], {"busy"})
+    assert list_open(plant({("a", None, None): {"bytes_per_second": RATE / 5, "cpu_wait_fraction": 0.4}}).tracker)
 
 
 def test_a_slow_path_is_found_beside_other_traffic():
