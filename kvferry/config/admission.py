@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -53,3 +54,10 @@ class AdmissionOptions(MtlsOptions):
         lambda text: tuple(map(Bandwidth.parse, values.name_list(text))),
         metavar="NAME=WEIGHT",
     )
+
+
+def objective_warnings(ttft: float, tpot: float) -> Iterator[str]:
+    """Warn about objectives that look like milliseconds written without a unit, as vLLM's benchmarks take them."""
+    for flag, seconds, implausible in (("--ttft-objective", ttft, 100), ("--tpot-objective", tpot, 5)):
+        if seconds >= implausible:
+            yield f"{flag} is {seconds:g} seconds; did you mean {seconds:g}ms?"

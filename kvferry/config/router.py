@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry import values
-from kvferry.config.admission import AdmissionOptions
+from kvferry.config.admission import AdmissionOptions, objective_warnings
 from kvferry.config.choices import Engine, Placement, SharePrompts
 from kvferry.config.common import (
     NO_TIMEOUT_SECONDS,
@@ -139,6 +139,7 @@ class RouterConfig(AdmissionOptions):
     )
 
     def warnings(self) -> Iterator[str]:
+        yield from objective_warnings(self.ttft_objective, self.tpot_objective)
         if "://" in self.directory:
             yield from self._ignored("with a Redis directory", "directory_listen")
         elif self.prefill:

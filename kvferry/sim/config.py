@@ -10,6 +10,7 @@ from pathlib import Path
 
 from kvferry import values
 from kvferry.config import Common
+from kvferry.config.admission import objective_warnings
 from kvferry.options import option, some_of
 from kvferry.sim.model.spec import RackLayout
 from kvferry.sim.presets import GPUS, MODELS
@@ -146,6 +147,7 @@ class SimOptions(Common):
     json: bool = option(False, "Print the results as JSON.", group="output")
 
     def warnings(self) -> Iterator[str]:
+        yield from objective_warnings(self.ttft_objective, self.tpot_objective)
         if self.trace:
             yield from self._ignored("with --trace", "system_tokens", "user_tokens", "output_tokens", "turns")
 
