@@ -48,7 +48,7 @@ def run(config: CompareConfig) -> int:
         print_json(requests=len(windows[0]), engine=base.engine, objectives=objectives, admission=config.admission, rows=rows)
     else:
         print(f"{config.prefill}P{config.decode}D: mean ± standard deviation of {config.rounds} x {len(windows[0]):,} requests.")
-        print_assumptions(base, objectives)
+        print_assumptions(config, base, objectives)
         print("* marks our reimplementation of another system's rule, not that system. joint-remote has no local prefill.")
         for scenario, by_policy in results.items():
             print(f"\n{scenario.value}: {DESCRIPTIONS[scenario]}, {fmean(rates[scenario]):.1f} requests per second")

@@ -14,6 +14,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from kvferry.sim.config import SimOptions
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.policies import REIMPLEMENTED
 from kvferry.sim.results import Objectives, Summary
@@ -52,15 +53,22 @@ def print_json(**fields: Any) -> None:
     print(json.dumps(fields, default=lambda value: value.value if isinstance(value, Enum) else asdict(value)))
 
 
-def print_assumptions(spec: ClusterSpec, objectives: Objectives) -> None:
+def print_assumptions(options: SimOptions, spec: ClusterSpec, objectives: Objectives) -> None:
     engine = spec.engine
     print(
         f"Instance: {4096 / engine.time_prefill(0, 4096):,.0f} prefill tokens/s, {1e3 * engine.step_seconds:.1f} ms per step, "
         f"{engine.kv_tokens:,} KV tokens of {engine.kv_bytes_per_token / 1024:g} KiB, {8e-9 * spec.nic_bandwidth:g} Gbit/s.\n"
-        "These are estimates unless you set --prefill-rate, --step-time and --kv-tokens.\n"
+        f"{_describe_source(options)}\n"
         f"Goodput: requests with TTFT <= {objectives.ttft:g} s (scaled beyond {objectives.ttft_tokens:,} tokens) "
         f"and TPOT <= {1e3 * objectives.tpot:g} ms."
     )
+
+
+def _describe_source(options: SimOptions) -> str:
+    measurements = {"--prefill-rate": options.prefill_rate, "--step-time": options.step_time, "--kv-tokens": options.kv_tokens}
+    missing = ", ".join(flag for flag, value in measurements.items() if value is None)
+    presets = f"Presets, where not overridden: {options.model} on {options.gpus_per_instance} x {options.gpu}."
+    return f"{presets} Estimated, not measured: {missing}." if missing else presets
 
 
 def print_table(heading: str, rows: Iterable[tuple[str, Sequence[Summary]]]) -> None:

@@ -57,7 +57,7 @@ def run(config: PlanConfig) -> int:
         print_json(**inputs, best=best and rows[best], rows=list(rows.values()), warnings=warnings)
     else:
         print(f"Workload: {len(requests):,} requests at {rate:.4g} per second, with --placement {routing.policy}.")
-        print_assumptions(spec, routing.objectives)
+        print_assumptions(config, spec, routing.objectives)
         print_table("cluster", (("{}P{}D".format(*size), [results[size]]) for size in sizes))
         print(_conclude(config, best), *warnings, sep="\nWarning: ")
     if config.plot:

@@ -109,3 +109,11 @@ def test_search_matches_exhaustive_search(passes, guess):
     best = find_smallest(passes, 1, sizes, sizes, guess)
     assert passes(*best)
     assert sum(best) == min(p + d for p in sizes for d in sizes if passes(p, d))
+
+
+@pytest.mark.parametrize(
+    ("flags", "note"), [("", " Estimated, not measured: --step-time, --kv-tokens."), ("--step-time=14ms --kv-tokens=90000", "")]
+)
+def test_report_names_the_presets_and_only_the_missing_measurements(steady, flags, note, capsys):
+    main(f"sim {steady} --requests=5 --prefill=4 --decode=1 {flags}".split())
+    assert f"llama-3-70b on 4 x h100.{note}\n" in capsys.readouterr().out

@@ -71,7 +71,7 @@ def run(config: LiveConfig) -> int:
         return 0
     workload = f"{len(requests):,} requests at {measure_rate(requests):.1f} per second"
     print(f"{config.prefill}P{config.decode}D, {DESCRIPTIONS[config.scenario]}: {workload}.")
-    print_assumptions(spec, objectives)
+    print_assumptions(config, spec, objectives)
     print_table("router", _list_lines(rows))
     lag = max(row.timer_lag_p99 for row in rows)
     print(f"The mock engines run the simulator's hardware model. Their timers were up to {1e3 * lag:.0f} ms late at p99.")
