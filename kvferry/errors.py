@@ -173,7 +173,7 @@ class KvferryError(Exception):
     def __str__(self) -> str:
         place = str(self.where)
         text = self.what + (f" [{place}]" if place else "") + (f": {self.why}" if self.why else "")
-        return f"{text}. {self.hint}" if self.hint else text
+        return f"{text.removesuffix('.')}. {self.hint}" if self.hint else text
 
 
 class UserError(KvferryError):

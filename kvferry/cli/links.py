@@ -77,7 +77,10 @@ async def _probe_directly(router: RouterApi, targets: Sequence[str], request: pb
         pools = await asyncio.gather(*(fleet.fetch_pool(each, each) for each in targets))
         failures = [pb.InstanceFailure(instance=each.control, error=str(each.error)) for each in pools if each.error]
         if not (nodes := [each.status.info for each in pools if each.status]) and failures:
-            hint = "Check the address and --mtls-dir, or give --admin-key-file to have the router run the probes."
+            hint = (
+                "Check --mtls-dir, and that this is the sidecar's --listen address and not its data port. "
+                "With --router and --admin-key-file, the router runs the probes instead."
+            )
             raise PeerUnavailableError(f"cannot reach a sidecar at {failures[0].instance}", why=failures[0].error, hint=hint)
         monitor = LinkMonitor(LinkTracker(0, steers=False), lambda: nodes, channels, SystemClock())
         polling = asyncio.create_task(monitor.run())
@@ -97,7 +100,9 @@ def print_matrix(console: Console, matrix: pb.LinkMatrix) -> None:
         console.print(Text(f"{rail}: bandwidth and round-trip time", "bold"))
         _print_rail(console, [link for link in matrix.links if link.rail == rail])
     if matrix.num_instances < 2:
-        console.print(f"Links need two sidecars, but {matrix.num_instances} found. Sidecars register through --directory.")
+        console.print(
+            f"Links need two sidecars, but found {matrix.num_instances}. Start more with --directory, or list them in --daemon."
+        )
     elif len(matrix.instances) < matrix.num_instances:
         console.print(f"Showing {len(matrix.instances)} of {matrix.num_instances} sidecars. Select others with --node.")
     for link in matrix.links:

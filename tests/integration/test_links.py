@@ -71,6 +71,7 @@ async def test_cli_probes_sidecars_that_have_no_router_or_engine(tmp_path, capsy
         nodes = [await cluster.sidecar(name, directory="") for name in ("a", "[red]b")]
         status, out = await run_cli(capsys, *(f"--daemon={node.control}" for node in nodes))
         assert (status, out.split(":")[0], out.count("B/s"), out.count("[red]b")) == (0, "shm", 2, 2)
+        assert "--daemon" in (await run_cli(capsys, f"--daemon={nodes[0].control}"))[1]
 
 
 async def test_streams_leave_an_avoided_rail_and_return(tmp_path):

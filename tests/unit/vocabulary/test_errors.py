@@ -34,3 +34,7 @@ def test_what_only_a_later_version_knows_is_read_as_something_else() -> None:
     assert read_stage("handoff") is Stage.HANDOFF
     assert read_stage("teleport") is None
     assert read_reason("teleport") is Reason.PROTOCOL
+
+
+def test_a_cause_that_ends_a_sentence_gets_no_second_period() -> None:
+    assert str(errors.ConfigError("failed", why="See the log.", hint="Retry.")) == "failed: See the log. Retry."
