@@ -196,9 +196,9 @@ class Session:
     def take(self, frame_id: int, now: float) -> PagesReady:
         """Dequeue the next frame and mark it as in flight under ``frame_id``. Queued frames of adjacent layers are merged."""
         frame, count = self._next_frame()
+        span = self._queued[0]
         for _ in range(count):
-            span = self._queued.popleft()
-            self._num_queued -= self._count_frames(span)
+            self._num_queued -= self._count_frames(self._queued.popleft())
         if count == 1 and frame is not span:
             for rest in reversed(_subtract(span, frame)):
                 self._queued.appendleft(rest)

@@ -246,7 +246,7 @@ async def _attach_once(
     peer = f"daemon at {socket_dir}"
     channel = rpc.connect(f"unix:{socket_dir / 'control.sock'}")
     responses = rpc.stream(channel, api.ATTACH, worker, None, peer)
-    framed = None
+    framed: FramedChannel | None = None
 
     async def disconnect() -> None:
         if framed is not None:
