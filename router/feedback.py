@@ -60,6 +60,8 @@ class Feedback:
             case steps.Reported() | steps.Closed(steps.Part.PREFILL) | steps.Failed(steps.Part.PREFILL):
                 self._note_report(report)
                 flight.release_prefill(self._now())
+            case _:
+                pass
 
     def note_prefill(self, response: bytes) -> bytes:
         """Report the body of a proxied prefill response, and return it."""

@@ -29,23 +29,22 @@ const OPTIONS: Column<RoutingOption>[] = [
   {
     title: "Option",
     kind: "text",
-    render: ({ prefill, decode, fetchSource, chosen }) => (
+    render: ({ prefill, decode, fetchSource, tpotSeconds, chosen }) => (
       <span class="chips">
         <InstanceLink name={prefill} />
         <span class="muted">{prefill === decode ? "local" : "→"}</span>
         {prefill !== decode && <InstanceLink name={decode} />}
         {fetchSource && <span class="muted">fetching from</span>}
         {fetchSource && <InstanceLink name={fetchSource} />}
+        <span class="muted">TPOT {formatDuration(tpotSeconds)}</span>
         {chosen && <Badge tone="good">chosen</Badge>}
       </span>
     ),
   },
   showTerm("Queue", (option) => option.queueSeconds),
   showTerm("Prefill", (option) => option.prefillSeconds),
-  showTerm("Transfer", (option) => option.fetchSeconds + option.transferSeconds),
-  showTerm("Decode", (option) => option.firstStepSeconds),
+  showTerm("Transfer", (option) => option.fetchSeconds + option.transferSeconds + option.firstStepSeconds),
   showTerm("TTFT", (option) => option.ttftSeconds),
-  showTerm("TPOT", (option) => option.tpotSeconds),
 ];
 
 export function Routing({ routing: { reason, candidates, options, actualTtftSeconds } }: { routing: Decision }) {
