@@ -12,7 +12,8 @@ from kvferry.sim.model.alarm import Alarm
 
 __all__ = ["Gate"]
 
-_POLL_SECONDS = 0.02
+# The router polls at the shortest interval. That would dominate an overloaded run, so the interval grows with the wait.
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS, _POLL_FRACTION = 0.02, 0.25, 0.02
 _MAX_WAIT_SECONDS = 120.0  # The router's default --idle-timeout.
 
 
@@ -41,6 +42,7 @@ class Gate:
 
     def _admit_next(self) -> None:
         if self._waiters:
-            self._alarm.set(_POLL_SECONDS)
+            waited = self._env.now - next(iter(self._waiters)).arrived
+            self._alarm.set(max(_MIN_POLL_SECONDS, min(_POLL_FRACTION * waited, _MAX_POLL_SECONDS)))
             if entry := self._controller.admit_next(self._env.now):
                 self._waiters.pop(entry).succeed()
