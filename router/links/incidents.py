@@ -128,7 +128,8 @@ class Incidents:
         for link in slow:
             culprit = _blame(link, scopes[link.sender, link.receiver])
             links, num_links = self._list_links(culprit)
-            if culprit.scope in (Scope.SENDER, Scope.RECEIVER) and 2 * sum(each.is_unsettled for each in links) > num_links:
+            num_slow = sum(each.is_unsettled and each in witnesses for each in links)
+            if culprit.scope in (Scope.SENDER, Scope.RECEIVER) and 2 * num_slow > num_links:
                 yield culprit
             elif link.is_persistent and link not in waiting and not self._has_slow_acks(link):
                 yield culprit if culprit.scope is Scope.PATH else _blame(link, Scope.UNKNOWN)

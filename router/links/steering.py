@@ -24,6 +24,9 @@ def compute_health(matrix: LinkMatrix, incidents: Iterable[Incident]) -> LinkHea
         _, _, sender, receiver = incident.culprit
         if sender and receiver:
             paths[sender.sidecar, receiver.sidecar][sender] = incident.factor
+        elif (port := sender or receiver) and incident.cause in ("flapping", "loss"):  # The other direction loses its ACKs.
+            for factors in (senders[port.sidecar], receivers[port.sidecar]):
+                factors[port] = min(incident.factor, factors.get(port, 1.0))
         elif sender:
             senders[sender.sidecar][sender] = incident.factor
         elif receiver:

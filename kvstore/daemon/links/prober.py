@@ -79,22 +79,21 @@ class Prober:
     async def probe(self, order: ProbeOrder, channel: grpc.aio.Channel) -> AsyncIterator[Probe]:
         """Yield a probe for each rail of the path that hand-offs would take. Raises KvferryError if the peer grants none."""
         scratch = await self._get_scratch()
-        grant: ProbeGrant | None = None
-        peer = grant = await self._request_grant(order, channel)
-        for path, rails in self._list_routes(scratch, peer, order.rail):
+        grant, is_used = await self._request_grant(order, channel), False
+        for path, rails in self._list_routes(scratch, grant, order.rail):
             has_worked = False
             for rail in rails:
-                probe, nbytes = await self._probe_rail(
-                    scratch, order.peer, channel, grant or await self._request_grant(order, channel), (path, rail)
-                )
-                grant, has_worked = None, has_worked or not probe.error
+                if is_used:
+                    grant = await self._request_grant(order, channel)
+                probe, nbytes = await self._probe_rail(scratch, order.peer, channel, grant, (path, rail))
+                is_used, has_worked = True, has_worked or not probe.error
                 if path is not Path.SHM or not probe.error:  # Pods on one host usually cannot share memory.
                     yield probe
                 max_rate = self._config.max_send_rate
                 await asyncio.sleep(max(_PAUSE_SECONDS, nbytes / max_rate if max_rate else 0))
             if has_worked:
                 return
-        if grant is not None:
+        if not is_used:
             await rpc.call(channel, links.CLOSE_PROBE, CloseProbe(grant.window, "", "", 0), _RPC_SECONDS, order.peer)
             raise ConfigError("--path allows no such rail to this peer")
 

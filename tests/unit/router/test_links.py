@@ -104,7 +104,9 @@ def test_a_slow_fabric_is_one_incident_and_steers_nothing():
     ],
 )
 def test_counters_give_the_cause(cause, fields):
-    [incident] = plant({("a", None, None): fields}).tracker.incidents.open.values()
+    tracker = plant({("a", None, None): fields}).tracker
+    [incident] = tracker.incidents.open.values()
+    assert (tracker.health.get_factor("b", "a") < 1) == (cause in ("loss", "flapping"))
     assert (incident.cause, incident.evidence[0]) == (cause, "4 of its 4 probed links are affected")
     assert 0 < incident.factor < 0.5
 
