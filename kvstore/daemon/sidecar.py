@@ -102,7 +102,7 @@ class Sidecar:
             prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
             self._servers.push_async_callback(prober.close)
             routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(_PRIMARY, primary)]
-            services = [routed, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
+            services: list[Handlers] = [routed, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
             server = await rpc.new_server(services, node.refusals.at(Port.CONTROL))
             node.control = rpc.bind(server, config.listen, config.advertise)
             await server.start()
