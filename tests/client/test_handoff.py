@@ -101,6 +101,27 @@ def test_abort_ends_both_sides(pair, target, side, is_started):
     assert np.array_equal(target, SOURCE)
 
 
+def test_invalid_metadata_and_sources_leave_the_handoff_usable(pair):
+    sender, receiver = pair
+    outgoing = sender.send("r", 1)
+    for metadata in 42, "token", bytes(2**20 + 1):
+        with pytest.raises(errors.InvalidRequestError, match="metadata"):
+            outgoing.write([0], metadata=metadata)
+    for source in None, sender:
+        with pytest.raises(errors.InvalidRequestError, match="invalid source"):
+            receiver.receive("r", [0], source)
+    outgoing.write([0])
+    assert receiver.receive("r", [0], sender.address).result() == outgoing.result()
+
+
+def test_decline_takes_one_address(pair):
+    sender, receiver = pair
+    outgoing = sender.send("r", 1)
+    receiver.decline("r", sender.address).result()
+    with pytest.raises(errors.PeerUnavailableError):
+        outgoing.result()
+
+
 async def test_deadlines_and_invalid_writes(pair):
     sender, receiver = pair
     with pytest.raises(errors.DeadlineExceededError, match="receiving a timed out"):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from operator import index
@@ -77,7 +77,7 @@ class PagedCache:
             after: A device event behind the last use of the blocks. By default, the work queued on the current stream.
         """
         session, jobs = self._session, self._session.context.jobs
-        sources = [Source.parse(each) for each in ([source] if isinstance(source, str) else source)]
+        sources = _parse_sources(source)
         ids = self._tensors.check_blocks(blocks, distinct=True)
         if not sources or not len(ids):
             raise InvalidRequestError(
@@ -106,7 +106,7 @@ class PagedCache:
         self._session.context.jobs.loop.call_soon_threadsafe(self._session.offers.cancel, _check_name(name), "sender")
 
     def _call_each(self, addresses: Sequence[str], request: Pull) -> Job[None]:
-        jobs, sources = self._session.context.jobs, [Source.parse(each) for each in addresses]
+        jobs, sources = self._session.context.jobs, _parse_sources(addresses)
 
         async def call() -> None:
             seconds = jobs.get_timeout(None)
@@ -155,8 +155,7 @@ class OutgoingHandoff(Job[list[HandoffReport]]):
         if first + max(1, len(ids)) > self._num_blocks:
             why = f"{first} of {self._num_blocks} are already written"
             raise InvalidRequestError(f"cannot write {len(ids)} more blocks", why=why, field="blocks")
-        if len(metadata := memoryview(metadata).tobytes()) > _MAX_METADATA_BYTES:
-            raise InvalidRequestError(f"metadata can have at most {_MAX_METADATA_BYTES} bytes", field="metadata")
+        metadata = _copy_metadata(metadata)
         for each in layers:
             self._num_written[each] += len(ids)
         event = self._session.copier.device.record_event() if after is None else after
@@ -176,6 +175,22 @@ class IncomingHandoff(Job[list[HandoffReport]]):
     def metadata(self) -> bytes:
         """The metadata of the first source that wrote any. Valid once the hand-off has succeeded."""
         return self._receiver.metadata
+
+
+def _parse_sources(addresses: str | Sequence[str]) -> list[Source]:
+    if isinstance(addresses, str | bytes) or not isinstance(addresses, Iterable):
+        return [Source.parse(addresses)]
+    return [Source.parse(each) for each in addresses]
+
+
+def _copy_metadata(metadata: bytes) -> bytes:
+    try:
+        view = memoryview(metadata)
+    except TypeError:
+        raise InvalidRequestError(f"metadata must be bytes, got {type(metadata).__name__}", field="metadata") from None
+    if view.nbytes > _MAX_METADATA_BYTES:
+        raise InvalidRequestError(f"metadata can have at most {_MAX_METADATA_BYTES} bytes", field="metadata")
+    return view.tobytes()
 
 
 def _check_name(name: str) -> RequestId:
