@@ -93,7 +93,9 @@ def serve_verbs(
 ) -> tuple[int, int]: ...
 
 # Returns the (offset, length) of each memory window that a target would bind for these extents.
-def plan_key_ranges(offsets: _Words, lengths: _Words, max_count: int, stride: int = 0, num_copies: int = 1) -> list[tuple[int, int]]: ...
+def plan_key_ranges(
+    offsets: _Words, lengths: _Words, max_count: int, stride: int = 0, num_copies: int = 1
+) -> list[tuple[int, int]]: ...
 
 # Probes a connected, unused queue pair by writing `page` (address, length, lkey) to `place` (address, rkey). Returns
 # the ibv_wc_status, or raises OSError on timeout.
