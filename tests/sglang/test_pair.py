@@ -60,6 +60,9 @@ def test_invalid_requests_get_the_error_of_sglang(fleet):
     too_long, parallel = fleet.router.generate([1] * 2000), fleet.router.post("/v1/chat/completions", **CHAT, n=2)
     assert too_long.status_code == parallel.status_code == 400
     assert "context length" in too_long.text
+    unknown_token = fleet.router.generate([9999])
+    assert unknown_token.status_code == 400
+    assert "outside the vocabulary" in unknown_token.text
     assert_idle(fleet.prefill, fleet.decode)
 
 

@@ -6,7 +6,7 @@ Every SGLang process loads it, and SGLang only logs its errors. So the backend i
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from enum import Enum
 from functools import cache, partial
@@ -39,6 +39,8 @@ def register() -> None:
     for queue in ("prefill.PrefillBootstrapQueue", "decode.DecodePreallocQueue"):
         HookRegistry.register(f"{_PACKAGE}.{queue}._init_kv_manager", _remember_queue, HookType.BEFORE)
     HookRegistry.register("sglang.srt.platforms.interface.SRTPlatform.get_weight_update_handlers", _add_weight_handler)
+    validate = "sglang.srt.managers.tokenizer_manager.TokenizerManager._validate_one_request"
+    HookRegistry.register(validate, _check_token_ids, HookType.BEFORE)
     add_disagg_transfer_backend_choices([BACKEND])
 
 
@@ -57,6 +59,21 @@ def _add_weight_handler(handlers: dict[str, Any], _platform: object) -> dict[str
     from kvferry.workers.sglang.weight_fetcher import fetch_weights
 
     return handlers | {BACKEND: fetch_weights}
+
+
+def _check_token_ids(
+    manager: Any, _request: object, input_ids: Sequence[int] | None, *, is_multimodal: bool = False, **_: object
+) -> None:
+    """Raise ValueError, which SGLang returns as HTTP 400, for a token outside the vocabulary.
+
+    It would crash the scheduler, and that of each instance on which a router retries. Media placeholders can have any ID.
+    """
+    if manager.server_args.disaggregation_transfer_backend != BACKEND or is_multimodal or not input_ids:
+        return
+    size = manager.model_config.vocab_size
+    for token in min(input_ids), max(input_ids):
+        if not 0 <= token < size:
+            raise ValueError(f"token ID {token} is outside the vocabulary of {size} tokens")
 
 
 def _remember_queue(queue: Any) -> None:

@@ -1,4 +1,5 @@
 from itertools import product
+from types import SimpleNamespace
 
 import pytest
 
@@ -48,3 +49,16 @@ def test_untested_sglang_needs_the_override(monkeypatch, caplog):
     monkeypatch.setenv("KVFERRY_ALLOW_UNTESTED_ENGINE", "1")
     plugin.require_supported_sglang.__wrapped__()
     assert "not 1.1.0" in caplog.text
+
+
+@pytest.mark.parametrize("token", [-1, 260])
+def test_tokens_outside_the_vocabulary_are_refused(token):
+    arguments = SimpleNamespace(disaggregation_transfer_backend="kvferry")
+    manager = SimpleNamespace(server_args=arguments, model_config=SimpleNamespace(vocab_size=260))
+    with pytest.raises(ValueError, match=f"token ID {token} is outside"):
+        plugin._check_token_ids(manager, None, [1, token, 2], token_type_ids=None)
+    for valid in [0, 259], [], None:
+        plugin._check_token_ids(manager, None, valid)
+    plugin._check_token_ids(manager, None, [token], is_multimodal=True)
+    arguments.disaggregation_transfer_backend = "mooncake"
+    plugin._check_token_ids(manager, None, [token])
