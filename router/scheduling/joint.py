@@ -21,6 +21,7 @@ _NUM_RUNNERS_UP = 3
 _MIN_SAMPLES = 4
 # The cost of a path at half of its usual speed, besides the transfer time, which is unknown without hand-off reports.
 _DEGRADED_SECONDS = 0.02
+_BOUND_SECONDS = 1e6
 
 _Option = tuple[float, Prediction]
 
@@ -92,7 +93,11 @@ class Joint(PlacementPolicy):
                     forecast.network.get_health(plan.record.instance, best.decode.instance) == 1
                 ):  # Others can only save the transfer.
                     max_rank = min(max_rank, rank + best.transfer + self.wire_weight * best.wire + self.jitter * best.ttft)
-        return options
+        return self._apply_bound(options) if self.tpot_objective else options
+
+    def _apply_bound(self, options: list[_Option]) -> list[_Option]:
+        """Rank options beyond the TPOT bound behind all that are within it, however much TTFT they would save."""
+        return [(cost + _BOUND_SECONDS * (each.tpot > self.tpot_objective), each) for cost, each in options]
 
     def _compute_cost(self, option: Prediction, forecast: Forecast) -> float:
         num_outputs, plan = forecast.profile.output_tokens.value, option.plan

@@ -155,6 +155,15 @@ def test_local_prefill_relieves_a_queue_within_the_tpot_bound(objective, needs_h
     assert fleet.choose(needs_handoff=needs_handoff).pair.prefill.name == prefill
 
 
+def test_no_prefill_queue_is_long_enough_to_outweigh_the_tpot_bound():
+    fleet = Fleet("p d").train()
+    fleet.place(needs_handoff=True).prefill.backlog.busy_until += 1000
+    local = fleet.choose()
+    assert local.pair.is_aggregated
+    fleet.scheduler.policy = Joint(fleet.choose(needs_handoff=True).prediction.tpot * 1.01)
+    assert not fleet.choose().pair.is_aggregated
+
+
 def test_unstreamed_local_prefill_leaves_the_queue_at_its_predicted_time():
     fleet = Fleet("p d").train()
     assert fleet.place(streams=False).pair.is_aggregated
