@@ -25,10 +25,9 @@ class Pressure(NamedTuple):
 
 def measure_pressure(scheduler: Scheduler, controller: Controller, now: float) -> dict[str, Pressure]:
     """Return the pressure on the ready instances of each base model."""
-    pools = defaultdict(list)
+    pools: defaultdict[str, list[Record]] = defaultdict(list)
     for record in scheduler.registry.records.values():
-        if record.is_ready:
-            pools[record.instance.models[0]].append(record)
+        pools[record.instance.models[0]] += [record] if record.is_ready else []
     return {model: _measure_pool(model, records, scheduler, controller, now) for model, records in pools.items()}
 
 
@@ -46,7 +45,10 @@ def _measure_pool(model: str, records: Sequence[Record], scheduler: Scheduler, c
         prefill += sum(queue.prefill_seconds for queue in queues) / capacity
     else:
         decode *= 1 + num_queued / max(1, sum(each.backlog.num_decodes for each in records))
-    return Pressure(prefill, decode, num_queued, sum(queue.num_tokens for queue in queues))
+    # A pool without ready instances must not look idle, or an autoscaler would shrink it during an outage.
+    if not any(each.instance.role.prefills for each in records):
+        prefill = max(prefill, 1.0)
+    return Pressure(prefill, decode if decodes else 1.0, num_queued, sum(queue.num_tokens for queue in queues))
 
 
 def _measure_decode(record: Record, scheduler: Scheduler, controller: Controller) -> float:

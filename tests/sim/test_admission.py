@@ -181,6 +181,17 @@ def test_prefill_pressure_is_proportional_to_outstanding_work(run):
     run(scenario)
 
 
+@pytest.mark.parametrize("role", ["prefill", "decode"])
+def test_a_dead_pool_does_not_look_idle(run, role):
+    async def scenario(world):
+        for number in range(2):
+            world.engines[f"{role[0]}{number}"].fault = "dead"
+        await asyncio.sleep(10)
+        assert read_gauge(world, "pool_pressure", role=role) == 1
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_disconnects_and_a_dead_instance_leave_no_slot_taken(run, seed):
     async def scenario(world):
