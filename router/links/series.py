@@ -132,7 +132,9 @@ class LinkSeries:
             self.is_degraded |= sum(each.is_slow for each in self._verdicts) >= _NUM_SLOW_TO_DEGRADE
         elif not any(each.is_slow for each in self._verdicts[-(_WINDOW if self.is_degraded else _NUM_GOOD_TO_CLEAR) :]):
             self.is_degraded, self.slow_since, self.last_slow = False, math.inf, None
-            self._rates = [*self._rates[1 - _MAX_BASELINE :], rate]
+            # The baseline describes an idle link. Other traffic can explain a lower rate, but is no evidence for a higher one.
+            idle_rate = max(rate, min(rate + probe.cross_bytes_per_second, self.expected))
+            self._rates = [*self._rates[1 - _MAX_BASELINE :], idle_rate]
             self._losses = [*self._losses[1 - _WINDOW :], _compute_loss(probe)]
 
     def _compare(self, probe: Probe) -> float | None:

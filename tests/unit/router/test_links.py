@@ -53,6 +53,13 @@ def test_noise_and_other_traffic_are_not_incidents(cross):
     assert (incidents.open, list(incidents.closed)) == ({}, [])
 
 
+def test_a_busy_period_does_not_lower_the_baseline_and_hide_a_later_fault():
+    busy = {"bytes_per_second": 0.55 * RATE, "cross_bytes_per_second": 0.45 * RATE}
+    fabric = plant({("a", None, None): busy, ("b", None, None): busy}, seconds=150)
+    fabric.effects = {(None, "c", None): 0.35}
+    assert list_open(fabric.run(30).tracker) == [("receiver", None, "c")]
+
+
 def test_a_sidecar_that_lacks_cpu_is_not_a_slow_link():
     tracker = plant({("a", None, None): {"bytes_per_second": RATE / 5, "cpu_wait_fraction": 0.7}}).tracker
     assert (list_open(tracker), {link.state for link in tracker.matrix.list_from("a")}) == ([], {"busy"})
