@@ -119,6 +119,11 @@ void checksum_extents(const uint8_t* memory, const uint64_t* offsets, const uint
     }
 }
 
+// Sampled pages are far apart, so each misses the TLB. Touching several at once overlaps their page walks.
+constexpr size_t kLookaheadExtents = 8;
+constexpr uint64_t kOsPageBytes = 4096;
+constexpr uint64_t kMaxLookaheadBytes = 128 << 10;
+
 struct Hasher::Digest {
     XXH3_state_t state;
     size_t next;
@@ -141,8 +146,14 @@ Hasher::~Hasher() = default;
 std::vector<uint64_t> Hasher::advance(const uint8_t* memory, uint32_t done, uint32_t total) {
     std::vector<uint64_t> values;
     for (Digest& digest : digests_) {
+        size_t ahead = digest.next;  // The first extent that has not been touched.
+        uint64_t num_touched = digest.num_hashed;
         for (uint64_t goal = done >= total ? digest.nbytes : digest.nbytes / total * done; digest.num_hashed < goal;) {
             size_t at = digest.next;
+            if (ahead <= at + kLookaheadExtents)
+                for (; ahead < at + 2 * kLookaheadExtents && num_touched < goal; num_touched += lengths_[ahead++])
+                    for (uint64_t within = 0; within < std::min(lengths_[ahead], kMaxLookaheadBytes); within += kOsPageBytes)
+                        __builtin_prefetch(memory + offsets_[ahead] + within);
             uint64_t length = std::min(lengths_[at], goal - digest.num_hashed);
             if (digest.num_hashed + length < goal) prefetch(memory + offsets_[at + 1]);
             XXH3_64bits_update(&digest.state, memory + offsets_[at], length);

@@ -83,3 +83,13 @@ def test_store_detects_corruption_in_any_step(corrupt_layer, max_inline_bytes, m
             with pytest.raises(ChecksumMismatchError):
                 store.adopt(grant.grant, grant.epoch)
         assert not store._ledger.running
+
+
+@pytest.mark.parametrize("num_steps", [1, 7, 80])
+def test_steps_may_end_anywhere_in_long_lists_of_uneven_extents(num_steps):
+    rng = np.random.default_rng(num_steps)
+    memory = rng.integers(0, 256, 1 << 20, np.uint8)
+    ranges = rng.integers(0, 1 << 19, 200), rng.choice([0, 1, 8192, 200_000], 200), np.array([0, 1, 9, 26, 200])
+    hasher = native.Hasher(*(array.view(np.uint64) for array in ranges))
+    digests = [hasher.advance(memory, step + 1, num_steps) for step in range(num_steps)]
+    assert digests[-1] == native.checksums(memory, *ranges)
