@@ -51,8 +51,7 @@ class Coverage:
 
     def whole_layers(self, first: int, end: int) -> int:
         """Return the number of leading layers that cover exactly the tokens [first, end)."""
-        bands = zip(self._band_starts, self._intervals, strict=False)
-        return next((layer for layer, bounds in bands if bounds != (first, end)), self._band_starts[-1])
+        return self._band_starts[1] if self._intervals[0] == (first, end) else 0  # Equal adjacent bands are merged.
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the internal state is inconsistent."""

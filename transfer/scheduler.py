@@ -10,7 +10,6 @@ native core applies the same rule to slices of in-flight batches. Within a class
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Generic, TypeVar
@@ -51,21 +50,25 @@ class TrafficScheduler(Generic[T]):
         self._queues: dict[TrafficClass, FairQueue[T]] = {
             traffic: FairQueue(weights, frame_bytes(traffic)) for traffic in TrafficClass
         }
-        self._bytes: Counter[TrafficClass] = Counter()
-        self._frames: Counter[TrafficClass] = Counter()
-        self._num_sent = 0
+        self._bytes = dict.fromkeys(TrafficClass, 0)
+        self._frames = dict.fromkeys(TrafficClass, 0)
+        self._num_sent = self._num_waiting = 0
         self.scale = 1
 
     def wait(self, traffic: TrafficClass, namespace: Namespace, who: T) -> None:
         """Append the sender ``who`` to the queue for its traffic class and namespace."""
         self._queues[traffic].wait(namespace, who)
+        self._num_waiting += 1
 
     def leave(self, traffic: TrafficClass, namespace: Namespace, who: T) -> None:
         """Remove the sender ``who`` from its queue, if it is queued."""
         self._queues[traffic].leave(namespace, who)
+        self._num_waiting = sum(map(len, self._queues.values()))
 
     def next(self) -> T | None:
         """Return the next sender without dequeuing it, or None if every class is empty or at its in-flight limit."""
+        if not self._num_waiting:
+            return None
         for traffic in _order_classes(self._num_sent + 1):
             if self._queues[traffic] and self._has_capacity(traffic):
                 return self._queues[traffic].first()
@@ -80,6 +83,7 @@ class TrafficScheduler(Generic[T]):
         self._bytes[traffic] += nbytes
         self._frames[traffic] += 1
         self._num_sent += 1
+        self._num_waiting -= 1
 
     def landed(self, traffic: TrafficClass, nbytes: int) -> None:
         """Record that a frame of ``nbytes`` bytes is no longer in flight."""
