@@ -185,7 +185,8 @@ class Link:
         self._throttled_until = math.inf  # when to retry a frame that the rate cap delayed
         self._on_closed = told
         self._fallback_reason = missed
-        self._lock = threading.Condition()
+        self._lock = threading.RLock()  # Entering it through the condition would cost two Python calls.
+        self._changed = threading.Condition(self._lock)
         self._handoffs: dict[Handoff, None] = {}  # ordered set, oldest first
         self._scheduler: TrafficScheduler[Handoff] = TrafficScheduler(weights)
         self._control_messages: deque[bytes] = deque()
@@ -274,7 +275,7 @@ class Link:
     def wait_for_room(self, handoff: Handoff, seconds: float) -> bool:
         session = handoff.session
         with self._lock:
-            return self._lock.wait_for(lambda: session.has_room or session.error is not None, seconds)
+            return self._changed.wait_for(lambda: session.has_room or session.error is not None, seconds)
 
     def finish(self, handoff: Handoff) -> None:
         send_checksums = False
@@ -309,7 +310,7 @@ class Link:
             now = self._clock.now()
             touched = [self._handle_completion(completion, now) for completion in done]
             if done and not self._pacer:
-                self._sizer.record(sum(completion.bytes for completion in done), now)
+                self._sizer.record(sum(each.bytes for each in done), max(each.seconds for each in done), now)
                 self._scheduler.scale = self._sizer.scale
             for handoff in [h for h in self._handoffs if now >= h.deadline and not h.failing]:
                 handoff.session.fail(handoff.session.late(replace(self.where, elapsed=now - handoff.opened_at)))
@@ -336,7 +337,7 @@ class Link:
             self._error = error
             self._scheduler = TrafficScheduler()
             self._control_messages.clear()
-            self._lock.notify_all()
+            self._changed.notify_all()
         self.carrier.end()  # Must precede the end of any hand-off, whose source blocks may then be reused.
         with self._lock:
             self._deferred = None
@@ -398,7 +399,7 @@ class Link:
         grant = handoff.ticket.grant
         self._control_messages.append(encode(Fail(grant.grant, grant.epoch, session.error)))
         self._send()
-        self._lock.notify_all()
+        self._changed.notify_all()
 
     def _resolve_ended(self, handoffs: Iterable[Handoff]) -> None:
         """Remove any of ``handoffs`` that have ended and resolve their futures."""
@@ -408,7 +409,7 @@ class Link:
                 del self._handoffs[handoff]
             if ended:
                 self._used_at = self._clock.now()
-            self._lock.notify_all()
+            self._changed.notify_all()
         for handoff in ended:
             handoff.resolve()
 
@@ -441,7 +442,7 @@ class Link:
             if not self.carrier.submit(batch):
                 self._deferred = batch
         if dequeued:
-            self._lock.notify_all()  # Wake callers of wait_for_room().
+            self._changed.notify_all()  # Wake callers of wait_for_room().
 
     def _throttle(self, pacer: Pacer, nbytes: int) -> bool:
         """Return whether the rate cap delays the next frame, and if so, have the polling thread retry it."""

@@ -303,13 +303,12 @@ class Session:
         elif self._next is None and len(self._queued) == 1:
             self._next = (self._queued[0], 1)
         elif self._next is None:
-            first, layers, count = self._queued[0], 0, 0
-            layer_bytes = first.tokens * self._cell_bytes if self._layout.layer_dims else self._size(first) // first.layers
-            max_layers = self._frame_bytes // max(1, layer_bytes)
+            first, layers, count, nbytes = self._queued[0], 0, 0, 0
             for frame in self._queued:
+                nbytes += self._size(frame)
                 same_tokens = (frame.first_token, frame.tokens) == (first.first_token, first.tokens)
                 if count and not (
-                    same_tokens and frame.first_layer == first.first_layer + layers and layers + frame.layers <= max_layers
+                    same_tokens and frame.first_layer == first.first_layer + layers and nbytes <= self._frame_bytes
                 ):
                     break
                 layers, count = layers + frame.layers, count + 1

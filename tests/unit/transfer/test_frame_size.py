@@ -1,6 +1,7 @@
 """Frames follow the link's rate, within bounds, without changing priorities or aborts."""
 
 from collections import deque
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,7 @@ from kvferry.transfer.credit import Credit
 from kvferry.transfer.link import Link
 from kvferry.transfer.native import Status
 from kvferry.transfer.plan import Plans
+from kvferry.transfer.session import FRAME_BYTES, Session
 from kvferry.transfer.transport import Completion, TrafficClass
 from kvferry.types import NodeAddress, Path
 
@@ -28,7 +30,7 @@ class Wire:
 
     def __init__(self, rate):
         self.rate, self.clock, self.credit = rate, ManualClock(), Credit(64 * MIB)
-        self.queued, self.cancelled = deque(), set()
+        self.queued, self.cancelled, self.submitted_at = deque(), set(), {}
         self.link = Link(self, NODE, NODE, Path.RDMA, LAYOUT, self.clock, self.credit, lambda link: None)
 
     def send(self, traffic=TrafficClass.HANDOFF):
@@ -46,12 +48,14 @@ class Wire:
 
     def submit(self, batch):
         self.queued.append((batch, int(batch.lengths.sum()) * len(batch.local_steps)))
+        self.submitted_at[batch.id] = self.clock.now()
         return 1
 
     def poll(self, seconds):
         batch, nbytes = self.queued.popleft()
+        status, nbytes = (Status.CANCELLED, 0) if batch.id in self.cancelled else (Status.OK, nbytes)
         self.clock.advance(nbytes / self.rate)
-        return [Completion(batch.id, Status.OK, nbytes, 0.0)]
+        return [Completion(batch.id, status, nbytes, self.clock.now() - self.submitted_at[batch.id])]
 
     def cancel(self, batch):
         self.cancelled.add(batch)
@@ -96,3 +100,43 @@ def test_abort_cancels_large_frames_and_returns_their_credit():
     while wire.queued:
         wire.link.turn(0)
     assert (future.done(), wire.credit.used) == (True, 0)
+
+
+@pytest.mark.parametrize(("seconds", "in_flight"), [(0.001, [256] * 2), (5, [4] * 4)])
+def test_cancelled_frames_shrink_later_ones_only_after_a_stall(seconds, in_flight):
+    wire = Wire(100e9)
+    handoff = wire.send()
+    wire.run()
+    wire.run()
+    wire.clock.advance(seconds)
+    handoff.abort(CancelledByCallerError("aborted"))
+    while wire.queued:
+        wire.link.turn(0)
+    wire.send()
+    assert [nbytes // MIB for _, nbytes in wire.queued] == in_flight
+
+
+def test_slow_frames_that_complete_together_do_not_look_fast():
+    wire = Wire(100e9)
+    wire.send()
+    wire.send()
+    wire.run()
+    wire.run()
+    wire.clock.advance(5)  # The transport interleaves the slices of both hand-offs, so their frames end 3 ms apart.
+    wire.link.turn(0)
+    wire.link.turn(0)
+    assert [nbytes // MIB for _, nbytes in wire.queued] == [4] * 4
+
+
+@pytest.mark.parametrize("num_layers", [1, 3, 80])
+def test_merged_frames_keep_their_limit_with_sliding_windows(num_layers):
+    layout = replace(LAYOUT, windows=(16, 0) * 40)
+    grant = Grant(1, 1, "r", tuple(range(16)), 16 * 256, 0)
+    ticket = Ticket(grant, NODE, DataEndpoint("", "", ""), layout, Fingerprint("m", "r", "f"))
+    session = Session(layout, ticket, NODE, Path.TCP)
+    for first in range(0, 80, num_layers):
+        assert session.ready(PagesReady(first, min(num_layers, 80 - first), 0, grant.tokens), 0)
+    while session.has_frames:
+        assert session.next_bytes <= FRAME_BYTES
+        session.take(len(session.on_way), 0)
+        session.check_invariants()
