@@ -21,10 +21,10 @@ _POLL_SECONDS = 0.02
 _MAX_RETRY_SECONDS = 60
 _GAUGES = ("pool_pressure", "queued_requests", "queued_tokens")
 _MESSAGES = {
-    Cause.FULL: ("the limit of {limit} concurrent requests is reached", "Retry later, or raise --max-requests or --max-queue."),
-    Cause.TTFT: ("the first token would miss --ttft-objective", "Retry later, or add instances."),
-    Cause.TPOT: ("no decode instance can take the request within --tpot-objective", "Retry later, or add decode instances."),
-    Cause.TIMEOUT: ("the request timed out in the router's queue", "Retry later, or add instances."),
+    Cause.FULL: ("the limit of {limit} concurrent requests is reached", "the router has no room for another"),
+    Cause.TTFT: ("the first token would miss --ttft-objective", "too much work is ahead of this request"),
+    Cause.TPOT: ("the request would miss --tpot-objective", "no decode instance can take it at that speed"),
+    Cause.TIMEOUT: ("the request timed out in the router's queue", "the instances were busy with other requests"),
 }
 
 
@@ -108,6 +108,7 @@ class Gate:
 
     def _report(self, cause: Cause, retry_seconds: float) -> tuple[OverloadedError, int]:
         self._metrics.counter("rejected_requests").labels(cause.value).inc()
-        what, hint = _MESSAGES[cause]
-        error = OverloadedError(what.format(limit=self.controller.max_running), where=Where(stage=Stage.ADMISSION), hint=hint)
+        what, why = _MESSAGES[cause]
+        hint = f"Retry later, or {'raise --max-requests or --max-queue' if cause is Cause.FULL else 'add instances'}."
+        error = OverloadedError(what.format(limit=self.controller.max_running), where=Where(Stage.ADMISSION), why=why, hint=hint)
         return error, math.ceil(min(max(retry_seconds, 1), _MAX_RETRY_SECONDS))
