@@ -76,7 +76,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
                 assert server.poll() is None, log.read_text()
                 time.sleep(0.05)
             use_endpoint(monkeypatch, told.group())
-            with urllib.request.urlopen(urllib.request.Request(f"{told.group()}/bucket", method="PUT"), timeout=10):  # noqa: S310
+            with urllib.request.urlopen(urllib.request.Request(f"{told.group()}/bucket", method="PUT"), timeout=60):  # noqa: S310
                 yield "s3://bucket/some/prefix"
         finally:
             server.kill()

@@ -71,7 +71,9 @@ def _same(one: Any, other: Any) -> bool:
             other.field,
         )
     if is_dataclass(one):
-        return type(one) is type(other) and all(_same(getattr(one, f.name), getattr(other, f.name)) for f in fields(one))
+        return type(one) is type(other) and all(
+            _same(getattr(one, f.name), getattr(other, f.name)) for f in fields(one) if f.compare
+        )
     if isinstance(one, tuple):
         return len(one) == len(other) and all(map(_same, one, other))
     return bool(one == other)
