@@ -226,8 +226,8 @@ class Registry:
         record = self.records.get(name) or self._draining.get(name)
         return record.load if record else 0
 
-    def is_blocked(self, pair: Pair) -> bool:
-        status = self._pairs.get(pair.key)
+    def is_blocked(self, key: tuple[str, str]) -> bool:
+        status = self._pairs.get(key)
         return status is not None and status.state is not PairState.READY
 
     def nodes(self) -> tuple[NodeInfo, ...]:

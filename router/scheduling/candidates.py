@@ -39,8 +39,10 @@ class Candidates:
             return False
         if self._registry is None:
             return True
-        pair = Pair(prefill.instance, decode.instance)
-        return self._num_tokens <= pair.max_tokens and pair.key not in self._avoided and not self._registry.is_blocked(pair)
+        if self._num_tokens and self._num_tokens > Pair(prefill.instance, decode.instance).max_tokens:
+            return False
+        key = prefill.instance.name, decode.instance.name
+        return key not in self._avoided and not self._registry.is_blocked(key)
 
 
 def find_candidates(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:

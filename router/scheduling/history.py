@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
+from operator import itemgetter
 
 __all__ = ["RoutingHistory", "hash_prefixes"]
 
@@ -34,11 +35,14 @@ class RoutingHistory:
 
     def match(self, prefixes: Sequence[_Prefix]) -> dict[str, float]:
         """Return the fraction of the prompt that each instance has received before."""
-        return {name: ratio for key, ratio in prefixes for name in self._instances.get(key, ())}
+        longest = {self._instances.get(key, ()): ratio for key, ratio in prefixes}  # Most prefixes share their instances.
+        return {name: ratio for names, ratio in sorted(longest.items(), key=itemgetter(1)) for name in names}
 
     def record(self, prefixes: Sequence[_Prefix], names: tuple[str, ...]) -> None:
+        merged = {names: names}
         for key, _ in prefixes:
-            known = self._instances.pop(key, names)
-            self._instances[key] = names if known == names else tuple(dict.fromkeys(names + known))[:_MAX_INSTANCES_PER_PREFIX]
+            if (known := self._instances.pop(key, names)) not in merged:
+                merged[known] = tuple(dict.fromkeys(names + known))[:_MAX_INSTANCES_PER_PREFIX]
+            self._instances[key] = merged[known]
         while len(self._instances) > self._max_prefixes:
             self._instances.popitem(last=False)

@@ -84,7 +84,7 @@ class Fleet:
 
     def usable(self):
         pairs = [Pair(one.instance, other.instance) for sides in self.registry.find_ready("m") for one, other in product(*sides)]
-        return {label(pair): pair for pair in pairs if not self.registry.is_blocked(pair)}
+        return {label(pair): pair for pair in pairs if not self.registry.is_blocked(pair.key)}
 
     def health(self):
         body = readiness(self.registry, None)
