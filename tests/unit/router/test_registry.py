@@ -131,7 +131,7 @@ def test_probes_and_state_are_linear_in_instances(monkeypatch):
     assert fleet.probe() == 4
     considered = []
     monkeypatch.setattr(fleet.registry, "is_blocked", considered.append)
-    assert [choose_pair(fleet.registry, Demand("m"), Failures(), 0)] == considered
+    assert [choose_pair(fleet.registry, Demand("m"), Failures(), 0).key] == considered
 
 
 def test_dead_probe_partners_do_not_keep_an_instance_out():
