@@ -119,7 +119,7 @@ class Rules:
         streams: Output reaches the client immediately, so a later attempt must continue it. The exception is a corrupt KV
             transfer, after which the client has only the first token.
         deadline: Time by which the whole request must finish, on the clock that supplies ``now``. May be infinite.
-        max_attempts: Applies anew after each failover.
+        max_attempts: The count restarts after each failover.
         max_failovers: How often a stream may continue on other instances.
     """
 
