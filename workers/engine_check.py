@@ -1,0 +1,130 @@
+"""Decides at start-up whether kvferry can run in the installed vLLM or SGLang, by looking up each name that it uses."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import inspect
+import logging
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import cache
+from types import ModuleType
+
+from kvferry.errors import ConfigError
+from kvferry.options import untested_engine_allowed
+
+__all__ = ["Need", "check_engine", "find_missing"]
+
+log = logging.getLogger(__name__)
+
+_NAME = re.compile(r"(?P<module>[\w.]+)(?::(?P<path>[\w.]+)(?:\((?P<parameters>[\w, ]+)\))?)?")
+# setuptools-scm gives these versions to a build from a checkout without tags.
+_UNTAGGED = ("0.0.", "0.1.dev")
+
+
+@dataclass(frozen=True, slots=True)
+class Need:
+    """Something in an engine that kvferry imports, calls, reads or patches.
+
+    Attributes:
+        name: ``module:Class.attribute``. The last attribute may also be a declared field, or be assigned to ``self`` in the code
+            of the class or of a base. The suffix ``(a, b)`` requires named parameters, and ``x | y`` lists alternatives.
+        purpose: What kvferry uses it for, as the user reads it in the error.
+    """
+
+    name: str
+    purpose: str
+
+
+def find_missing(needs: Iterable[Need]) -> list[Need]:
+    """Import the modules of ``needs``, and return those that the engine lacks. Raises ValueError for a malformed name."""
+    return [need for need in needs if not any(_exists(name.strip()) for name in need.name.split("|"))]
+
+
+def check_engine(engine: str, installed: str, tested: Sequence[str], needs: Iterable[Need]) -> None:
+    """Accept an engine that has all ``needs``, with a warning unless its minor version, such as "0.35", is in ``tested``.
+
+    Raises:
+        ConfigError: Something is missing, or the release predates all tested ones and KVFERRY_ALLOW_UNTESTED_ENGINE is not set.
+    """
+    minor, tested_minors = _parse_minor(installed), [each for each in map(_parse_minor, tested) if each]
+    summary = f"kvferry is tested with {engine} {', '.join(tested)}"
+    if minor and minor < min(tested_minors) and not untested_engine_allowed():
+        raise ConfigError(
+            f"{summary}, not {installed}", hint=f"Upgrade {engine}, or set KVFERRY_ALLOW_UNTESTED_ENGINE=1 to try this version."
+        )
+    if missing := find_missing(needs):
+        raise ConfigError(
+            f"kvferry cannot run in {engine} {installed}",
+            why="it lacks " + "; ".join(f"{need.name} ({need.purpose})" for need in missing),
+            hint=f"{summary}. Install a tested version, or upgrade kvferry.",
+        )
+    if minor not in tested_minors:
+        log.warning(
+            "%s, not %s. The start-up check found everything that it uses; compare the output with that of a single %s server",
+            summary,
+            installed,
+            engine,
+        )
+
+
+def _parse_minor(version: str) -> tuple[int, int] | None:
+    match = re.match(r"(\d+)\.(\d+)", version)
+    return (int(match[1]), int(match[2])) if match and not version.startswith(_UNTAGGED) else None
+
+
+def _exists(name: str) -> bool:
+    if not (match := _NAME.fullmatch(name)):
+        raise ValueError(f"{name!r} does not have the form module:Class.attribute(parameter)")
+    found: object = _import(match["module"])
+    if found is None:
+        return False
+    path = match["path"].split(".") if match["path"] else []
+    for depth, attribute in enumerate(path, 1):
+        if not hasattr(found, attribute):
+            return depth == len(path) and not match["parameters"] and _has_field(found, attribute)
+        found = getattr(found, attribute)
+    return not match["parameters"] or set(re.findall(r"\w+", match["parameters"])) <= _list_parameters(found)
+
+
+def _import(name: str) -> ModuleType | None:
+    try:
+        return importlib.import_module(name)
+    except Exception as error:  # noqa: BLE001
+        if not (isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")):
+            log.warning("%s exists but cannot be imported: %r", name, error)
+        return None
+
+
+def _list_parameters(function: object) -> set[str]:
+    try:
+        return set(inspect.signature(function).parameters) if callable(function) else set()
+    except ValueError:
+        return set()
+
+
+def _has_field(owner: object, name: str) -> bool:
+    return isinstance(owner, type) and any(
+        name in inspect.get_annotations(base) or name in _list_assignments(inspect.getmodule(base)).get(base.__name__, ())
+        for base in owner.__mro__
+    )
+
+
+@cache
+def _list_assignments(module: ModuleType | None) -> dict[str, set[str]]:
+    """Return the attributes that each class in ``module`` assigns to ``self``, by class name."""
+    try:
+        tree = ast.parse(inspect.getsource(module) if module else "")
+    except (OSError, TypeError):  # The module is built in, or was installed without its source.
+        return {}
+    assignments: dict[str, set[str]] = {}
+    for definition in ast.walk(tree):
+        if isinstance(definition, ast.ClassDef):
+            assignments.setdefault(definition.name, set()).update(
+                node.attr
+                for node in ast.walk(definition)
+                if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and ast.unparse(node.value) == "self"
+            )
+    return assignments
