@@ -1,4 +1,4 @@
-"""Checks out the released version from the repository's history, for mixed-version tests."""
+"""Checks out a released version from the repository's history, for mixed-version tests."""
 
 import shutil
 import subprocess
@@ -8,15 +8,16 @@ import pytest
 from tests.integration.daemons import ROOT
 
 COMMIT = "0a052db"
+COMMITS = (COMMIT, "7078a28")
 
 
-def check_out(directory):
-    """Extract the released code, and return a command prefix that makes Python import it. Skips without the history."""
+def check_out(directory, commit=COMMIT):
+    """Extract one of ``COMMITS``, and return a command prefix that makes Python import it. Skips without the history."""
     git = shutil.which("git") or pytest.skip("needs git")
     packages = ("kvferry", "kvstore", "proto", "router", "transfer", "workers")
-    archive = subprocess.run([git, "archive", COMMIT, *packages], cwd=ROOT, capture_output=True, check=False)
+    archive = subprocess.run([git, "archive", commit, *packages], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"needs commit {COMMIT} in the git history")
+        pytest.skip(f"needs commit {commit} in the git history")
     directory.mkdir()
     subprocess.run([shutil.which("tar"), "-x"], input=archive.stdout, cwd=directory, check=True)
     # The tree has no compiled core, so it runs its pure-Python fallback.

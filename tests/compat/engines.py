@@ -3,41 +3,54 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from kvferry.workers.vllm.parts import Parts
-
 from kvferry.layout import DType
+from kvferry.workers.models import fingerprint
+from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
+from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.views import View, layout_of
 from tests.compat.snapshots import RELEASED
+from tests.fakes.vllm_config import attention_layer, engine_config
 
+# Its checkpoint has a small and a large tensor, because the fingerprint hashes the one in full and samples the other.
 MODEL = RELEASED / "model"
 CONFIG = {"architectures": ["LlamaForCausalLM"], "num_hidden_layers": 2, "rope_theta": 10000.0, "transformers_version": "4.57.0"}
 # Together, these cover every clause of the released vLLM fingerprint.
 VLLM_CASES = {
     "vllm": {},
     "vllm packed keys": {"packing": "amx"},
-    "vllm second rank": {"parts": Parts(1, 2)},
-    "vllm head shards": {"parts": Parts(1, 2, 2, True)},
+    "vllm second rank": {"parts": HeadShards(1, 2)},
+    "vllm head shards": {"parts": HeadShards(1, 2, 2, True)},
     "vllm layer groups": {"groups": [["layers.2", "layers.0"], ["layers.1"]]},
     "vllm overrides": {"hf_overrides": {"rms_norm_eps": 0.001}},
     "vllm quantized": {"quantization": "fp8"},
     "vllm longrope": {"rope_scaling": {"type": "longrope", "long_factor": [1.0, 2.5], "short_factor": [1.0, 1.0]}},
+    "vllm second stage": {"layout": {"first_layer": 2}},
+    "vllm fp8 cache": {"cache_config": {"cache_dtype": "fp8_e4m3", "kv_cache_dtype_skip_layers": ["1", "0"]}},
+    "vllm other backend": {"backend": "ROCM_ATTN"},
+    "vllm other config": {"hf_config_path": "other"},
+    "vllm other class": {"model_class_overrides": {"LlamaForCausalLM": "mine:Llama"}},
+    "vllm non-causal": {"attention_config": {"use_non_causal": True}},
 }
 
 
-def configure_vllm(name):
-    """Return a stand-in for vLLM's ModelConfig, and the rank's layout, key packing, head shards and layer groups."""
+def identify_vllm(name):
+    """Return the layout and the fingerprint of a rank in one of the cases."""
     case = VLLM_CASES[name]
-    model = SimpleNamespace(
+    engine = engine_config(
         dtype="torch.bfloat16",
         max_model_len=8192,
         hf_text_config=SimpleNamespace(to_dict=lambda: CONFIG | {"rope_scaling": case.get("rope_scaling")}),
         hf_overrides=case.get("hf_overrides", {}),
-        hf_config_path=None,
-        model_class_overrides={},
+        hf_config=SimpleNamespace(to_dict=lambda: CONFIG),
+        hf_config_path=case.get("hf_config_path"),
+        model_class_overrides=case.get("model_class_overrides", {}),
         quantization=case.get("quantization"),
         quantization_config=None,
     )
-    parts = case.get("parts", Parts())
+    for section in ("cache_config", "attention_config"):
+        vars(getattr(engine, section)).update(case.get(section, {}))
+    parts = case.get("parts", HeadShards())
     layout = layout_of([[View(layer * 1024, (16, 2, 4, 4), (64, 32, 8, 2)) for layer in range(2)]], DType.BFLOAT16)
-    layout = replace(layout, tp_rank=parts.rank, tp_size=parts.ranks)
-    return model, layout, case.get("packing", ""), parts, case.get("groups", ())
+    layout = replace(layout, tp_rank=parts.rank, tp_size=parts.ranks, **case.get("layout", {}))
+    layers = [attention_layer(case.get("backend", "CPU_ATTN"), case.get("packing", ""))]
+    return layout, build_fingerprint(fingerprint(MODEL, "torch.bfloat16"), engine, layout, layers, parts, case.get("groups", ()))

@@ -6,6 +6,7 @@ import hashlib
 import numpy as np
 import redis
 
+from kvferry import Client, KVSpec
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint, block_keys
 from kvferry.layout import Axis, Layout
@@ -64,6 +65,22 @@ async def run_daemon(folder, engine):
                 yield daemon, worker
         finally:
             await daemon.close()
+
+
+def open_client(folder):
+    """Return a client whose embedded sidecar has its tiers in ``folder``/disk and ``folder``/objects."""
+    spec = KVSpec("m", layers=2, heads=2, head_dim=2, dtype="float32", block_tokens=4)
+    sidecar = {
+        "store_bytes": "1MiB",
+        "disk_dir": folder / "disk",
+        "disk_bytes": 1 << 16,
+        "object_url": f"file://{folder}/objects",
+    }
+    return Client(spec, sidecar=sidecar, namespace=NAMESPACE, weight_version="step-7")
+
+
+def make_client_kv():
+    return np.arange(2 * 2 * 4 * NUM_BLOCKS * 2 * 2, dtype=np.float32).reshape(2, 2, 4 * NUM_BLOCKS, 2, 2)
 
 
 def dump_redis(url):

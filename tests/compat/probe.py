@@ -6,11 +6,14 @@ It patches imports and option parsing, so it needs its own process. ``python -m 
 import contextlib
 import dataclasses
 import enum
+import functools
 import importlib
 import io
 import json
 import os
 import sys
+import tomllib
+import typing
 from pathlib import Path
 from unittest import mock
 
@@ -28,6 +31,9 @@ def prepare():
     os.environ["KVFERRY_NATIVE"] = "off"
     stubs.install()
     from kvferry import options
+    from tests.compat import stored_keys
+
+    stored_keys.fake_sglang()
 
     def stop_after_parsing(*args, **kwargs):
         raise Parsed(stop_after_parsing.__wrapped__(*args, **kwargs))
@@ -36,11 +42,13 @@ def prepare():
         if event in ("socket.connect", "socket.getaddrinfo", "subprocess.Popen"):
             raise SystemExit(f"{event}: the command started without calling kvferry.options.parse")
 
+    typing.get_type_hints = functools.cache(typing.get_type_hints)  # It takes most of the time of each parse.
     stop_after_parsing.__wrapped__ = options.parse
     options.parse = stop_after_parsing
     sys.addaudithook(forbid_side_effects)
 
 
+@functools.cache  # The releases share most of their options.
 def parse_command(argv, environ=()):
     """Return the configuration that a command line produces, or the output if it is rejected."""
     from kvferry.cli import main
@@ -57,13 +65,13 @@ def parse_command(argv, environ=()):
 
 
 def read_option(name, option, text):
-    """Return the parsed values of ``command:field`` when ``text`` is given on the command line and in the environment."""
-    command, _, field = name.partition(":")
-    argv = [*command.split(), *option.get("with", ())]
+    """Return the parsed values of ``command:field[:alias]`` when ``text`` is given as a flag and in the environment."""
+    command, field = name.split(":")[:2]
+    argv = (*command.split(), *option.get("with", ()))
     words = [option["flag"], text] if option["flag"] else [text]
-    configs = [parse_command([*argv, *words]), parse_command(argv, {option["env"]: text})]
+    configs = [parse_command((*argv, *words)), parse_command(argv, ((option["env"], text),))]
     if text == "true":
-        configs.append(parse_command([*argv, option["flag"]]))
+        configs.append(parse_command((*argv, option["flag"])))
     return [config if isinstance(config, str) else to_plain(getattr(config, field, "no such field")) for config in configs]
 
 
@@ -103,14 +111,15 @@ def describe_rpcs():
 
 
 def describe_metrics():
-    """Map each metric that the router or the vLLM connector registers to its type and labels."""
+    """Map each metric that the router, the sidecar or the vLLM connector registers to its type and labels."""
     from prometheus_client import Counter, Gauge, Histogram
 
-    from kvferry.metrics import Metrics
+    from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
     from kvferry.workers.vllm import stats
 
     with mock.patch("prometheus_client.CollectorRegistry.register") as register:
         Metrics()
+        Metrics(SIDECAR_TABLE, SIDECAR_PREFIX)
         types = {"_counter_cls": Counter, "_gauge_cls": Gauge, "_histogram_cls": Histogram}
         type("Metrics", (stats.Metrics,), types)(None, {}, ["engine"], {0: ["0"]})
     metrics = [call.args[0] for call in register.call_args_list]
@@ -127,7 +136,13 @@ def describe_connector():
     params = {"do_remote_prefill": True, "remote_engine_id": "e", "remote_request_id": "r", "remote_tokens": 32}
     params |= {"remote_host": "p", "remote_port": 1, "remote_other_ranks": ["p:2"]}
     parsed = settings_of(settings, 2).of_rank(1)
+    newer = {"socket_dir": "/run/{dp_rank}-{rank}", "max_tp_size": 4, "weight_version": 7, "mtls_dir": "/tls"}
+    newer |= {"staging_bytes": "3GiB", "gpudirect": True}
+    stages = Source("e", ("p:1", "p:2"), "r", pp_size=2, dp_rank=3)
     return {
+        "settings of data-parallel rank 2": to_plain(settings_of(newer, 2).of_rank(1, 2)),
+        "pipeline response": told_by(stages, [4]),
+        "pipeline decode request": to_plain(source_of(told_by(stages, [4]))),
         "settings of rank 1": {name: to_plain(getattr(parsed, name)) for name in settings},
         "prefill request": [name_for_others({"do_remote_decode": True, **more}, "r") for more in ({}, {"transfer_id": "t"})],
         "prefill response": told_by(Source("e", ("p:1", "p:2"), "r", tokens=32, may_share=True), [4, 5]),
@@ -136,23 +151,65 @@ def describe_connector():
     }
 
 
+def describe_deployment():
+    """Describe the entry points, the pip extras, the variables that have no flag, and the Helm chart's values."""
+    import kvferry
+    from kvferry.options import PROCESS_VARIABLES
+
+    root = Path(kvferry.__file__).parents[1]
+    project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
+    return {
+        "entry points": project["entry-points"] | {"console_scripts": project["scripts"]},
+        "extras": dict.fromkeys(project["optional-dependencies"], True),
+        "variables": dict.fromkeys(PROCESS_VARIABLES, True),
+        "chart values": dict(list_chart_values(json.loads((root / "docker/chart/values.schema.json").read_text()))),
+    }
+
+
+def list_chart_values(schema, path=""):
+    """Yield the path of each property and enum value that a JSON schema allows."""
+    for key, child in schema.items():
+        if key == "enum":
+            yield from ((f"{path}={value}", True) for value in child)
+        elif isinstance(child, dict):
+            name = path if key == "properties" else f"{path}.{key}".lstrip(".")
+            yield name, True
+            yield from list_chart_values(child, name)
+
+
+def describe_stored_keys():
+    from tests.compat import stored_keys
+
+    return stored_keys.describe()
+
+
+SECTIONS = {
+    "rpcs": describe_rpcs,
+    "metrics": describe_metrics,
+    "connector": describe_connector,
+    "deployment": describe_deployment,
+    "stored_keys": describe_stored_keys,
+}
+
+
 def main():
     from kvferry.aliases import MOVED_NAMES
 
     prepare()
-    targets = [*snapshots.load_dissolved().values(), *(new for names in MOVED_NAMES.values() for new in names.values())]
+    targets = [new for names in (*snapshots.load_dissolved().values(), *MOVED_NAMES.values()) for new in names.values()]
+    exports = dict.fromkeys(name for release in snapshots.RELEASES for name in snapshots.load("python", release))
     observed = {
         "targets": {name: python_api.describe_name(name) for name in targets},
-        "python": {name: python_api.describe_name(name) for name in snapshots.load("python")},
+        "python": {name: python_api.describe_name(name) for name in exports},
         "options": {
-            name: {text: read_option(name, option, text) for text in option["values"]}
-            for name, option in snapshots.load("options").items()
+            release: {
+                name: {text: read_option(name, option, text) for text in option["values"]}
+                for name, option in snapshots.load("options", release).items()
+            }
+            for release in snapshots.RELEASES
         },
-        "rpcs": describe_rpcs(),
-        "metrics": describe_metrics(),
-        "connector": describe_connector(),
     }
-    print(json.dumps(observed))
+    print(json.dumps(observed | {name: describe() for name, describe in SECTIONS.items()}))
 
 
 if __name__ == "__main__":

@@ -1,17 +1,13 @@
-"""Records block keys, disk tiers, object runs and Redis entries in ``released/``. Run it from a checkout of the release:
-
-cd RELEASE && PYTHONPATH=THIS_CHECKOUT python -m tests.compat.record_data
-"""
+"""Records the block keys, disk tiers, object runs and Redis entries of the latest release. See docs/compatibility.md."""
 
 import asyncio
 import contextlib
-import json
 import shutil
 import tempfile
+import time
 from pathlib import Path
 
 import numpy as np
-from safetensors.numpy import save_file
 
 from kvferry.control import Acquire
 from kvferry.kvstore.placements import InventoryReport
@@ -19,7 +15,6 @@ from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api
 from kvferry.workers.models import fingerprint
-from kvferry.workers.vllm.worker_side import _fingerprint
 from tests.compat import engines, golden, snapshots
 from tests.conformance.redis_rig import SingleRig
 from tests.integration.daemons import eventually
@@ -28,17 +23,11 @@ CENTURY_SECONDS = 100 * 365 * 86400
 
 
 def record_keys():
-    engines.MODEL.mkdir(exist_ok=True)
-    (engines.MODEL / "config.json").write_text(json.dumps(engines.CONFIG) + "\n")
-    # The fingerprint hashes small tensors in full and samples large ones.
-    weights = {"small": np.arange(4, dtype=np.float32), "large": np.arange(5000, dtype=np.float32)}
-    save_file(weights, engines.MODEL / "model.safetensors")
     keys = {
         "reference": golden.describe_identity(Layout(2, 2, 2, 2, DType.FLOAT32, 4), fingerprint(engines.MODEL, "torch.float32"))
     }
     for name in engines.VLLM_CASES:
-        model, layout, *rest = engines.configure_vllm(name)
-        keys[name] = golden.describe_identity(layout, _fingerprint(engines.MODEL, model, layout, *rest))
+        keys[name] = golden.describe_identity(*engines.identify_vllm(name))
     snapshots.save("keys", keys)
 
 
@@ -57,8 +46,20 @@ async def record_tiers(folder, engine):
             return all(tier and tier.written == len(keys) for tier in (status.disk, status.objects))
 
         await eventually(is_written, "both tiers have the blocks", 60)
+    save_tiers(folder, engine)
+
+
+def record_client_tiers(folder):
+    with golden.open_client(folder) as client:
+        client.put(golden.TOKENS[:-1], golden.make_client_kv())
+        while not any(path.is_file() for path in (folder / "objects").rglob("*")):
+            time.sleep(0.1)
+    save_tiers(folder, "client")
+
+
+def save_tiers(folder, name):
     for tier in ("disk", "objects"):
-        shutil.copytree(folder / tier, snapshots.RELEASED / engine / tier, dirs_exist_ok=True)
+        shutil.copytree(folder / tier, snapshots.RELEASED / snapshots.LATEST / name / tier, dirs_exist_ok=True)
 
 
 async def record_redis(url):
@@ -76,6 +77,7 @@ def main():
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         for engine in golden.ENGINES:
             asyncio.run(record_tiers(Path(folder, engine), engine))
+        record_client_tiers(Path(folder, "client"))
         asyncio.run(record_redis(SingleRig(Path(folder), stack).url))
 
 

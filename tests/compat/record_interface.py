@@ -1,19 +1,13 @@
-"""Records the interface of a release in ``released/``. Run it from a checkout of that release:
+"""Records the interface of the latest release. docs/compatibility.md shows how to run it in an export of that release."""
 
-cd RELEASE && PYTHONPATH=THIS_CHECKOUT python -m tests.compat.record_interface
-"""
-
-import dataclasses
-import enum
 import importlib
-import typing
-from unittest import mock
 
 from tests.compat import probe, python_api, routes, snapshots
 
 # Sample values for options whose type does not suggest one.
 SAMPLES = {
-    "against": ["embedded", "redis"],
+    "active_parameters": ["3B"],
+    "against": ["embedded", "redis", "mooncake", "mooncake_tcp", "kvferry"],
     "bandwidth": ["acme=3,batch=0.5"],
     "directory": ["redis://redis.example:6379/1"],
     "dtype": ["float64", "float32", "float16", "bfloat16"],
@@ -28,7 +22,31 @@ SAMPLES = {
     "vary": ["0.5"],
     "sizes": ["8KiB,2MiB"],
     "devices": ["rxe0,rxe1"],
+    "parameters": ["500B"],
+    "rdma_max_windows": ["512"],
+    "rdma_mtu": ["1024"],
+    "rdma_queue_depth": ["8192"],
 }
+SAMPLES_BY_METAVAR = {
+    "DURATION": ["2m"],
+    "FRACTION": ["0.25"],
+    "ID": ["8"],
+    "MS": ["7.5"],
+    "NAME=FRACTION": ["prefill-0=25%"],
+    "NAME=WEIGHT": ["acme=3"],
+    "POLICY": ["prefer=tcp"],
+    "RATE": ["100Gbit"],
+    "RATIO": ["3"],
+    "HOST:PORT": ["127.0.0.2:7000"],
+    "HOST[:PORT]": ["127.0.0.2:7000"],
+    "N": ["3", "8"],
+    "NUMBER": ["0.75"],
+    "PORT": ["7000"],
+    "SIZE": ["3GiB"],
+    "URL": ["http://a.example:8100/v1"],
+}
+# Options that are valid only together with others.
+NEEDS = {"prefill": ["decode"], "decode": ["prefill"]}
 
 
 def list_exports():
@@ -40,53 +58,50 @@ def list_exports():
                 yield from (f"{module}:{name}" for name in importlib.import_module(module).__all__)
 
 
-def choose_samples(field, hint):
-    kind = next(iter(typing.get_args(hint)), hint)
-    if isinstance(kind, enum.EnumType):
-        return [member.value for member in kind]
-    if field.name in SAMPLES:
-        return SAMPLES[field.name]
-    if field.name.endswith(("bytes", "total")):
-        return ["3GiB", "500MB", "640k"]
-    if field.name.endswith(("listen", "advertise", "peer", "daemon")):
-        return ["127.0.0.2:7000"]
-    if field.metadata["variable"].endswith("URLS"):
-        return ["http://a.example:8100/v1,https://b.example"]
-    return {bool: ["true", "false"], int: ["8"], float: ["7.5"]}.get(kind, ["sample"])
+def choose_samples(option):
+    if option.name in SAMPLES:
+        return SAMPLES[option.name]
+    if option.metavar.startswith("{"):
+        return option.metavar.strip("{}").split(",")
+    return ["true", "false"] if option.is_switch else SAMPLES_BY_METAVAR.get(option.metavar, ["sample"])
 
 
-def describe_options(command):
-    from kvferry import options
+def describe_options(command, config):
+    """Yield an entry for each flag of a command, with the values that sample texts parse to."""
+    from kvferry.options import grouped_options
 
-    with mock.patch.object(options.parse, "__wrapped__", lambda cls, *_, **__: cls):
-        config = probe.parse_command(command.split())
-    hints, fields = typing.get_type_hints(config), dataclasses.fields(config)
-    samples = {field.name: choose_samples(field, hints[field.name]) for field in fields}
-    flags = {field.name: "" if field.metadata["operand"] else "--" + field.name.replace("_", "-") for field in fields}
-    for field in fields:
-        name = f"{command}:{field.name}"
-        option = {"flag": flags[field.name], "env": "KVFERRY_" + (field.metadata["variable"] or field.name.upper())}
-        required = [other.name for other in fields if other.default is dataclasses.MISSING and other is not field]
-        required += {"router:prefill": ["decode"], "router:decode": ["prefill"]}.get(name, [])
-        if required:
-            option["with"] = [f"{flags[other]}={samples[other][0]}".removeprefix("=") for other in required]
-        values = {text: probe.read_option(name, option, text)[0] for text in samples[field.name]}
-        option["values"] = {text: value for text, value in values.items() if not str(value).startswith("exit status")}
-        assert any(value != probe.to_plain(field.default) for value in option["values"].values()), (name, values)
-        yield name, option
+    options = {option.name: option for group in grouped_options(config).values() for option in group}
+    for option in options.values():
+        others = [name for name, other in options.items() if other.required] + NEEDS.get(option.name, [])
+        others = [options[name] for name in others if name in options and name != option.name]
+        context = [f"{''.join(other.flags[-1:])}={choose_samples(other)[0]}".removeprefix("=") for other in others]
+        # The field's own flag and variable come last, after the aliases.
+        for index, flag in enumerate(reversed(option.flags or [""])):
+            name = f"{command}:{option.name}" + (f":{flag}" if index else "")
+            entry = {"flag": flag, "env": option.variables[-1 - index % len(option.variables)]}
+            entry |= {"with": context} if context else {}
+            values = {text: probe.read_option(name, entry, text)[0] for text in choose_samples(option)}
+            entry["values"] = {text: value for text, value in values.items() if not str(value).startswith("exit status")}
+            assert any(value != probe.to_plain(option.default) for value in entry["values"].values()), (name, values)
+            yield name, entry
+
+
+def list_commands():
+    from kvferry.cli import _COMMANDS, benches, blocks, sim
+
+    yield from ((name, command.config) for name, command in _COMMANDS.items() if command.config)
+    yield "blocks", blocks.StatesConfig
+    for group, actions in {"bench": benches._BENCHES, "blocks": blocks._ACTIONS, "sim": sim.ACTIONS}.items():
+        yield from ((f"{group} {name}", action.config) for name, action in actions.items())
 
 
 def main():
-    snapshots.save("routes", routes.describe_routes("reference") | routes.describe_routes("vllm"))
+    snapshots.save("routes", {name: route for mode in routes.ROUTES for name, route in routes.describe_routes(mode).items()})
     probe.prepare()
-    from kvferry.cli import _COMMANDS, benches, blocks
-
-    commands = [*_COMMANDS, *(f"bench {name}" for name in benches._BENCHES), *(f"blocks {name}" for name in blocks._ACTIONS)]
-    snapshots.save("options", dict(entry for command in commands for entry in describe_options(command)))
+    snapshots.save("options", dict(entry for command in list_commands() for entry in describe_options(*command)))
     snapshots.save("python", {name: python_api.describe_name(name) for name in list_exports()})
-    snapshots.save("rpcs", probe.describe_rpcs())
-    snapshots.save("metrics", probe.describe_metrics())
-    snapshots.save("connector", probe.describe_connector())
+    for name, describe in probe.SECTIONS.items():
+        snapshots.save(name, describe())
 
 
 if __name__ == "__main__":

@@ -18,7 +18,21 @@ import kvferry
 ROOT = Path(kvferry.__file__).parents[1]
 _COMMON = ["/health", "/ready", "/metrics", "/v1/models", "/v1/completions", "/v1/chat/completions"]
 _ADMIN = ["/admin", "/admin/admin.css", "/admin/admin.js", "/admin/state.json"]
-ROUTES = {"reference": [*_COMMON, *_ADMIN, "/v1/models/org/name", "/tokenize"], "vllm": _COMMON}
+ROUTES = {"reference": [*_COMMON, *_ADMIN, "/v1/models/org/name", "/tokenize"], "vllm": _COMMON, "sglang": ["/health"]}
+# The engine defines the bodies of these routes, so only their existence is recorded.
+_PROXIED = ["/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/v1/messages/count_tokens"]
+_PROXIED += ["/tokenize", "/detokenize"]
+_SERVED = {
+    "reference": ["GET /admin/licenses.txt", "/admin/api/GetCluster"],
+    "vllm": [
+        *_PROXIED,
+        *("/inference/v1/generate", "/v1/chat/completions/batch", "/generative_scoring", "/v1/systemone", "/v1/embeddings"),
+        *("/pooling", "/classify", "/score", "/v1/score", "/rerank", "/v1/rerank", "/v2/rerank", "/v2/embed", "/cohere/v2/chat"),
+        *("/v1/audio/transcriptions", "/v1/audio/translations", "GET /v1/responses/r", "/v1/responses/r/cancel"),
+        "GET /v1/realtime",
+    ],
+    "sglang": [*_PROXIED, "/generate", "/v1/tokenize", "/v1/detokenize"],
+}
 _BODIES = {
     "/v1/completions": {"model": "m", "prompt": "Hello"},
     "/v1/chat/completions": {"model": "m", "messages": [{"role": "user", "content": "Hello"}]},
@@ -33,7 +47,7 @@ class _Engine(BaseHTTPRequestHandler):
         self._respond({"object": "list", "data": [{"id": "m", "object": "model"}]})
 
     def do_POST(self):
-        self.rfile.read(int(self.headers["content-length"]))
+        self.rfile.read(int(self.headers.get("content-length", 0)))
         self._respond({"id": "1", "choices": []})
 
     def _respond(self, body):
@@ -82,9 +96,15 @@ def run_router(*flags, wait_for="/health"):
 def describe_routes(mode):
     """Return each route's status, media type, and JSON fields or metric names. The reference cluster has no workers."""
     with _run_engine() as prefill, _run_engine() as decode:
-        flags = [f"--prefill={prefill}", f"--decode={decode}"] if mode == "vllm" else []
-        with run_router(*flags, wait_for="/ready" if flags else "/health") as client:
-            return {f"{mode} {path}": _describe_route(client, path) for path in ROUTES[mode]}
+        flags = [] if mode == "reference" else [f"--engine={mode}", f"--prefill={prefill}", f"--decode={decode}"]
+        with run_router(*flags, wait_for="/ready" if mode == "vllm" else "/health") as client:
+            described = {f"{mode} {path}": _describe_route(client, path) for path in ROUTES[mode]}
+            return described | {f"{mode} serves": {route: _is_served(client, route) for route in _SERVED[mode]}}
+
+
+def _is_served(client, route):
+    method, _, path = route.rpartition(" ")
+    return client.request(method or "POST", path, content=None if method else "{").status_code not in (404, 405)
 
 
 def _describe_route(client, path):

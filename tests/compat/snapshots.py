@@ -1,21 +1,22 @@
-"""Reads, writes and compares the JSON snapshots in ``released/``."""
+"""Reads, writes and compares the JSON snapshots in ``released/COMMIT/``."""
 
 import json
 import tomllib
 from pathlib import Path
 
 RELEASED = Path(__file__).parent / "released"
+RELEASES = FIRST, LATEST = ("0a052db", "7078a28")
 
 
-def load(name):
-    return json.loads((RELEASED / f"{name}.json").read_text())
+def load(name, release=FIRST):
+    return json.loads((RELEASED / release / f"{name}.json").read_text())
 
 
 def save(name, entries):
-    """Write one entry per line."""
+    """Write a snapshot of the latest release, with one entry per line."""
     lines = [f"{json.dumps(key)}: {json.dumps(value, sort_keys=True)}" for key, value in sorted(entries.items())]
-    RELEASED.mkdir(exist_ok=True)
-    (RELEASED / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    (RELEASED / LATEST).mkdir(exist_ok=True)
+    (RELEASED / LATEST / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 def find_changes(old, new, path=""):
@@ -31,4 +32,5 @@ def find_changes(old, new, path=""):
 
 
 def load_dissolved():
+    """Return the dissolved names and their replacements, by the last release that had them."""
     return tomllib.loads((RELEASED.parent / "dissolved.toml").read_text())

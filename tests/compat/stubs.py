@@ -1,9 +1,9 @@
-"""Placeholder modules that let kvferry be imported without vLLM and without the start-up time of torch."""
+"""Placeholder modules that let kvferry be imported without its engines and without the start-up time of torch."""
 
 import sys
 from importlib.machinery import ModuleSpec
 
-PACKAGES = {"msgspec", "safetensors", "torch", "transformers", "vllm", "zmq"}
+PACKAGES = {"msgspec", "sglang", "torch", "transformers", "vllm", "zmq"}
 CORE = "kvferry.transfer.native._core"  # It is optional, and the pure-Python fallback defines its API.
 
 

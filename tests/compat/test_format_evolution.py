@@ -36,7 +36,7 @@ class NewerFingerprint(Fingerprint):
 
 @pytest.fixture
 def disk(tmp_path):
-    return shutil.copytree(snapshots.RELEASED / "reference/disk", tmp_path / "disk")
+    return shutil.copytree(snapshots.RELEASED / snapshots.FIRST / "reference/disk", tmp_path / "disk")
 
 
 def count_blocks(disk, layout=LAYOUT, fingerprint=FINGERPRINT):
@@ -58,7 +58,7 @@ def test_new_fields_at_their_defaults_keep_stored_data(disk):
     layout, fingerprint = NewerLayout(**asdict(LAYOUT)), NewerFingerprint(**asdict(FINGERPRINT))
     assert golden.describe_identity(layout, fingerprint) == snapshots.load("keys")["reference"]
     assert count_blocks(disk, layout, fingerprint) == golden.NUM_BLOCKS
-    assert (snapshots.RELEASED / "reference/objects" / folder_of(layout, fingerprint)).is_dir()
+    assert (snapshots.RELEASED / snapshots.FIRST / "reference/objects" / folder_of(layout, fingerprint)).is_dir()
 
 
 def test_new_fields_in_use_separate_stored_data(disk):
@@ -130,7 +130,7 @@ def test_description_longer_than_the_header_survives_a_restart(disk):
 
 
 async def test_newer_objects_are_neither_read_nor_deleted(tmp_path, monkeypatch):
-    (released,) = (snapshots.RELEASED / "reference/objects").iterdir()
+    (released,) = (snapshots.RELEASED / snapshots.FIRST / "reference/objects").iterdir()
     monkeypatch.setattr(records, "_VERSION", 2)  # The daemon's process still has version 1.
     newer = shutil.copytree(released, tmp_path / "objects" / folder_of(LAYOUT, FINGERPRINT))
     before = read_files(newer)

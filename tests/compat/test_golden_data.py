@@ -1,8 +1,10 @@
-"""Checks that data written by the release still produces cache hits. Never re-record it to fix a failure."""
+"""Checks that data written by the releases still produces cache hits. Never re-record it to fix a failure."""
 
 import contextlib
 import shutil
+import time
 
+import numpy as np
 import pytest
 
 from kvferry.keys import namespace_label
@@ -14,10 +16,15 @@ from tests.conformance.redis_rig import SingleRig
 from tests.integration.daemons import eventually
 
 
+@pytest.fixture(params=snapshots.RELEASES)
+def release(request):
+    return request.param
+
+
 @pytest.mark.parametrize("engine", golden.ENGINES)
-def test_block_keys(engine):
+def test_block_keys(release, engine):
     worker = golden.load_worker(engine)
-    assert golden.describe_identity(worker.layout, worker.fingerprint) == snapshots.load("keys")[engine]
+    assert golden.describe_identity(worker.layout, worker.fingerprint) == snapshots.load("keys", release)[engine]
 
 
 def test_namespace_label():
@@ -26,8 +33,8 @@ def test_namespace_label():
 
 @pytest.mark.parametrize("engine", golden.ENGINES)
 @pytest.mark.parametrize("tier", ["disk", "objects"])
-async def test_daemon_restores_blocks(tmp_path, engine, tier):
-    shutil.copytree(snapshots.RELEASED / engine / tier, tmp_path / tier)
+async def test_daemon_restores_blocks(tmp_path, release, engine, tier):
+    shutil.copytree(snapshots.RELEASED / release / engine / tier, tmp_path / tier)
     keys = golden.compute_keys(engine)
     async with golden.run_daemon(tmp_path, engine) as (daemon, worker):
 
@@ -45,9 +52,20 @@ async def test_daemon_restores_blocks(tmp_path, engine, tier):
         assert use.damaged == 0
 
 
+@pytest.mark.parametrize("tier", ["disk", "objects"])
+def test_client_restores_blocks(tmp_path, tier):
+    shutil.copytree(snapshots.RELEASED / "7078a28/client" / tier, tmp_path / tier)
+    deadline = time.monotonic() + 45
+    with golden.open_client(tmp_path) as client:
+        while client.lookup(golden.TOKENS) < 4 * golden.NUM_BLOCKS:
+            assert time.monotonic() < deadline, "the blocks are not cache hits"
+            time.sleep(0.05)
+        assert np.array_equal(client.get(golden.TOKENS), golden.make_client_kv())
+
+
 @pytest.mark.parametrize("engine", golden.ENGINES)
-def test_disk_records(engine):
-    data = (snapshots.RELEASED / engine / "disk/index").read_bytes()[DESCRIPTION_BYTES:]
+def test_disk_records(release, engine):
+    data = (snapshots.RELEASED / release / engine / "disk/index").read_bytes()[DESCRIPTION_BYTES:]
     records, keys = list(read_records(data)), golden.compute_keys(engine)
     assert [(record.parent, record.key) for record in records] == list(zip((None, *keys), keys, strict=False))
     assert [record.turn - records[0].turn for record in records] == list(range(len(keys)))
@@ -55,10 +73,10 @@ def test_disk_records(engine):
     assert b"".join(record.packed() for record in records) == data
 
 
-async def test_redis_entries(tmp_path):
+async def test_redis_entries(tmp_path, release):
     async with contextlib.AsyncExitStack() as stack:
         url = SingleRig(tmp_path, stack).url
-        golden.restore_redis(url, snapshots.load("redis"))
+        golden.restore_redis(url, snapshots.load("redis", release))
         directory = RedisDirectory(url)
         stack.push_async_callback(directory.close)
         assert await directory.nodes() == tuple(map(golden.make_node, golden.ENGINES))

@@ -3,18 +3,16 @@
 import pytest
 
 from kvferry.workers.models import fingerprint
-from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
 from tests.compat import engines, golden, snapshots
-from tests.fakes.vllm_config import attention_layer, engine_config
+
+VLLM_CASES = [(release, name) for release in snapshots.RELEASES for name in snapshots.load("keys", release) if "vllm" in name]
 
 
-def test_reference_engine():
-    assert fingerprint(engines.MODEL, "torch.float32").to_json() == snapshots.load("keys")["reference"]["fingerprint"]
+@pytest.mark.parametrize("release", snapshots.RELEASES)
+def test_reference_engine(release):
+    assert fingerprint(engines.MODEL, "torch.float32").to_json() == snapshots.load("keys", release)["reference"]["fingerprint"]
 
 
-@pytest.mark.parametrize("name", engines.VLLM_CASES)
-def test_vllm(name):
-    model, layout, packing, parts, groups = engines.configure_vllm(name)
-    base = fingerprint(engines.MODEL, model.dtype)
-    current = build_fingerprint(base, engine_config(**vars(model)), layout, [attention_layer(isa=packing)], parts, groups)
-    assert golden.describe_identity(layout, current) == snapshots.load("keys")[name]
+@pytest.mark.parametrize(("release", "name"), VLLM_CASES)
+def test_vllm(release, name):
+    assert golden.describe_identity(*engines.identify_vllm(name)) == snapshots.load("keys", release)[name]

@@ -11,11 +11,21 @@ from kvferry.cli import main
 from kvferry.options import native_allowed, native_required
 from tests.compat import python_api, routes, snapshots
 
-WIRING = ("cli", "router", "kvstore.daemon", "workers.vllm", "transfer.staged", "transfer.native")
-ENTRY_POINTS = ("kvferry.cli:main", "kvferry.workers.vllm.connector:KvferryConnector")
+WIRING = (
+    *("cli", "bench", "sim", "launch", "router", "kvstore.daemon", "transfer.staged", "transfer.native"),
+    *("workers.vllm", "workers.sglang", "workers.sidecar", "workers.client.handoff"),
+)
+ENTRY_POINTS = (
+    "kvferry.cli:main",
+    "kvferry.workers.vllm.connector:KvferryConnector",
+    "kvferry.workers.sglang.hicache:KvferryStorage",
+    "kvferry.workers.sglang.plugin:register",
+)
+SNAPSHOTS = [(release, name) for release in snapshots.RELEASES for name in ("rpcs", "metrics", "connector")]
+each_release = pytest.mark.parametrize("release", snapshots.RELEASES)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def observed():
     return json.loads(subprocess.check_output([sys.executable, "-m", "tests.compat.probe"], cwd=routes.ROOT))
 
@@ -25,8 +35,8 @@ def assert_none(problems):
         pytest.fail("\n".join(lines), pytrace=False)
 
 
-def find_broken_names(current):
-    for name, members in snapshots.load("python").items():
+def find_broken_names(release, current):
+    for name, members in snapshots.load("python", release).items():
         if isinstance(current[name], str):
             yield name, current[name]
             continue
@@ -40,20 +50,24 @@ def covers(entry, name):
     return name == entry or name.startswith(entry + ("." if ":" in entry else ":"))
 
 
-def test_python_names(observed):
-    dissolved = snapshots.load_dissolved()
-    broken = find_broken_names(observed["python"])
+@each_release
+def test_python_names(observed, release):
+    tables = snapshots.load_dissolved()
+    dissolved = [entry for later in snapshots.RELEASES[snapshots.RELEASES.index(release) :] for entry in tables[later]]
+    broken = find_broken_names(release, observed["python"])
     assert_none(f"{name}: {why}" for name, why in broken if not any(covers(entry, name) for entry in dissolved))
 
 
-def test_every_exemption_is_needed(observed):
-    broken = [name for name, _ in find_broken_names(observed["python"])]
-    assert_none(entry for entry in snapshots.load_dissolved() if not any(covers(entry, name) for name in broken))
+@each_release
+def test_every_exemption_is_needed(observed, release):
+    broken = [name for name, _ in find_broken_names(release, observed["python"])]
+    assert_none(entry for entry in snapshots.load_dissolved()[release] if not any(covers(entry, name) for name in broken))
 
 
-def test_only_released_wiring_is_dissolved():
-    released = [f"{name}.{member}" for name, members in snapshots.load("python").items() for member in members or [""]]
-    for entry in snapshots.load_dissolved():
+@each_release
+def test_only_released_wiring_is_dissolved(release):
+    released = [f"{name}.{member}" for name, members in snapshots.load("python", release).items() for member in members or [""]]
+    for entry in snapshots.load_dissolved()[release]:
         assert f"{entry.partition(':')[0]}.".startswith(tuple(f"kvferry.{package}." for package in WIRING)), entry
         assert not any(covers(entry, name) or covers(name, entry) for name in ENTRY_POINTS), entry
         assert any(covers(entry, name) for name in released), f"{entry} was never released"
@@ -63,12 +77,14 @@ def test_replacements_and_alias_targets_exist(observed):
     assert_none(f"{name}: {found}" for name, found in observed["targets"].items() if isinstance(found, str))
 
 
-def test_commands_flags_and_variables(observed):
+@each_release
+def test_commands_flags_and_variables(observed, release):
+    parsed = observed["options"][release]
     assert_none(
         change
-        for name, option in snapshots.load("options").items()
+        for name, option in snapshots.load("options", release).items()
         for text, old in option["values"].items()
-        for source, new in zip((option["flag"], option["env"], "bare flag"), observed["options"][name][text], strict=False)
+        for source, new in zip((option["flag"], option["env"], "bare flag"), parsed[name][text], strict=False)
         for change in snapshots.find_changes(old, new, f"{name} from {source} {text}")
     )
 
@@ -85,15 +101,17 @@ def test_top_level_flags(flag, capsys):
     assert ("daemon" if "h" in flag else f"kvferry {__version__}") in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("section", ["rpcs", "metrics", "connector"])
-def test_snapshot(observed, section):
-    assert_none(snapshots.find_changes(snapshots.load(section), observed[section]))
+@pytest.mark.parametrize(("release", "section"), [*SNAPSHOTS, ("7078a28", "deployment"), ("7078a28", "stored_keys")])
+def test_snapshot(observed, release, section):
+    assert_none(snapshots.find_changes(snapshots.load(section, release), observed[section]))
 
 
 @pytest.mark.parametrize("mode", routes.ROUTES)
 def test_http_routes(mode):
-    released = {name: route for name, route in snapshots.load("routes").items() if name.startswith(mode)}
-    assert_none(snapshots.find_changes(released, routes.describe_routes(mode)))
+    current = routes.describe_routes(mode)
+    for release in snapshots.RELEASES:
+        released = {name: route for name, route in snapshots.load("routes", release).items() if name.startswith(mode)}
+        assert_none(snapshots.find_changes(released, current, release))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,97 @@
+"""Derives the block keys of the client and of SGLang, and other hashes that are stored or compared by peers.
+
+It configures the placeholders for SGLang, so it runs in the probe's process.
+"""
+
+import importlib
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+
+from kvferry.keys import Fingerprint, derive_namespace
+from kvferry.workers.client.manifest import Handle
+from kvferry.workers.client.spec import KeySpace, KVSpec
+from kvferry.workers.vllm.identity.digest import Field, hash_values, with_field
+from tests.compat.snapshots import RELEASED
+
+TOKENS = [7919 * index for index in range(33)]
+CLIENT_CASES = {
+    "plain": {},
+    "second rank": {"tp_rank": 1, "tp_size": 2},
+    "replicated heads": {"tp_rank": 3, "tp_size": 4},
+    "latent": {"latent": True, "heads": 1},
+    "second stage": {"first_layer": 2, "layers_after": 1},
+    "fp8": {"dtype": "float8_e4m3fn"},
+    "fp8 with a fingerprint": {"model": Fingerprint("Llama", "abc", "bfloat16"), "dtype": "float8_e5m2"},
+}
+SGLANG_DEFAULTS = {
+    "model": {"model_path": str(RELEASED / "model"), "revision": None, "json_model_override_args": "{}", "load_format": "auto"}
+    | {"quantization_param_path": None, "quantization": None, "kv_cache_dtype": "auto"},
+    "rank": {"tp_rank": 0, "tp_size": 1, "pp_rank": 0, "pp_size": 1, "attn_cp_rank": 0, "attn_cp_size": 1, "dcp_size": 1},
+    "pool": {"layout": "layer_first", "dtype": "torch.bfloat16", "storage_format_tag": None, "start_layer": 0, "layer_num": 2},
+}
+SGLANG_CASES = {
+    "plain": {},
+    "overrides": {"model": {"json_model_override_args": '{"rope_theta": 5.0}'}},
+    "dummy weights": {"model": {"load_format": "dummy"}},
+    "quantized": {
+        "model": {"quantization": "fp8", "kv_cache_dtype": "fp8_e4m3", "quantization_param_path": RELEASED / "model/config.json"}
+    },
+    "last rank": {"rank": {"tp_rank": 1, "tp_size": 2, "pp_rank": 1, "pp_size": 2}, "pool": {"start_layer": 2}},
+    "page first": {"pool": {"layout": "page_first", "storage_format_tag": "packed"}},
+}
+
+
+def describe_spec(spec):
+    spaces = [KeySpace(spec, "", ""), KeySpace(spec, "größe", "step-7")]
+    return {
+        "layout": spec.layout.to_json(),
+        "fingerprint": spec.fingerprint.to_json(),
+        "token keys": [space.hash_tokens(TOKENS)[-1].hex() for space in spaces],
+        "named keys": [key.hex() for space in spaces for key in space.hash_names(["pagé", b"\xff"])],
+    }
+
+
+def build_sglang_spec(case):
+    """Return the spec with which SGLang's HiCache backend creates its client."""
+    model, rank, pool = (SimpleNamespace(**defaults | case.get(part, {})) for part, defaults in SGLANG_DEFAULTS.items())
+    rank.extra_config, rank.dp_rank, pool.page_size, pool.clear = {"interface_v1": 1}, None, 4, None
+    context = importlib.import_module("sglang.srt.runtime_context")
+    context.get_model.return_value, context.get_parallel.return_value = model, rank
+    hicache = importlib.import_module("kvferry.workers.sglang.hicache")
+    importlib.import_module("kvferry.workers.sglang.identity").get_identity.cache_clear()
+    pages = [np.empty((1, 2, 4, 1, 16), np.uint8)] * 4
+    with mock.patch.object(hicache, "view_host_pool", return_value=pages), mock.patch.object(hicache, "Client") as client:
+        hicache.KvferryStorage(rank).register_mem_pool_host(pool)
+    return client.call_args.args[0]
+
+
+def fake_sglang():
+    """Call this before importing kvferry's SGLang modules."""
+
+    class HiCacheStorage:
+        def register_mem_pool_host(self, mem_pool_host):
+            self.mem_pool_host = mem_pool_host
+
+    model_config = mock.Mock(**{"from_server_args.return_value.dtype": "torch.bfloat16"})
+    for module, names in {
+        "runtime_context": {name: mock.Mock() for name in ("get_model", "get_parallel", "get_server_args", "get_serving")},
+        "configs.model_config": {"ModelConfig": model_config},
+        "mem_cache.hicache_storage": {"HiCacheStorage": HiCacheStorage},
+        "model_executor.model_runner_components.weight_updater": {"WeightUpdater": mock.Mock()},
+    }.items():
+        vars(importlib.import_module(f"sglang.srt.{module}")).update(names)
+
+
+def describe():
+    shape = {"model": "m", "layers": 2, "heads": 2, "head_dim": 4, "dtype": "bf16", "block_tokens": 4}
+    handle = Handle("v1", "00ff", 1 << 20, (1 << 20) + 9, ("a:1",))
+    return {
+        **{f"client {name}": describe_spec(KVSpec(**shape | case)) for name, case in CLIENT_CASES.items()},
+        **{f"sglang {name}": describe_spec(build_sglang_spec(case)) for name, case in SGLANG_CASES.items()},
+        "weights": {"handle": str(handle), "keys": [key.hex() for segment in handle.list_segments() for key in segment]},
+        "tenant namespace": derive_namespace("a/b", "salt"),
+        "vllm hash": hash_values("a", 1, ("b", None)),
+        "vllm hand-off digest": {field.name: with_field(bytes(range(16)), field, "value").hex() for field in Field},
+    }
