@@ -22,6 +22,8 @@ from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
 from kvferry.router.api.auth import Authenticator, KeyRole, get_engine_headers, has_role
+from kvferry.router.api.connections import ClientSite
+from kvferry.router.api.cors import Cors
 from kvferry.router.api.errors import handle_errors, json_response
 from kvferry.router.api.exchange import Admission
 from kvferry.router.api.tls import create_server_context
@@ -33,9 +35,6 @@ __all__ = ["Router"]
 
 log = logging.getLogger(__name__)
 
-# Longer than the 60 s for which load balancers keep idle connections. A request sent while the router closes one is lost.
-_KEEPALIVE_SECONDS = 75
-_MAX_HEADER_BYTES = 64 << 10
 # Without --request-timeout, streams from a worker that is no longer announced get this long to finish.
 _UNLISTED_CHANNEL_SECONDS = 3600.0
 
@@ -46,7 +45,7 @@ class Router:
     def __init__(self, config: RouterConfig, directory: Directory) -> None:
         clock, metrics = SystemClock(), Metrics()
         self.authenticator = Authenticator(config, metrics)
-        self._tls = create_server_context(config.http_cert_file, config.http_key_file)
+        self._tls = create_server_context(config.http_cert_file, config.http_key_file, metrics)
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)
         policy = create_policy(config.placement, config.placement_plugin, config.tpot_objective)
         self.cluster = Cluster(directory, channels, clock, metrics, policy)
@@ -56,7 +55,9 @@ class Router:
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
         self._stop_seconds = config.stop_seconds
         self._stopping = asyncio.Event()
-        self.application = web.Application(middlewares=[handle_errors, self.authenticator.check])
+        cors = Cors(config.allowed_origins)
+        self.application = web.Application(middlewares=[handle_errors, cors.answer_preflight, self.authenticator.check])
+        self.application.on_response_prepare.append(cors.add_headers)
         for endpoint in self.backend.endpoints:
             self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))
         self.application.add_routes(
@@ -71,9 +72,9 @@ class Router:
                 *page.create_routes(),
             ]
         )
-        for resource in list(self.application.router.resources()):
-            if not resource.canonical.startswith("/v1/models"):
-                self.application.router.add_route("*", f"{resource.canonical}/", _redirect_without_slash)
+        for path in dict.fromkeys([resource.canonical for resource in self.application.router.resources()]):
+            if not path.startswith("/v1/models"):
+                self.application.router.add_route("*", f"{path}/", _redirect_without_slash)
 
     async def watch_cluster(self) -> None:
         """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
@@ -84,19 +85,12 @@ class Router:
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve HTTP until :meth:`stop` is called and the requests in flight have finished or used up their grace period."""
-        runner = web.AppRunner(
-            self.application,
-            handler_cancellation=True,
-            access_log=None,
-            keepalive_timeout=_KEEPALIVE_SECONDS,
-            max_field_size=_MAX_HEADER_BYTES,
-            shutdown_timeout=self._stop_seconds + 1,
-        )
+        runner = web.AppRunner(self.application, handler_cancellation=True, shutdown_timeout=self._stop_seconds + 1)
         await runner.setup()
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(self.watch_cluster())
             try:
-                await web.SockSite(runner, listener, backlog=1024, ssl_context=self._tls).start()
+                await ClientSite(runner, listener, self._tls).start()
                 log.info("serving on %s://%s:%s", "https" if self._tls else "http", *listener.getsockname()[:2])
                 await self._stopping.wait()
             finally:
@@ -149,5 +143,6 @@ class Router:
 
 
 async def _redirect_without_slash(request: web.Request) -> web.Response:
+    """Redirect to a relative URL, which keeps a prefix that an ingress has stripped."""
     path, separator, query = request.rel_url.raw_path_qs.partition("?")
-    return web.Response(status=307, headers={"location": path.rstrip("/") + separator + query})
+    return web.Response(status=307, headers={"location": f"../{path.rstrip('/').rpartition('/')[2]}{separator}{query}"})

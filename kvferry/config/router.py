@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -32,6 +33,14 @@ def _parse_probe_interval(text: str) -> float:
     if 0 < seconds < 1:
         raise ValueError("expected at least 1s, or 0 to turn link monitoring off")
     return 0.0 if seconds >= NO_TIMEOUT_SECONDS else seconds
+
+
+def _parse_origin(text: str) -> str:
+    """Return an origin as browsers send it: in lower case, and without the scheme's default port."""
+    origin = text.lower().removesuffix("/")
+    if not re.fullmatch(r"\*|[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:]+\])(:\d{1,5})?", origin):
+        raise ValueError("expected * or SCHEME://HOST[:PORT], without a path")
+    return origin.removesuffix({"http": ":80", "https": ":443"}.get(origin.partition(":")[0], ""))
 
 
 def _parse_router_directory(text: str) -> str:
@@ -70,7 +79,13 @@ class RouterConfig(AdmissionOptions):
         metavar="DURATION",
         default_text="--request-timeout if set, else 120s",
     )
-    max_body_bytes: int = http_option(8 << 20, "Maximum size of a request body.", parse_size, positive=True)
+    max_body_bytes: int = http_option(64 << 20, "Maximum size of a request body.", parse_size, positive=True)
+    allowed_origins: tuple[str, ...] = http_option(
+        (),
+        "Origins whose web pages may call the inference API (CORS), such as https://chat.example.com, or * for all.",
+        values.list_of(_parse_origin),
+        metavar="ORIGIN",
+    )
     stop_seconds: float = http_option(
         25, "Grace period for requests in flight after SIGTERM. A second signal aborts them.", parse_duration
     )

@@ -1,8 +1,9 @@
-"""Maps kvferry errors to HTTP responses in the format of the OpenAI API."""
+"""Maps kvferry errors to HTTP responses and stream events, in the format of the API that the client called."""
 
 from __future__ import annotations
 
 import logging
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +21,7 @@ __all__ = [
     "error_body",
     "error_event",
     "error_response",
+    "frame_stream_error",
     "handle_errors",
     "json_response",
     "plain_error_response",
@@ -48,6 +50,17 @@ class HttpShape:
 _USER = "invalid_request_error"
 _LIMIT = "rate_limit_error"
 _SERVER = "server_error"
+_ANTHROPIC_TYPES = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    429: _LIMIT,
+    503: "overloaded_error",
+    504: "timeout_error",
+}
+_SEQUENCE_NUMBER = re.compile(rb'"sequence_number": ?(\d{1,9})')
+_ERROR_BODY = web.ResponseKey[dict[str, Any]]("error_body")
 
 HTTP: dict[Reason, HttpShape] = {
     Reason.INVALID_REQUEST: HttpShape(400, _USER),
@@ -89,6 +102,20 @@ def error_event(error: KvferryError) -> dict[str, Any]:
     return error_body(error)
 
 
+def frame_stream_error(path: str, error: KvferryError, last_events: bytes) -> bytes:
+    """Return the events that end a failed stream at ``path``, after ``last_events``. An SDK skips events of another API."""
+    body = _adapt(path, HTTP[error.reason].status, error_event(error))
+    if path.startswith("/v1/responses"):
+        # The API defines the flat fields, but OpenAI's SDK raises an exception only for the nested object.
+        number = max(map(int, _SEQUENCE_NUMBER.findall(last_events)), default=-1) + 1
+        body = {**body["error"], "type": "error", "sequence_number": number, **body}
+    elif path.startswith("/cohere/"):
+        body |= {"type": "message-end", "delta": {"error": body["message"], "finish_reason": "ERROR"}}
+    if path.startswith(("/v1/messages", "/v1/responses")):
+        return b"event: error\ndata: %b\n\n" % to_json(body)
+    return b"data: %b\n\ndata: [DONE]\n\n" % to_json(body)
+
+
 def json_response(body: object, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
     return web.Response(body=to_json(body), status=status, headers=headers, content_type="application/json")
 
@@ -98,12 +125,12 @@ def error_response(error: KvferryError, retry_after: int | None = None) -> web.R
     headers = {"x-should-retry": str(shape.again).lower()}
     if shape.retry_after is not None:
         headers["Retry-After"] = str(retry_after or shape.retry_after)
-    return json_response(error_body(error), shape.status, headers)
+    return _build_response(error_body(error), shape.status, headers)
 
 
 def plain_error_response(status: int, message: str, code: str, headers: dict[str, str] | None = None) -> web.Response:
     """Build the response for an HTTP-level error, such as an unknown route or an oversized body."""
-    return json_response(_body(message, _USER, None, code), status, headers)
+    return _build_response(_body(message, _USER, None, code), status, headers)
 
 
 def access_error_response(error: AccessError) -> web.Response:
@@ -112,13 +139,34 @@ def access_error_response(error: AccessError) -> web.Response:
     return plain_error_response(error.status, str(error), "permission_denied")
 
 
+def _build_response(body: dict[str, Any], status: int, headers: dict[str, str] | None) -> web.Response:
+    response = json_response(body, status, headers)
+    response[_ERROR_BODY] = body
+    return response
+
+
+def _adapt(path: str, status: int, body: dict[str, Any]) -> dict[str, Any]:
+    """Add to an OpenAI error what the clients of the API at ``path`` read."""
+    if path.startswith("/v1/messages"):
+        kind = _ANTHROPIC_TYPES.get(status, _USER if status < 500 else "api_error")
+        return {"type": "error", "error": body["error"] | {"type": kind}}
+    return {"message": body["error"]["message"], **body} if path.startswith("/cohere/") else body
+
+
 def _body(message: str, kind: str, param: str | None, code: str) -> dict[str, Any]:
     return {"error": {"message": message, "type": kind, "param": param, "code": code}}
 
 
 @web.middleware
 async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Convert exceptions from routing and from handlers into JSON error responses."""
+    """Convert exceptions from routing and from handlers into JSON error responses, in the format of the route's API."""
+    response = await _catch_errors(request, handler)
+    if isinstance(response, web.Response) and (body := response.get(_ERROR_BODY)):
+        response.body = to_json(_adapt(request.path, response.status, body))
+    return response
+
+
+async def _catch_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
         return await handler(request)
     except web.HTTPException as error:

@@ -28,7 +28,7 @@ from kvferry.errors import (
 )
 from kvferry.logs import shown
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
-from kvferry.router.api.errors import error_event, error_response, plain_error_response
+from kvferry.router.api.errors import error_response, frame_stream_error, plain_error_response
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.cluster import Cluster
 from kvferry.router.dispatch import Run
@@ -111,6 +111,7 @@ class Exchange:
     Attributes:
         id: The request ID in the response, in logs and at the engines.
         headers: The request headers, with the credentials that the engines should see.
+        last_events: The latest output of a stream whose events are numbered, which an error event continues.
         outcome: The metric label: "ok", "refused" or an error reason.
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
     """
@@ -123,6 +124,7 @@ class Exchange:
         self.deadline = self.arrived + admission.total_seconds
         self.idle_seconds = admission.idle_seconds
         self.response = web.StreamResponse()
+        self.last_events = b""
         self.outcome: str = Reason.CANCELLED.value
         self.log_fields: dict[str, object] = {"caller": self.principal.name} if self.principal.role else {}
         self._admission = admission
@@ -134,9 +136,8 @@ class Exchange:
         self._is_serving = self._is_aborted = False
 
     def parse_tenant(self, kv_namespace: object, cache_salt: object) -> Tenant:
-        """Combine the API key, the namespace header and the body's fields. Stored keys depend on the Latin-1 decoding."""
-        values = self.request.headers.getall(NAMESPACE_HEADER, ())
-        names = [value.encode(errors="surrogateescape").decode("latin-1") for value in values]
+        """Combine the API key, the namespace header and the body's fields."""
+        names = self.request.headers.getall(NAMESPACE_HEADER, ())
         tenant = self.principal.confine(Tenant.parse(names, kv_namespace, cache_salt))
         self.tenant = (tenant.name or tenant.salt).encode(errors="replace").decode()
         return tenant
@@ -222,7 +223,7 @@ class Exchange:
                 if isinstance(self.response, web.WebSocketResponse):
                     await self.response.close(code=WSCloseCode.GOING_AWAY)
                 else:
-                    await self.response.write(b"data: %b\n\n%b" % (to_json(error_event(error)), DONE))
+                    await self.response.write(frame_stream_error(self._endpoint.path, error, self.last_events))
                 return
         if self.request.transport is not None:  # The client has stopped reading.
             self.request.transport.abort()

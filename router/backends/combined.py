@@ -43,14 +43,14 @@ class CombinedBackend:
         self.sglang = SglangBackend(cluster, config, open_session())
         self._registry = cluster.registry
         self._proxies: dict[str, ProxyBackend[Any]] = {VLLM: self.vllm, SGLANG: self.sglang}
-        routes: dict[str, dict[str, Endpoint]] = {}
+        routes: dict[tuple[str, str], dict[str, Endpoint]] = {}
         for engine, endpoints in (
             (VLLM, vllm_endpoints.create(self.vllm)),
             (SGLANG, sglang_endpoints.create(self.sglang)),
             (REFERENCE, reference_endpoints.create(self.reference, tokenizers)),
         ):
             for each in endpoints:
-                routes.setdefault(each.path, {})[engine] = each
+                routes.setdefault((each.method, each.path), {})[engine] = each
         self.endpoints = [replace(next(iter(each.values())), handle=partial(self._handle, each)) for each in routes.values()]
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
@@ -108,7 +108,7 @@ class CombinedBackend:
         engines = [engine for engine in active if engine in endpoints]
         fallback = endpoints.get(REFERENCE) or next(iter(endpoints.values()))
         if len(engines) > 1:
-            proxy = self._find_proxy(str(bodies.read(raw).get("model") or ""))
+            proxy = self._find_proxy(str(bodies.read(raw).get("model") or "") if fallback.method != "GET" else "")
             await endpoints.get(proxy.engine if proxy else REFERENCE, fallback).handle(exchange, raw)
         elif engines or not active:
             await (endpoints[engines[0]] if engines else fallback).handle(exchange, raw)

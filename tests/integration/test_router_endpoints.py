@@ -51,7 +51,7 @@ async def test_any_router_finds_a_stored_response():
 
 async def test_a_trailing_slash_redirect_keeps_the_query():
     async with vllm_cluster([{}], [{}]) as router:
-        assert (await router.http.post("/v1/completions/?a=b%20c")).headers["location"] == "/v1/completions?a=b%20c"
+        assert (await router.http.post("/v1/completions/?a=b%20c")).headers["location"] == "../completions?a=b%20c"
 
 
 @pytest.mark.parametrize(("closer", "code"), [("engine", 4001), ("client", 1000), ("router", 1001)])

@@ -1,16 +1,18 @@
-"""Reads request bodies and classifies response events. Pure."""
+"""Reads and writes JSON bodies, and classifies and edits response events. Pure."""
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["find_stream_error", "has_final_event", "measure_prompt", "read", "serialize_prompt"]
+__all__ = ["edit_events", "find_stream_error", "has_final_event", "measure_prompt", "parse", "read", "serialize_prompt", "write"]
 
 _PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids", "text", "input_ids")
 _INLINE_MEDIA = re.compile(rb'"data(?::[\w/+.-]{1,64};base64,|":")[^"]*')
@@ -23,10 +25,30 @@ _SERVER_ERROR = re.compile(rb'"(?:status_)?code": ?5\d\d\b')
 _MESSAGE = re.compile(rb'"message": ?"((?:[^"\\]|\\.){0,1000})')
 
 
+def parse(raw: bytes) -> Any:
+    """Parse all that Python's ``json`` accepts, as the engines do: also NaN, lone surrogates and a BOM. Raises ValueError."""
+    with contextlib.suppress(ValueError):
+        return from_json(raw)  # Several times faster.
+    try:
+        return json.loads(raw)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+
+
+def write(value: object) -> bytes:
+    """Serialize any result of :func:`parse` without changing its meaning. Raises InvalidRequestError."""
+    with contextlib.suppress(ValueError):
+        return to_json(value)
+    try:
+        return json.dumps(value, separators=(",", ":")).encode()
+    except RecursionError:
+        raise InvalidRequestError("the body is nested too deeply") from None
+
+
 def read(raw: bytes) -> dict[str, Any]:
     """Parse a JSON object, leaving field validation to the engine. Raises InvalidRequestError."""
     try:
-        body = from_json(raw, allow_inf_nan=False)
+        body = parse(raw)
     except ValueError as error:
         raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
     if not isinstance(body, dict):
@@ -50,6 +72,18 @@ def has_final_event(events: bytes) -> bool:
     return any(_FINAL.search(event) and not _UNFINISHED.search(event) for event in events.split(b"\n\n"))
 
 
+def edit_events(events: bytes, edit: Callable[[dict[str, Any]], None]) -> bytes:
+    """Apply ``edit`` to the JSON object of each event, in place. An event whose shape ``edit`` cannot handle is unchanged."""
+    edited = events.split(b"\n\n")
+    for index, event in enumerate(edited):
+        head, _, data = event.partition(b"data: ")
+        with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):
+            if data.startswith(b"{"):
+                edit(body := parse(data))
+                edited[index] = b"%bdata: %b" % (head, write(body))
+    return b"\n\n".join(edited)
+
+
 def find_stream_error(events: bytes) -> str | None:
     """Return the message of a server error, which engines send as an event after status 200."""
     message = _SERVER_ERROR.search(events) and _MESSAGE.search(events)
@@ -58,4 +92,4 @@ def find_stream_error(events: bytes) -> str | None:
 
 def serialize_prompt(body: Mapping[str, Any]) -> bytes:
     """Serialize the fields that form the prompt, such that prompts with a common prefix have a common byte prefix."""
-    return to_json([body[name] for name in _PROMPT_FIELDS if name in body])
+    return write([body[name] for name in _PROMPT_FIELDS if name in body])

@@ -1,4 +1,4 @@
-"""Writes a proxied response to the client, and adds the ``kvferry`` field to completions."""
+"""Writes a proxied response to the client, records its usage, and adds the ``kvferry`` field to completions."""
 
 from __future__ import annotations
 
@@ -6,22 +6,29 @@ import asyncio
 import contextlib
 import re
 import secrets
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any
 
 from aiohttp import web
-from pydantic_core import from_json, to_json
 
-from kvferry.errors import InvalidRequestError
+from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.router.api.exchange import DONE, Exchange
-from kvferry.router.backends.proxy.bodies import has_final_event
+from kvferry.router.backends.proxy import usage
+from kvferry.router.backends.proxy.bodies import edit_events, has_final_event, parse, write
 from kvferry.router.backends.proxy.client import filter_headers
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
-from kvferry.router.dispatch import Run
 
 __all__ = ["adopt_request_id", "build_headers", "serve"]
 
 _LOGGABLE = re.compile(r"[!-~]{1,128}")
+_MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
+_GENERATING_PATHS = (*COMPLETION_PATHS, "/v1/messages", "/v1/responses", "/generate", "/inference/v1/generate")
+# The SDKs for these APIs take any end of the connection for the end of the response.
+_TYPED_EVENT_PATHS = ("/v1/messages", "/v1/responses")
+_LAST_TYPED_EVENT = re.compile(
+    rb"^(?:event: ?(?:error|message_stop|response\.(?:completed|incomplete|failed|cancelled))|data: \[DONE\])$", re.MULTILINE
+)
 
 
 def adopt_request_id(exchange: Exchange) -> None:
@@ -30,13 +37,17 @@ def adopt_request_id(exchange: Exchange) -> None:
         exchange.id = given
 
 
-async def serve(request: ProxyRequest[Any], exchange: Exchange) -> None:
-    """Run the request and send its response. An engine's 4xx response is passed on unchanged."""
+async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None = None) -> None:
+    """Run the request and send its response. An engine's 4xx response is passed on unchanged.
+
+    Args:
+        edited: Runs the request and yields its output in place of ``Run.pieces``. No event bypasses it.
+    """
     if _LOGGABLE.fullmatch(model := str(request.call.body.get("model", ""))):
         exchange.log_fields["model"] = model
     exchange.attach(request.run)
     try:
-        await _relay(request, exchange)
+        await _relay(request, exchange, edited)
     except InvalidRequestError:
         if request.refusal is None:
             raise
@@ -47,57 +58,96 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange) -> None:
             exchange.log_fields |= {"prefill": None if pair.is_aggregated else pair.prefill.name, "decode": pair.decode.name}
 
 
-def build_headers(exchange: Exchange) -> dict[str, str]:
+def build_headers(exchange: Exchange, body_id: object = None) -> dict[str, str]:
+    """Return the headers for the engines. ``body_id`` is a request ID in the body, which a header of ours would override."""
     trace = f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"  # W3C Trace Context, so that both instances share a trace.
-    return {"traceparent": trace, **filter_headers(exchange.headers), "x-request-id": exchange.id, "accept-encoding": "identity"}
+    headers = {"traceparent": trace, **filter_headers(exchange.headers), "accept-encoding": "identity"}
+    if (given := exchange.headers.get("x-request-id")) and given.isascii():
+        return headers | {"x-request-id": given}
+    if not isinstance(body_id, str):
+        return headers | {"x-request-id": exchange.id}
+    if _LOGGABLE.fullmatch(body_id):
+        exchange.id = body_id
+    return headers
 
 
-async def _relay(request: ProxyRequest[Any], exchange: Exchange) -> None:
-    run, annotates, body = request.run, request.call.path in COMPLETION_PATHS, b""
-    async with contextlib.aclosing(run.pieces()) as outputs:
+async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None) -> None:
+    body, is_complete = b"", request.call.path not in _TYPED_EVENT_PATHS
+
+    def note_sent(events: bytes) -> None:
+        nonlocal is_complete
+        exchange.last_events, is_complete = events, is_complete or _LAST_TYPED_EVENT.search(events) is not None
+
+    async with contextlib.aclosing(edited or request.run.pieces()) as outputs:
         async for output in outputs:
             if not request.is_stream:
                 body = output
                 continue
             if not exchange.response.prepared:
                 await exchange.start_stream(request.headers)
-                if transport := exchange.get_chunk_transport():
-                    request.forward = partial(_forward, transport)
-            if output.endswith(DONE):
+                if not edited and (transport := exchange.get_chunk_transport()):
+                    is_typed = request.call.path.startswith(_TYPED_EVENT_PATHS)
+                    request.forward = partial(_forward, transport, note_sent if is_typed else None)
+            if output:
+                note_sent(output)
+            if output.endswith(DONE) or (is_complete and request.call.path in _TYPED_EVENT_PATHS):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
-            await exchange.response.write(_annotate_events(output, run) if annotates and has_final_event(output) else output)
+            await exchange.response.write(_annotate_events(output, request) if has_final_event(output) else output)
+    if request.is_stream and not is_complete:
+        raise PeerUnavailableError("the engine ended the stream before the response was complete")
     exchange.outcome = "ok"
     if not request.is_stream:
-        run.first_token_at = None  # The time of the first token is not observable.
-        body = _annotate(body, run) if annotates else body
-        exchange.respond(web.Response(body=body, status=request.status, headers=request.headers))
+        request.run.first_token_at = None  # The time of the first token is not observable.
+        exchange.respond(web.Response(body=_annotate_body(body, request), status=request.status, headers=request.headers))
 
 
-def _forward(transport: asyncio.Transport, chunk: bytes) -> bool:
+def _forward(transport: asyncio.Transport, note_sent: Callable[[bytes], None] | None, chunk: bytes) -> bool:
     """Write a framed chunk, unless the client is behind or gone."""
     if transport.is_closing() or transport.get_write_buffer_size():
         return False
     transport.write(chunk)
+    if note_sent:
+        note_sent(chunk)
     return True
 
 
-def _annotate_events(events: bytes, run: Run[bytes]) -> bytes:
-    return b"\n\n".join(
-        b"data: " + _annotate(event[6:], run) if event.startswith(b"data: ") and has_final_event(event) else event
-        for event in events.split(b"\n\n")
-    )
+def _annotate_events(events: bytes, request: ProxyRequest[Any]) -> bytes:
+    if request.call.path not in _GENERATING_PATHS:
+        return _annotate_body(events, request)
+    edit = partial(_annotate, request)
+    return b"\n\n".join(edit_events(event, edit) if has_final_event(event) else event for event in events.split(b"\n\n"))
 
 
-def _annotate(raw: bytes, run: Run[bytes]) -> bytes:
-    """Record a completion's usage, report the prefill instance's cached tokens in it, and add the ``kvferry`` field."""
-    try:
-        body = from_json(raw)
-        if usage := body.get("usage"):
-            run.prompt_tokens, run.completion_tokens = int(usage["prompt_tokens"]), int(usage.get("completion_tokens") or 0)
-            if details := usage.get("prompt_tokens_details"):
-                if run.cached_tokens is None:
-                    run.cached_tokens = details.get("cached_tokens")
-                details["cached_tokens"] = run.cached_tokens
-        return to_json({**body, "kvferry": run.summarize()})
-    except (ValueError, AttributeError, KeyError, TypeError):
-        return raw
+def _annotate_body(raw: bytes, request: ProxyRequest[Any]) -> bytes:
+    with contextlib.suppress(*_MALFORMED):
+        if request.call.path in _GENERATING_PATHS:
+            body = parse(raw)
+            for each in body if isinstance(body, list) else [body]:
+                _annotate(request, each)
+            return write(body)
+        if request.call.needs_prefill and (found := usage.find_trailing_usage(raw)):
+            _record_usage(request, found)
+    return raw
+
+
+def _annotate(request: ProxyRequest[Any], body: dict[str, Any]) -> None:
+    """Record the usage of a response or an event, and add the ``kvferry`` field to that of a completion."""
+    if found := usage.find_usage(body):
+        _record_usage(request, found)
+    if request.call.path in COMPLETION_PATHS:
+        body["kvferry"] = request.run.summarize()
+
+
+def _record_usage(request: ProxyRequest[Any], found: dict[str, Any]) -> None:
+    """Count the tokens, and make ``found`` describe the prompt as the prefill instance saw it."""
+    if request.prefill_response and (prefilled := usage.find_usage(parse(request.prefill_response))):
+        usage.adopt_prompt_usage(found, prefilled)
+    run, counts = request.run, usage.count(found)
+    if "finish_reason" in found:  # SGLang's /generate reports each sequence on its own.
+        run.prompt_tokens, run.completion_tokens = run.prompt_tokens + counts.prompt, run.completion_tokens + counts.output
+    else:
+        run.prompt_tokens, run.completion_tokens = counts.prompt or run.prompt_tokens, counts.output or run.completion_tokens
+    if run.cached_tokens is None:
+        run.cached_tokens = counts.cached
+    elif details := found.get("prompt_tokens_details"):  # After a failover, the engine describes a longer prompt.
+        details["cached_tokens"] = run.cached_tokens

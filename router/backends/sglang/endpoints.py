@@ -2,35 +2,84 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
-from kvferry.router.backends.proxy.bodies import read
+from kvferry.router.backends.proxy.bodies import parse, read, write
 from kvferry.router.backends.proxy.request import Call
-from kvferry.router.backends.sglang import bodies
+from kvferry.router.backends.sglang import bodies, samples
 from kvferry.router.backends.sglang.backend import SglangBackend
+from kvferry.router.backends.sglang.fanout import Fanout
 from kvferry.router.backends.sglang.request import SPLIT_PATHS, SglangRequest
 
 __all__ = ["create"]
 
-_TOKENIZER_PATHS = ("/tokenize", "/detokenize", "/v1/tokenize", "/v1/detokenize", "/v1/messages/count_tokens")
+_TEXT_PATHS = (
+    *("/tokenize", "/detokenize", "/v1/tokenize", "/v1/detokenize", "/v1/messages/count_tokens"),
+    *("/parse_function_call", "/separate_reasoning"),
+)
+_SERVER_INFO_PATHS = ("/server_info", "/get_server_info")
+_INFO_PATHS = (*_SERVER_INFO_PATHS, "/model_info", "/get_model_info", "/v1/loads", "/health_generate")
 _OVERRIDE_PREFIX = "x-override-"  # SGLang can take the bootstrap fields from such headers.
 
 
 def create(backend: SglangBackend) -> list[Endpoint]:
-    return [Endpoint(path, partial(_proxy, backend, path), "POST") for path in (*SPLIT_PATHS, *_TOKENIZER_PATHS)]
+    return [
+        *(Endpoint(path, partial(_proxy, backend, path)) for path in (*SPLIT_PATHS, *_TEXT_PATHS)),
+        *(Endpoint(path, partial(_get_info, backend, path), "GET") for path in _INFO_PATHS),
+        Endpoint("/generate", partial(_proxy, backend, "/generate"), "PUT"),
+    ]
 
 
 async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: bytes) -> None:
     relay.adopt_request_id(exchange)
     body = read(raw)
     bodies.sanitize(body, is_confined=exchange.principal.tenant is not None)
-    salt = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt")).vllm_salt
+    salt = _derive_salt(exchange, body.pop("kv_namespace", None), body.get("cache_salt"))
     if salt and path in SPLIT_PATHS:
         body["cache_salt"] = salt
-    headers = {name: value for name, value in relay.build_headers(exchange).items() if not name.startswith(_OVERRIDE_PREFIX)}
-    call = Call(path, headers | {"content-type": "application/json"}, body, len(raw))
-    await relay.serve(
-        SglangRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds), exchange
-    )
+    call = Call(path, _build_headers(exchange) | {"content-type": "application/json"}, body, len(raw))
+    divided = samples.split(path, body)
+
+    def create_request(index: int) -> SglangRequest:
+        # A sample that had to wait for others gets the whole idle timeout.
+        id_, arrived = (f"{exchange.id}.{index}", backend.cluster.clock.now()) if index else (exchange.id, exchange.arrived)
+        return SglangRequest(id_, replace(call, body=divided[index]), backend, arrived, exchange.deadline, exchange.idle_seconds)
+
+    if len(divided) > 1:
+        fanout = Fanout(create_request, len(divided))
+        await relay.serve(fanout.first, exchange, fanout.pieces())
+    else:
+        request = create_request(0)
+        await relay.serve(request, exchange, request.pieces() if request.needs_prefill_output else None)
+
+
+async def _get_info(backend: SglangBackend, path: str, exchange: Exchange, _: bytes) -> None:
+    """Answer a read-only route from one decode instance."""
+    relay.adopt_request_id(exchange)
+    call = Call(f"{path}?{exchange.request.rel_url.raw_query_string}", _build_headers(exchange), {}, 0, method="GET")
+    request = SglangRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
+    await relay.serve(request, exchange, _hide_command(request) if path in _SERVER_INFO_PATHS else None)
+
+
+async def _hide_command(request: SglangRequest) -> AsyncGenerator[bytes, None]:
+    """Yield the server's information without its command line. SGLang masks its API keys everywhere but there."""
+    body = b"".join([output async for output in request.pieces()])
+    yield write({name: value for name, value in parse(body).items() if name != "launch_command"})
+
+
+def _derive_salt(exchange: Exchange, kv_namespace: object, given: Any) -> str | tuple[str, ...]:
+    """Return the tenant's salt, or one for each prompt if the client gave a list. To SGLang, an empty salt is none."""
+
+    def derive(salt: object) -> str:
+        return exchange.parse_tenant(kv_namespace, None if salt == "" else salt).vllm_salt
+
+    return tuple(map(derive, given)) if given and isinstance(given, list) else derive(given)
+
+
+def _build_headers(exchange: Exchange) -> dict[str, str]:
+    return {name: value for name, value in relay.build_headers(exchange).items() if not name.startswith(_OVERRIDE_PREFIX)}

@@ -6,19 +6,18 @@ import asyncio
 import contextlib
 import re
 import secrets
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
 from dataclasses import replace
 
-from pydantic_core import to_json
-
-from kvferry.errors import PeerUnavailableError, Stage, UnknownModelError, Where
+from kvferry.errors import InvalidRequestError, PeerUnavailableError, Stage, UnknownModelError, Where
 from kvferry.router import steps
-from kvferry.router.backends.proxy.bodies import find_stream_error, serialize_prompt
+from kvferry.router.backends.proxy.bodies import find_stream_error, serialize_prompt, write
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyAttempt, ProxyRequest
 from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.sglang import bodies
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
+from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_needed
 from kvferry.router.instances import ANY_MODEL, SGLANG, Pair
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import RequestId
@@ -30,13 +29,35 @@ SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
 _TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
 _DECODE_ERROR_SECONDS = 0.25
+# An abort on the prefill instance reaches the decode instance as a failed transfer, before the prefill instance has responded.
+# This is the wait for that response, if the transfer's error mentions an abort and otherwise.
+_ABORT_SECONDS, _UNEXPLAINED_SECONDS = 10.0, 0.25
+_ABORT_REASON = "Aborted by AbortReq"
 
 
 class SglangRequest(ProxyRequest[SglangBackend]):
-    """A request that needs a pair if it generates tokens, because SGLang's decode instances cannot prefill."""
+    """A request that needs a pair if it generates tokens, because SGLang's decode instances cannot prefill.
+
+    Attributes:
+        prefill_output: What completes the output of the current attempt, if the request needs that.
+    """
 
     max_attempts = 3
     dialect = bodies.DIALECT
+    prefill_output: PrefillOutput | None = None
+
+    @property
+    def needs_prefill_output(self) -> bool:
+        return self.call.path in SPLIT_PATHS and is_needed(self.call.body)
+
+    async def pieces(self) -> AsyncGenerator[bytes, None]:
+        """Yield the run's output, with the details that only the prefill instance computes."""
+        async with contextlib.aclosing(self.run.pieces()) as outputs:
+            async for output in outputs:
+                if (source := self.prefill_output) is None:
+                    yield output
+                else:
+                    yield source.merge_events(output) if self.is_stream else source.merge_body(output)
 
     async def prepare(self) -> Demand:
         splits, registry = self.call.path in SPLIT_PATHS, self._backend.cluster.registry
@@ -56,47 +77,81 @@ class SglangRequest(ProxyRequest[SglangBackend]):
 class _Attempt(ProxyAttempt[Monitor]):
     def __init__(self, request: SglangRequest, backend: SglangBackend, pair: Pair) -> None:
         super().__init__(request, backend, pair)
-        self._backend = backend
+        self._backend, self._sglang_request = backend, request
         self._room = 1 + secrets.randbits(62)  # 0 means that no metadata has arrived.
-        self._prefilled: asyncio.Future[bytes] | None = None
+        self._prefilled: asyncio.Future[bytes] | None = None  # The prefill instance's response, or b"" if it failed.
         self._decode_body = b""
+        self._is_answered = False
 
     async def prefill(self) -> None:
-        source, fields = self._monitors[self._prefill], {**self._body, **self._get_decode_fields()}
+        source, is_retry = self._monitors[self._prefill], self._run.attempts > 1
         body, self._decode_body = bodies.build_pair(
-            fields, source.bootstrap_host, source.bootstrap_port, self._room, is_retry=self._run.attempts > 1
+            self._body, self._get_decode_fields(), source.bootstrap_host, source.bootstrap_port, self._room, is_retry=is_retry
         )
-        self._prefilled = asyncio.get_running_loop().create_future()
+        self._prefilled, answer = asyncio.get_running_loop().create_future(), b""
         await self._run.emit(steps.DecodeReady())
         try:
             with _attribute_to_pair():
-                async with self._open(self._prefill, body) as response:
-                    self._prefilled.set_result(self._feedback.note_prefill(await read_body(response)))
+                try:
+                    async with self._open(self._prefill, body) as response:
+                        answer = await read_body(response)
+                finally:
+                    self._prefilled.set_result(answer)
         except PeerUnavailableError as error:
             if error.where.stage is Stage.HANDOFF:
                 await asyncio.sleep(_DECODE_ERROR_SECONDS)
             raise
+        if is_aborted(self._call.path, answer):
+            await self._report_abort(answer)  # The decode instance may never learn of it.
+        else:
+            self._feedback.note_prefill(answer)
 
     async def decode(self) -> None:
-        with _attribute_to_pair():
-            await self._relay_decode(self._decode_body or to_json(self._call.body))
+        try:
+            with _attribute_to_pair():
+                await self._relay_decode(None if self._call.method == "GET" else self._decode_body or write(self._call.body))
+        except PeerUnavailableError as error:
+            if error.where.stage is not Stage.HANDOFF or self._prefilled is None or self._is_answered:
+                raise
+            names_abort = _ABORT_REASON in error.why
+            await asyncio.wait({self._prefilled}, timeout=_ABORT_SECONDS if names_abort else _UNEXPLAINED_SECONDS)
+            if not (names_abort and self._prefilled.done() and self._prefilled.result()):
+                raise
+            await self._report_abort(self._prefilled.result())
 
     def abort(self, why: str) -> None:
         """Do nothing, because SGLang aborts a request whose connection has closed."""
 
+    async def _report_abort(self, answer: bytes) -> None:
+        """End the request as a single server would after ``/abort_request``. A retry would undo the operator's abort."""
+        if self._is_answered:
+            return
+        request, self._is_answered = self._request, True
+        # A stream that has started cannot take a new response, and the Anthropic API has no stop reason for an abort.
+        if self._continuation or self._call.path == "/v1/messages":
+            raise InvalidRequestError("the request was aborted on the prefill instance", where=Where(peer=self._prefill))
+        request.status, request.is_stream = 200, bool(self._call.body.get("stream"))
+        request.headers = {"content-type": "text/event-stream; charset=utf-8" if request.is_stream else "application/json"}
+        await self._run.emit(steps.Decoded(last=True), build_aborted(self._call.path, self._call.body, answer))
+
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
         if not self._has_output and self._prefilled is not None:
-            if self._request.is_stream:
-                if message := find_stream_error(output):
-                    raise PeerUnavailableError("the instance failed", where=Where(peer=self._decode), why=message)
-            elif self._call.body.get("return_logprob"):
-                output = bodies.merge_prompt_logprobs(await asyncio.shield(self._prefilled), output)
-            source = self._monitors[self._prefill]
+            if self._request.is_stream and (message := find_stream_error(output)):
+                raise PeerUnavailableError("the instance failed", where=Where(peer=self._decode), why=message)
+            if self._sglang_request.needs_prefill_output and not self._continuation:
+                await self._keep_prefill_output(self._prefilled)
+            self._is_answered, source = True, self._monitors[self._prefill]
             if (sidecar := source.instance.node) and not bodies.is_batch(self._call.body):
                 self._report = self._backend.request_report(source, RequestId(str(self._room)), sidecar.control)
                 self._feedback.expect_report(self._report)
         await self._collect_report(output, last=last)
         return output
+
+    async def _keep_prefill_output(self, prefilled: asyncio.Future[bytes]) -> None:
+        """Wait for the prefill instance's response. If it failed, its error decides what happens to the request."""
+        if not (answer := await asyncio.shield(prefilled)):
+            await asyncio.Future()
+        self._sglang_request.prefill_output = PrefillOutput(answer, echoes=bool(self._call.body.get("echo")))
 
 
 @contextlib.contextmanager

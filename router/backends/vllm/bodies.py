@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pydantic_core import from_json, to_json
-
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy.bodies import read, serialize_prompt
+from kvferry.router.backends.proxy.bodies import parse, read, serialize_prompt, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.types import RequestId
 
@@ -20,6 +18,7 @@ __all__ = [
     "for_decode",
     "for_prefill",
     "has_several_prompts",
+    "is_transfer_field",
     "keepers",
     "params_in",
     "read",
@@ -48,24 +47,30 @@ _PREFILL_PARAMS = {
 }
 # Parameters that both instances receive under concurrent dispatch.
 _COMMON = ("transfer_id", "may_share")
-# These only affect the prefill instance's one token, which is discarded. response_format is not among them, because some chat
-# templates render it into the prompt.
-_OUTPUT_ONLY = {
-    *("stream_options", "min_tokens", "structured_outputs", "seed"),
-    *("logprobs", "top_logprobs", "prompt_logprobs", "logprob_token_ids"),
-}
+# The prefill instance's one token is discarded. vLLM refuses the first two fields for one unstreamed token, a grammar would delay
+# it, and a seed that crashes the sampler would cost both instances.
+_NOT_FOR_ONE_TOKEN = ("stream_options", "min_tokens", "structured_outputs", "seed")
+
+
+def is_transfer_field(name: str) -> bool:
+    """Return whether a field instructs a connector, as ``kv_transfer_params`` and ``ec_transfer_params`` do."""
+    return name.lower().replace("-", "_").endswith("transfer_params")
 
 
 def drop_transfer_params(body: dict[str, Any]) -> None:
-    """Remove ``kv_transfer_params`` from every place where vLLM reads it, because a client's could name another request's KV."""
-    for fields in (body, body.get("vllm_xargs"), _get_sampling(body).get("extra_args")):
-        if isinstance(fields, dict):
-            fields.pop("kv_transfer_params", None)
+    """Remove every connector's parameters, because a client's could name another request's KV or a host to connect to.
+
+    vLLM reads them from the body and from its bags of extra arguments. Elsewhere, as in a tool's schema, they are only data.
+    """
+    holders = (body, _get_sampling(body))
+    bags = [value for each in holders for name, value in each.items() if name.endswith("args") and name != "chat_template_kwargs"]
+    for fields in (*holders, *bags):
+        for name in [*filter(is_transfer_field, fields)] if isinstance(fields, dict) else ():
+            del fields[name]
 
 
 def drop_cache_ids(body: dict[str, Any]) -> None:
-    """Remove the client-chosen IDs of media and stored responses. vLLM does not salt them, so they could be another tenant's."""
-    body.pop("request_id", None)
+    """Remove the client-chosen IDs of media. vLLM does not salt them, so they could be another tenant's."""
     pending = [value for name, value in body.items() if name not in ("prompt", "token_ids", "metadata")]
     while pending:
         if isinstance(item := pending.pop(), dict):
@@ -99,21 +104,21 @@ def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
 
 def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> bytes:
     """Build a one-token request that keeps its KV. ``early`` holds the decode parameters under concurrent dispatch."""
-    rest = {name: value for name, value in body.items() if name not in _OUTPUT_ONLY}
+    rest = {name: value for name, value in body.items() if name not in _NOT_FOR_ONE_TOKEN}
     limits = {"max_tokens": 1, "max_completion_tokens": 1} if "messages" in body else {"max_tokens": 1}
     if "input" in body:  # The Responses API.
         limits |= {"max_output_tokens": 1, "store": False}
     if isinstance(sampling := body.get("sampling_params"), dict):
-        rest["sampling_params"] = {name: value for name, value in sampling.items() if name not in _OUTPUT_ONLY}
+        rest["sampling_params"] = {name: value for name, value in sampling.items() if name not in _NOT_FOR_ONE_TOKEN}
         rest["sampling_params"]["max_tokens"] = 1
     common = {name: early[name] for name in _COMMON if name in early} if early else {}
-    return to_json({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
+    return write({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
 
 
 def params_in(answer: bytes) -> dict[str, Any] | None:
     """Extract ``kv_transfer_params`` from a prefill response, or return None if the instance kept no KV."""
     try:
-        params = from_json(answer)["kv_transfer_params"]
+        params = parse(answer)["kv_transfer_params"]
     except (ValueError, KeyError, TypeError):
         return None
     return params if isinstance(params, dict) and params.get("do_remote_prefill") is not False else None
@@ -129,7 +134,7 @@ def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:
 def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> bytes:
     """Build the decode request, with ``params`` as its only transfer parameters."""
     rest = {name: value for name, value in body.items() if name != "kv_transfer_params"}
-    return to_json({**rest, "kv_transfer_params": params} if params else rest)
+    return write({**rest, "kv_transfer_params": params} if params else rest)
 
 
 def _get_sampling(body: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
+import secrets
 from functools import partial
 
-from kvferry.errors import InvalidRequestError
+from kvferry.errors import InvalidRequestError, NotFoundError
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
-from kvferry.router.backends.vllm import bodies, realtime
+from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
 
@@ -16,33 +19,45 @@ __all__ = ["create"]
 
 _SALTED_PATHS = (
     *SPLIT_PATHS,
-    *("/v1/chat/completions/batch", "/generative_scoring", "/v1/systemone", "/v1/embeddings"),
+    *("/v1/chat/completions/batch", "/generative_scoring", "/v1/systemone", "/v1/decisions", "/v1/embeddings"),
     *("/pooling", "/classify", "/score", "/v1/score", "/rerank", "/v1/rerank", "/v2/rerank"),
 )
-_TOKENIZER_PATHS = ("/tokenize", "/detokenize", "/v1/messages/count_tokens")
+_TOKENIZER_PATHS = (
+    *("/tokenize", "/detokenize", "/v1/messages/count_tokens", "/v1/completions/derender", "/v1/chat/completions/derender"),
+    *(
+        f"{path}/render"
+        for path in ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses", "/cohere/v2/chat")
+    ),
+)
+_INFO_PATHS = ("/version", "/tokenizer_info", "/health_generate")
 _FORM_PATHS = ("/v1/audio/transcriptions", "/v1/audio/translations")
 # These use the prefix cache but have no cache_salt field, so they cannot isolate tenants.
 _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
 _STORED_RESPONSE_METHODS = {"/v1/responses/{id}": "GET", "/v1/responses/{id}/cancel": "POST"}
 
 _RESPONSE_ID = re.compile(r"\w[\w.:-]*", re.ASCII)  # It becomes part of a URL, where it must not select another route.
-_FORM_MODEL = re.compile(rb'; name="?model"?\r\n(?:[^\r]{1,256}\r\n){0,4}\r\n([^\r]{1,512})')
 
 
 def create(backend: VllmBackend) -> list[Endpoint]:
-    methods = dict.fromkeys((*_SALTED_PATHS, *_TOKENIZER_PATHS, *_UNSALTED_PATHS), "POST") | _STORED_RESPONSE_METHODS
+    methods = dict.fromkeys((*_SALTED_PATHS, *_TOKENIZER_PATHS, *_UNSALTED_PATHS), "POST")
+    methods |= dict.fromkeys(_INFO_PATHS, "GET") | _STORED_RESPONSE_METHODS
     proxied = [Endpoint(path, partial(_proxy, backend, path), method) for path, method in methods.items()]
     return [*proxied, Endpoint(realtime.PATH, partial(realtime.relay, backend), "GET")]
 
 
 async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> None:
     relay.adopt_request_id(exchange)
-    call = _parse_stored(backend, path, exchange) if path in _STORED_RESPONSE_METHODS else _parse(backend, path, exchange, raw)
+    if path in _STORED_RESPONSE_METHODS:
+        call = _parse_stored(backend, path, exchange)
+    elif path in _INFO_PATHS:
+        call = Call(path, relay.build_headers(exchange), {}, 0, method="GET")
+    else:
+        call = _parse_form(path, exchange, raw) if path in _FORM_PATHS else _parse(backend, path, exchange, raw)
     request = VllmRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
     try:
         await relay.serve(request, exchange)
     finally:
-        if request.aggregation_reason and request.refusal is None and path not in (*_TOKENIZER_PATHS, *_STORED_RESPONSE_METHODS):
+        if request.aggregation_reason and request.refusal is None and path in (*_SALTED_PATHS, *_UNSALTED_PATHS):
             exchange.log_fields["undivided"] = request.aggregation_reason
             backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()
 
@@ -51,6 +66,7 @@ def _parse_stored(backend: VllmBackend, path: str, exchange: Exchange) -> Call:
     request = exchange.request
     if not _RESPONSE_ID.fullmatch(response_id := request.match_info["id"]):
         raise InvalidRequestError("response_id: is not a valid response ID", field="response_id")
+    _check_owner(exchange.parse_tenant(None, None).name, response_id, "response_id")
     target = f"{path.format(id=response_id)}?{request.rel_url.raw_query_string}"
     return Call(
         target, relay.build_headers(exchange), {}, 0, owner=backend.find_response_owner(response_id), method=request.method
@@ -58,19 +74,45 @@ def _parse_stored(backend: VllmBackend, path: str, exchange: Exchange) -> Call:
 
 
 def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> Call:
-    if path not in _FORM_PATHS:
-        body = bodies.read(raw)
-        bodies.drop_transfer_params(body)
-    elif b'"kv_transfer_params"' in raw:  # A form is forwarded unchanged.
-        raise InvalidRequestError("kv_transfer_params: is reserved for the router", field="kv_transfer_params")
-    else:
-        body = {"model": found[1].decode(errors="replace")} if (found := _FORM_MODEL.search(raw)) else {}
-    salt = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt")).vllm_salt
-    if exchange.principal.tenant is not None:
+    body, owner = bodies.read(raw), None
+    bodies.drop_transfer_params(body)
+    tenant = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt"))
+    _check_salt(path, tenant.vllm_salt)
+    if tenant.vllm_salt and path in _SALTED_PATHS:
+        body["cache_salt"] = tenant.vllm_salt
+    is_confined = exchange.principal.tenant is not None
+    if is_confined:
         bodies.drop_cache_ids(body)
+    if path == "/v1/responses":
+        if isinstance(previous := body.get("previous_response_id"), str):
+            _check_owner(tenant.name, previous, "previous_response_id")
+            owner = backend.find_response_owner(previous)
+        # vLLM stores the response under this ID, replacing any other.
+        if is_confined or not response_ids.is_owner(tenant.name, str(body.get("request_id"))):
+            body.pop("request_id", None)
+    return Call(path, relay.build_headers(exchange, body.get("request_id")), body, len(raw), None, owner, tenant=tenant.name)
+
+
+def _parse_form(path: str, exchange: Exchange, raw: bytes) -> Call:
+    _check_salt(path, exchange.parse_tenant(None, None).vllm_salt)
+    fields, boundary = forms.read(exchange.headers.get("content-type", ""), raw), secrets.token_hex(16)
+    for field in fields:
+        names = re.split(r"[.\[\]]", field.name)
+        with contextlib.suppress(ValueError, TypeError, RecursionError):  # vLLM parses the same text, and refuses the same.
+            names += [*map(str, json.loads(field.value.decode()))] if field.name.endswith("args") else ()
+        if any(map(bodies.is_transfer_field, names)):
+            raise InvalidRequestError(f"{field.name[:200]}: transfer parameters are reserved for the router", field=field.name)
+    body = {field.name: field.value[:512].decode(errors="replace") for field in fields if field.name == "model"}
+    headers = relay.build_headers(exchange) | {"content-type": f"multipart/form-data; boundary={boundary}"}
+    return Call(path, headers, body, len(raw), forms.write(fields, boundary))
+
+
+def _check_salt(path: str, salt: str) -> None:
     if salt and path in _UNSALTED_PATHS:
         raise InvalidRequestError(f"{path} does not support namespaces", why="vLLM has no cache_salt for it", field="cache_salt")
-    if salt and path in _SALTED_PATHS:
-        body["cache_salt"] = salt
-    owner = backend.find_response_owner(body.get("previous_response_id"))
-    return Call(path, relay.build_headers(exchange), body, len(raw), raw if path in _FORM_PATHS else None, owner)
+
+
+def _check_owner(tenant: str, response_id: str, field: str) -> None:
+    if not response_ids.is_owner(tenant, response_id):
+        hint = "A response is visible only in the namespace that created it."
+        raise NotFoundError(f"{field}: the response {response_id[:200]!r} does not exist", hint=hint, field=field)

@@ -11,10 +11,11 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from pydantic_core import from_json, to_json
+from pydantic_core import from_json
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.keys import Fingerprint, Namespace, block_keys
+from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.cluster import Cluster
 from kvferry.router.engine_cache import hash_blocks
@@ -143,7 +144,7 @@ async def _tokenize(monitor: Monitor, body: Mapping[str, Any], headers: Mapping[
         if any(part["type"] != "text" for parts in contents for part in parts) or any(map(body.get, _UNTOKENIZABLE_FIELDS)):
             return None
         if not isinstance(tokens := body.get("prompt"), list):
-            request = to_json({name: body[name] for name in _PROMPT_FIELDS if name in body})
+            request = write({name: body[name] for name in _PROMPT_FIELDS if name in body})
             async with asyncio.timeout(_TOKENIZE_SECONDS):
                 tokens = from_json((await monitor.client.fetch("/tokenize", headers, request))[1])["tokens"]
         if set(map(type, tokens)) == {int} and min(tokens) >= 0 and max(tokens) < 1 << 32:

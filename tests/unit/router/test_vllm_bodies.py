@@ -17,13 +17,12 @@ def test_a_prefill_server_gets_what_may_change_the_prompt_and_not_what_costs_tim
         "chat_template_kwargs": {"enable_thinking": False},
         "truncate_prompt_tokens": 9,
         "cache_salt": "s",
+        "logprobs": True,
+        "a_future_field": [1],
     }
     answer = {
         "structured_outputs": {"regex": "a+"},
-        "logprobs": True,
-        "top_logprobs": 20,
-        "logprob_token_ids": [1],
-        "prompt_logprobs": 5,
+        "seed": 1,
         "min_tokens": 3,
         "stream_options": {"include_usage": True},
     }

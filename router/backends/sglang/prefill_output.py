@@ -1,0 +1,125 @@
+"""Takes from a prefill instance's response what only that instance computes, or the answer to an aborted request. Pure."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from kvferry.router.backends.proxy.bodies import edit_events, parse, write
+
+__all__ = ["PrefillOutput", "build_aborted", "is_aborted", "is_needed"]
+
+_DONE = b"data: [DONE]\n\n"
+_MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
+# Quotes inside JSON strings are escaped, so generated text cannot match.
+_ABORTED = re.compile(rb'"finish_reason": ?(?:"abort"|\{"type": ?"abort")')
+
+
+def is_needed(body: Mapping[str, Any]) -> bool:
+    """Return whether a request asks for details that may concern the prompt or the first token."""
+    details = (value for name, value in body.items() if name.startswith("return_") and name != "return_token_ids")
+    return any(details) or bool(body.get("echo") and body.get("logprobs"))
+
+
+class PrefillOutput:
+    """Completes the decode instance's output with the prefill instance's ``response``. ``echoes`` is the request's ``echo``."""
+
+    def __init__(self, response: bytes, *, echoes: bool) -> None:
+        self._source = parse(response)
+        self._echoes = echoes
+        self._echoed: set[int] = set()
+
+    def merge_body(self, raw: bytes) -> bytes:
+        with contextlib.suppress(*_MALFORMED):
+            body = parse(raw)
+            for index, each in enumerate(body if isinstance(body, list) else [body]):
+                self._merge(each, index, is_whole=True)
+            return write(body)
+        return raw
+
+    def merge_events(self, events: bytes) -> bytes:
+        return edit_events(events, lambda event: self._merge(event, event.get("index", 0), is_whole=False))
+
+    def _merge(self, target: dict[str, Any], index: int, *, is_whole: bool) -> None:
+        source = self._source[index] if isinstance(self._source, list) else self._source
+        if "meta_info" in target:
+            _merge_details(source["meta_info"], target["meta_info"], is_last=bool(target["meta_info"].get("finish_reason")))
+        if source.get("sglext") and is_whole:
+            target["sglext"] = target.get("sglext") or {}
+            _merge_details(source["sglext"], target["sglext"], is_last=True)
+        elif source.get("sglext") and "routed_experts" in (target.get("sglext") or ()):
+            _merge_details(source["sglext"], target["sglext"], is_last=False)
+        for choice in target.get("choices", ()):
+            self._merge_choice(source["choices"][choice["index"]], choice)
+
+    def _merge_choice(self, source: Mapping[str, Any], target: dict[str, Any]) -> None:
+        if target.get("meta_info"):
+            _merge_details(source["meta_info"], target["meta_info"], is_last=True)
+        if self._echoes and "text" in target and target.get("logprobs") and target["index"] not in self._echoed:
+            self._echoed.add(target["index"])
+            for name, values in source["logprobs"].items():  # They end with the first output token, which decode repeats.
+                if isinstance(values, list):
+                    target["logprobs"][name] = values[:-1] + target["logprobs"][name]
+
+
+def _merge_details(source: Mapping[str, Any], target: dict[str, Any], *, is_last: bool) -> None:
+    """Take the prompt's details and whatever the decode instance lacks, whether or not the router knows the field."""
+    for name, value in source.items():
+        own = target.get(name)
+        if name == "routed_experts" and own is not None:  # Base64 rows, one per token. Each instance has its own tokens'.
+            target[name] = base64.b64encode(base64.b64decode(value) + base64.b64decode(own)).decode()
+        elif name.startswith("input_") or (own is None and is_last):
+            target[name] = value
+        elif name.startswith("output_") and isinstance(own, list) and value and own[:1] in ([None], [[]]):
+            own[0] = value[0]  # A placeholder for the first token, which the prefill instance sampled.
+
+
+def is_aborted(path: str, response: bytes) -> bool:
+    """Return whether the prefill instance's successful response says that the request was aborted there."""
+    with contextlib.suppress(*_MALFORMED):
+        if path == "/v1/responses":
+            return bool(parse(response)["status"] in ("failed", "cancelled"))
+        if path == "/v1/messages":  # It reports an abort as the end of a turn.
+            return bool(parse(response)["usage"]["output_tokens"] == 0)
+    return _ABORTED.search(response) is not None
+
+
+def build_aborted(path: str, request: Mapping[str, Any], response: bytes) -> bytes:
+    """Return the body or the whole stream that tells the client of an abort, from the prefill instance's response."""
+    body = parse(response)
+    if path == "/v1/responses":
+        body |= {"status": "failed", "error": body.get("error") or {"code": "server_error", "message": "Generation aborted"}}
+        events = [("response.created", body | {"status": "in_progress", "error": None, "output": []}), ("response.failed", body)]
+        stream = b"".join(
+            b"event: %b\ndata: %b\n\n" % (name.encode(), write({"type": name, "sequence_number": number, "response": each}))
+            for number, (name, each) in enumerate(events)
+        )
+    else:
+        chunks = _abort_generation(body) if path == "/generate" else _abort_choices(body, request)
+        stream = b"".join(b"data: %b\n\n" % write(each) for each in chunks) + _DONE
+    return stream if request.get("stream") else write(body)
+
+
+def _abort_generation(body: Any) -> list[Any]:
+    """Mark every prompt of a batch as aborted, including those that had their first token, and return the stream's chunks."""
+    for each in body if isinstance(body, list) else [body]:
+        if (each["meta_info"].get("finish_reason") or {}).get("type") != "abort":
+            each["meta_info"]["finish_reason"] = {"type": "abort", "message": "Aborted"}
+    return [each | {"index": index} for index, each in enumerate(body)] if isinstance(body, list) else [body]
+
+
+def _abort_choices(body: dict[str, Any], request: Mapping[str, Any]) -> list[Any]:
+    """Mark every choice as aborted, and return the stream's chunks."""
+    identity = {name: body[name] for name in ("id", "object", "created", "model")}
+    if identity["object"] == "chat.completion":
+        identity["object"] = "chat.completion.chunk"
+    chunks = []
+    for choice in body["choices"]:
+        choice["finish_reason"] = "abort"
+        chunks.append(identity | {"choices": [{"delta" if name == "message" else name: each for name, each in choice.items()}]})
+    if (request.get("stream_options") or {}).get("include_usage"):
+        chunks.append(identity | {"choices": [], "usage": body["usage"]})
+    return chunks
