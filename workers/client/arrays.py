@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -13,12 +14,13 @@ from numpy.lib.stride_tricks import as_strided
 
 from kvferry.errors import InvalidRequestError
 from kvferry.transfer import native
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import Device, Event, open_device
 from kvferry.workers.device.pages import Bytes, Indices
 
 __all__ = [
     "Array",
     "as_integers",
+    "bind_thread",
     "copy_bytes",
     "copy_rows",
     "count_threads",
@@ -70,10 +72,31 @@ def require_writable(array: Array, name: str) -> None:
         raise InvalidRequestError(f"{name} is read-only or broadcast, so it cannot be written", field=name)
 
 
+@dataclass(frozen=True, slots=True)
+class _DeviceEvent:
+    """An event that binds the thread that uses it, because a client's threads serve all devices."""
+
+    device: Device
+    event: Event
+
+    def query(self) -> bool:
+        self.device.bind_thread()
+        return self.event.query()
+
+    def synchronize(self) -> None:
+        self.device.bind_thread()
+        self.event.synchronize()
+
+
+def bind_thread(array: Array) -> None:
+    """Make the device of ``array`` current. Call it on one of the client's own threads, before accessing the array."""
+    open_device(array).bind_thread()
+
+
 def record_events(arrays: Iterable[Array]) -> list[Event]:
     """Return events behind the work that this thread has queued on the devices of ``arrays``."""
-    devices = {array.device for array in arrays if not isinstance(array, np.ndarray) and not array.is_cpu}
-    return [sys.modules["torch"].accelerator.current_stream(device).record_event() for device in devices]
+    by_device = {array.device: array for array in arrays if not isinstance(array, np.ndarray) and not array.is_cpu}
+    return [_DeviceEvent(device, device.record_event()) for device in map(open_device, by_device.values())]
 
 
 def wait_for(events: Iterable[Event]) -> None:
@@ -94,6 +117,7 @@ def copy_rows(dst: Array, dst_rows: Indices, src: Array, src_rows: Indices) -> N
         return
     import torch
 
+    bind_thread(dst if isinstance(src, np.ndarray) else src)
     step = max(1, (16 << 20) // src[0].nbytes)  # Engines leave little device memory for the temporary tensor.
     with torch.inference_mode():
         for first in range(0, len(src_rows), step):

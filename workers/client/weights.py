@@ -27,7 +27,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, Role
 from kvferry.workers.attachment import Attachment, request_pool
-from kvferry.workers.client.arrays import Array, copy_bytes, count_threads, from_bytes, record_events, wait_for
+from kvferry.workers.client.arrays import Array, bind_thread, copy_bytes, count_threads, from_bytes, record_events, wait_for
 from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
 from kvferry.workers.client.session import Context, PoolSession
 from kvferry.workers.device.base import Event
@@ -208,9 +208,14 @@ class WeightsSession(PoolSession):
 
 def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array], events: Sequence[Event]) -> None:
     """Wait for ``events``, then copy the tensors on several threads."""
+
+    def copy_on_device(key: K, tensor: Array) -> None:
+        bind_thread(tensor)
+        copy(key, tensor)
+
     wait_for(events)
     with ThreadPoolExecutor(count_threads(sum(tensor.nbytes for tensor in tensors.values()))) as threads:
-        list(threads.map(copy, tensors, tensors.values()))
+        list(threads.map(copy_on_device, tensors, tensors.values()))
 
 
 def _to_bytes(tensor: Array) -> Bytes:

@@ -24,15 +24,20 @@ class TorchDevice(Device):
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._streams = {to_host: torch.Stream(device) for to_host in (False, True)}
+        self._streams: dict[bool, torch.Stream] = {}  # by direction
+
+    def bind_thread(self) -> None:
+        torch.accelerator.set_device_index(self._device)
 
     def record_event(self) -> Event:
         return torch.accelerator.current_stream(self._device).record_event()
 
     def start_copy(self, copy: PageCopy, *, to_host: bool) -> Event:
+        # The device and the stream are per thread. A stream context would switch back to device 0 and create a context there.
+        self.bind_thread()
+        if to_host not in self._streams:
+            self._streams[to_host] = torch.Stream(self._device)
         stream = self._streams[to_host]
-        # Both settings are per thread. A stream context would switch back to device 0 and create a context there.
-        torch.accelerator.set_device_index(self._device)
         torch.accelerator.set_stream(stream)
         try:
             with torch.inference_mode():
@@ -76,8 +81,12 @@ class CudaDevice(TorchDevice):
         self._copy_batch = getattr(sys.modules.get("vllm._custom_ops"), "swap_blocks_batch", None) if has_kernel else None
         self._descriptors: dict[bool, object] = {}  # keeps the arguments of each stream's running copy alive
 
+    def bind_thread(self) -> None:
+        self._cuda.set_device(self._device)  # Unlike torch.accelerator, this makes the context current on device 0 too.
+
     def record_event(self) -> Event:
-        event = self._cuda.Event(blocking=True)  # torch.Event ignores this flag, and its waiters spin on a core.
+        # Waiters for a torch.Event spin on a core, and freeing one opens a context on the freeing thread's device.
+        event = self._cuda.Event(blocking=True)
         event.record(self._cuda.current_stream(self._device))
         recorded: Event = event
         return recorded
@@ -96,11 +105,12 @@ class CudaDevice(TorchDevice):
         self._call_runtime("cudaHostUnregister", memory.ctypes.data)
 
     def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
+        self.bind_thread()
         return export_cuda_memory(memory.data_ptr(), memory.nbytes)
 
     def _call_runtime(self, name: str, *arguments: int) -> None:
         """Call the CUDA runtime on a temporary thread: a failure sets the thread's last error and would fail its next kernel."""
-        with ThreadPoolExecutor(1, initializer=torch.accelerator.set_device_index, initargs=(self._device,)) as thread:
+        with ThreadPoolExecutor(1, initializer=self.bind_thread) as thread:
             code = int(thread.submit(getattr(self._cuda.cudart(), name), *arguments).result())
         if code:
             raise RuntimeError(f"{name} failed with CUDA error {code}")

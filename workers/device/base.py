@@ -25,6 +25,12 @@ class Event(Protocol):
 class Device(ABC):
     """One device. Its methods and events raise RuntimeError on failure. None of them may wait for the whole device."""
 
+    def bind_thread(self) -> None:  # noqa: B027 - only accelerators have a current device
+        """Make this the calling thread's current device. Every thread must do so before it uses an event.
+
+        A new thread is on GPU 0, where even querying another GPU's event opens a context of about 0.5 GiB.
+        """
+
     @abstractmethod
     def record_event(self) -> Event:
         """Return an event behind the work that the calling thread has queued on its current stream."""

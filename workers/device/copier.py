@@ -25,7 +25,7 @@ class Copier:
     """Runs one copy at a time in each direction. Thread-safe.
 
     The caller must keep a copy's blocks and slots until its future is done. The future can be cancelled until the copy starts.
-    It fails with InternalError if the copy is invalid or the device fails.
+    It fails with InternalError if the copy is invalid or the device fails. Submitting it binds the calling thread to the device.
     """
 
     def __init__(self, device: Device) -> None:
@@ -81,6 +81,7 @@ class Copier:
             if not future.set_running_or_notify_cancel():
                 return
             try:
+                self.device.bind_thread()
                 after.synchronize()  # Returns at once, or raises the device's error.
                 copy.validate()
                 if len(copy.blocks) and copy.device:
@@ -93,11 +94,13 @@ class Copier:
 
         def run_later() -> None:
             with suppress(RuntimeError):
+                self.device.bind_thread()
                 after.synchronize()
             self._threads[to_host].submit(run)
 
         is_ready = True
         with suppress(RuntimeError):
+            self.device.bind_thread()
             is_ready = after.query()
         if is_ready:
             self._threads[to_host].submit(run)

@@ -42,7 +42,10 @@ def view_pages(memory: Any, layout: Layout) -> list[Any]:
 
 @dataclass(frozen=True, slots=True)
 class PageCopy:
-    """Pairs the page ``device[i][blocks[j]]`` with ``host[i][slots[j]]``, for every ``i`` and ``j``."""
+    """Pairs the page ``device[i][blocks[j]]`` with ``host[i][slots[j]]``, for every ``i`` and ``j``.
+
+    The arrays of one side need not share an allocation, a page size or a number of rows.
+    """
 
     device: Sequence[DevicePages]
     blocks: Sequence[int] | Indices

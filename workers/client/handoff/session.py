@@ -42,6 +42,7 @@ class TransferSession(PoolSession):
         self.address = ""
         self.count_requests: Callable[[], int] = lambda: 0
         self.copier = Copier(open_device(pages[0]))
+        self.copier.device.bind_thread()  # The event loop frees the caller's events, even if it never submits a copy.
         self.offers = Offers()
         self._pages = pages
         self._connector = ""
