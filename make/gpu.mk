@@ -1,4 +1,26 @@
-.PHONY: bench-gpu
+# The vLLM whose CUDA wheel supplies the copy operator and the extensible cache.
+CUDA_VLLM := 0.35.0
+CUDA_VENV := .venv-cuda
+CUDA_STANDIN := $(CUDA_VENV)/standin/libcuda.so.1
+
+.PHONY: test-cuda bench-gpu
+
+test-cuda: setup $(CUDA_STANDIN) ## run the GPU code on CUDA builds of torch and vLLM, over a stand-in driver; needs no GPU
+	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' VLLM_NO_USAGE_STATS=1 $(CUDA_VENV)/bin/python -m pytest -q --require-passed tests/cuda $(ARGS)
 
 bench-gpu: setup-vllm ## measure the connector's time on vLLM's engine thread, on an emulated GPU
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_device $(ARGS)
+
+# The .pth file lends kvferry, its dependencies and pytest. It is written last, or pip would find .venv's torch.
+$(CUDA_VENV)/.ready: tests/cuda/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
+	@echo 'Creating $(CUDA_VENV) (a few minutes, 6 GB)'
+	$(BIN)/python -m venv --clear $(CUDA_VENV)
+	$(call pip-install,$(CUDA_VENV)) --no-compile --requirement $<
+	$(call pip-install,$(CUDA_VENV)) --no-compile --no-deps vllm==$(CUDA_VLLM)
+	@printf '%s\n' '$(CURDIR)' "$(call site-packages,$(VENV))" >"$(call site-packages,$(CUDA_VENV))/kvferry.pth"
+	@touch $@
+
+$(CUDA_STANDIN): $(wildcard tests/cuda/standin/*) $(CUDA_VENV)/.ready
+	@mkdir -p $(@D)
+	$(CXX) -std=c++17 -Wall -Wextra -shared -fPIC -Wl,-soname,$(@F) -isystem "$(call site-packages,$(CUDA_VENV))/nvidia/cu13/include" \
+		$(filter %.cpp,$^) -o $@

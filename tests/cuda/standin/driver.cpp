@@ -1,0 +1,191 @@
+// The part of the CUDA driver API that torch, cuda-bindings and vLLM use, and the functions through which tests inspect it.
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include "machine.hpp"
+
+using namespace standin;
+
+namespace {
+
+constexpr size_t kGranuleBytes = 2 << 20;
+
+// A context's handle is the address of its device's default stream, which is unique and stable.
+CUcontext get_context(int device) { return reinterpret_cast<CUcontext>(&machine.default_streams[device]); }
+
+bool is_own_memory(CUdeviceptr address, size_t size) { return machine.device_memory.find_device(address, size) == thread.device; }
+
+// cuMemcpyBatchAsync as of CUDA 12.8, which is the version that vLLM requests.
+CUresult copy_batch(
+    CUdeviceptr* targets, CUdeviceptr* sources, size_t* sizes, size_t count, CUmemcpyAttributes*, size_t*, size_t,
+    size_t* failed_index, CUstream stream
+) {
+    Call call("cuMemcpyBatchAsync");
+    if (!thread.has_context) return CUDA_ERROR_INVALID_CONTEXT;
+    if (!stream) return CUDA_ERROR_INVALID_VALUE;  // CUDA refuses batches on the default stream.
+    for (size_t i = 0; i < count; ++i) {
+        bool is_upload = is_own_memory(targets[i], sizes[i]);
+        if (!is_upload && !is_own_memory(sources[i], sizes[i])) {
+            *failed_index = i;
+            return CUDA_ERROR_INVALID_VALUE;
+        }
+        bool is_pinned = machine.pinned_memory.find_device(is_upload ? sources[i] : targets[i], sizes[i]) >= 0;
+        ++machine.counts[is_pinned ? "pinned copy" : "pageable copy"];
+    }
+    for (size_t i = 0; i < count; ++i) {
+        Copy copy{reinterpret_cast<void*>(targets[i]), reinterpret_cast<void*>(sources[i]), sizes[i]};
+        machine.get_stream(stream).pending.push_back(copy);
+    }
+    return CUDA_SUCCESS;
+}
+
+}  // namespace
+
+extern "C" {
+
+// Contexts
+
+CUresult cuInit(unsigned) { return CUDA_SUCCESS; }
+
+CUresult cuDriverGetVersion(int* version) {
+    *version = kCudaVersion;
+    return CUDA_SUCCESS;
+}
+
+CUresult cuGetErrorString(CUresult, const char** text) {
+    *text = "refused by the stand-in driver";
+    return CUDA_SUCCESS;
+}
+
+CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute, CUdevice) {
+    *value = 0;
+    return CUDA_SUCCESS;
+}
+
+CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* is_active) {
+    Call call(__func__);
+    *flags = 0;
+    *is_active = !machine.context_openers[device].empty();
+    return CUDA_SUCCESS;
+}
+
+CUresult cuDevicePrimaryCtxRetain(CUcontext* context, CUdevice device) {
+    *context = get_context(device);
+    return CUDA_SUCCESS;
+}
+
+CUresult cuCtxGetCurrent(CUcontext* context) {
+    *context = thread.has_context ? get_context(thread.device) : nullptr;
+    return CUDA_SUCCESS;
+}
+
+CUresult cuCtxSetCurrent(CUcontext context) {
+    for (int device = 0; device < kNumDevices; ++device) {
+        if (context == get_context(device) && cudaSetDevice(device) == cudaSuccess) return CUDA_SUCCESS;
+    }
+    return CUDA_ERROR_INVALID_CONTEXT;
+}
+
+CUresult cuCtxGetDevice(CUdevice* device) {
+    *device = thread.device;
+    return thread.has_context ? CUDA_SUCCESS : CUDA_ERROR_INVALID_CONTEXT;
+}
+
+// Virtual memory, from which vLLM builds its extensible KV cache. The handle of an allocation is its device.
+
+CUresult cuMemGetAllocationGranularity(size_t* size, const CUmemAllocationProp*, CUmemAllocationGranularity_flags) {
+    *size = kGranuleBytes;
+    return CUDA_SUCCESS;
+}
+
+CUresult cuMemAddressReserve(CUdeviceptr* start, size_t size, size_t, CUdeviceptr, unsigned long long) {
+    void* address = mmap(nullptr, size, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    *start = CUdeviceptr(address);
+    return address == MAP_FAILED ? CUDA_ERROR_OUT_OF_MEMORY : CUDA_SUCCESS;
+}
+
+CUresult cuMemCreate(CUmemGenericAllocationHandle* handle, size_t, const CUmemAllocationProp* properties, unsigned long long) {
+    *handle = properties->location.id;
+    return CUDA_SUCCESS;
+}
+
+CUresult cuMemMap(CUdeviceptr start, size_t size, size_t, CUmemGenericAllocationHandle handle, unsigned long long) {
+    Call call(__func__);
+    machine.device_memory.add(start, size, int(handle));
+    return CUDA_SUCCESS;
+}
+
+CUresult cuMemSetAccess(CUdeviceptr start, size_t size, const CUmemAccessDesc*, size_t) {
+    return mprotect(reinterpret_cast<void*>(start), size, PROT_READ | PROT_WRITE) ? CUDA_ERROR_INVALID_VALUE : CUDA_SUCCESS;
+}
+
+CUresult cuMemUnmap(CUdeviceptr start, size_t) {
+    Call call(__func__);
+    return machine.device_memory.remove(start) ? CUDA_SUCCESS : CUDA_ERROR_INVALID_VALUE;
+}
+
+CUresult cuMemRelease(CUmemGenericAllocationHandle) { return CUDA_SUCCESS; }
+
+CUresult cuMemAddressFree(CUdeviceptr start, size_t size) {
+    return munmap(reinterpret_cast<void*>(start), size) ? CUDA_ERROR_INVALID_VALUE : CUDA_SUCCESS;
+}
+
+// The "dma-buf" is a file with a snapshot of the range, so that a test can see which bytes were exported.
+CUresult cuMemGetHandleForAddressRange(
+    void* handle, CUdeviceptr start, size_t size, CUmemRangeHandleType type, unsigned long long
+) {
+    Call call(__func__);
+    if (!thread.has_context) return CUDA_ERROR_INVALID_CONTEXT;
+    bool is_valid_range = (start | size) % getpagesize() == 0 && is_own_memory(start, size);
+    if (type != CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD || !is_valid_range) return CUDA_ERROR_INVALID_VALUE;
+    int fd = *static_cast<int*>(handle) = memfd_create("stand-in dma-buf", MFD_CLOEXEC);
+    return write(fd, reinterpret_cast<void*>(start), size) == ssize_t(size) ? CUDA_SUCCESS : CUDA_ERROR_OUT_OF_MEMORY;
+}
+
+// vLLM does not load without these symbols, but nothing under test calls them.
+
+CUresult refuse() { return CUDA_ERROR_NOT_SUPPORTED; }
+#define UNSUPPORTED(name) CUresult unsupported_##name() __asm__(#name) __attribute__((alias("refuse")))
+UNSUPPORTED(cuMemExportToShareableHandle);
+UNSUPPORTED(cuMemImportFromShareableHandle);
+UNSUPPORTED(cuPointerGetAttribute);
+UNSUPPORTED(cuTensorMapEncodeTiled);
+
+// torch, cuda-bindings and vLLM's kernels look up driver functions by name.
+CUresult cuGetProcAddress(const char* name, void** function, int version, cuuint64_t, CUdriverProcAddressQueryResult* result) {
+#define ENTRY(name) {#name, reinterpret_cast<void*>(name)}
+    static const std::map<std::string, void*> functions = {
+        ENTRY(cuInit),
+        ENTRY(cuDriverGetVersion),
+        ENTRY(cuGetErrorString),
+        ENTRY(cuGetProcAddress),
+        ENTRY(cuDevicePrimaryCtxGetState),
+        ENTRY(cuCtxGetCurrent),
+        ENTRY(cuMemGetHandleForAddressRange),
+    };
+    auto found = functions.find(name);
+    *function = found == functions.end() ? nullptr : found->second;
+    if (!std::strcmp(name, "cuMemcpyBatchAsync") && version < 13000) *function = reinterpret_cast<void*>(copy_batch);
+    if (result) *result = *function ? CU_GET_PROC_ADDRESS_SUCCESS : CU_GET_PROC_ADDRESS_SYMBOL_NOT_FOUND;
+    return CUDA_SUCCESS;
+}
+
+// For tests
+
+void standin_reset() {
+    Call call(__func__);
+    machine.counts.clear();
+    for (auto& opener : machine.context_openers) opener.clear();
+}
+
+size_t standin_count(const char* name) {
+    Call call(__func__);
+    return machine.counts[name];
+}
+
+const char* standin_get_context_opener(int device) {
+    Call call(__func__);
+    return machine.context_openers[device].c_str();
+}
+
+}  // extern "C"
