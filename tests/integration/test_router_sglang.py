@@ -9,24 +9,26 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from kvferry.config import Engine
-from tests.fakes.cluster import eventually, serving
+from tests.fakes.cluster import eventually, serving, stream_events
 
 
 class FakeSglang:
     def __init__(self, mode):
         self.mode, self.num_failures, self.bodies, self.headers = mode, 0, [], {}
+        self.result = {"text": mode}
 
     async def handle(self, request):
         if request.method == "GET":
             load = {"timestamp": time.time(), "num_running_reqs": 0, "num_used_tokens": 40, "max_total_num_tokens": 160}
             flags = {"mode": self.mode, "bootstrap_port": 9001, "transfer_backend": "kvferry"}
             info = {"page_size": 16, "weight_version": "1", "served_model_name": "tiny", "loads": [load]}
+            info["launch_command"] = "--api-key secret"
             info["data"] = [{"id": "/checkpoints/step-1"}]
             return web.json_response(info | {f"disaggregation_{name}": value for name, value in flags.items()})
         self.headers = request.headers
         self.bodies.append(body := await request.json())
         fails = len(self.bodies) <= self.num_failures
-        result = {"error": {"message": "KVTransferError: link down", "code": 500}} if fails else {"text": self.mode}
+        result = {"error": {"message": "KVTransferError: link down", "code": 500}} if fails else self.result
         if body.get("stream"):
             return web.Response(text=f"data: {json.dumps(result)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
         return web.json_response(result, status=500 if fails else 200)
@@ -79,3 +81,40 @@ async def test_decode_instance_never_serves_alone():
         assert ready.status_code == (await cluster.complete()).status_code == 503
         assert "--disaggregation-mode is null" in ready.text
         assert not decode.bodies
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_abort_on_the_prefill_instance_is_not_retried(stream):
+    async with serve_pair() as (cluster, prefill, decode):
+        prefill.result, decode.num_failures = {"text": "", "meta_info": {"finish_reason": {"type": "abort"}}}, 1
+        response = await cluster.http.post("/generate", json={"text": "a", "stream": stream})
+        assert json.loads(response.text.removeprefix("data: ").removesuffix("data: [DONE]\n\n")) == prefill.result
+        assert len(prefill.bodies) == 1
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_samples_run_in_their_own_rooms_and_are_retried_alone(stream):
+    async with serve_pair() as (cluster, _, decode):
+        decode.result, decode.num_failures = {"id": "a", "created": 1, "choices": [{"index": 0, "text": "b"}]}, 1
+        response = await cluster.complete(n=20, stream=stream)
+        bodies = stream_events(response) if stream else [response.json()]
+        assert sorted(choice["index"] for body in bodies for choice in body["choices"]) == [*range(20)]
+        assert len({body["bootstrap_room"] for body in decode.bodies if body["n"] == 1}) == 21
+        decode.num_failures = 100
+        assert (await cluster.complete(n=2, stream=stream)).status_code == 502
+
+
+async def test_each_salt_of_a_batch_stays_within_the_tenant():
+    async with serve_pair() as (cluster, _, decode):
+        body = {"text": ["a", "b"], "cache_salt": ["rival", ""], "kv_namespace": "acme", "kv_hints": {}}
+        assert (await cluster.http.post("/generate", json=body)).status_code == 200
+        assert [salt.partition("~")[0] for salt in decode.bodies[0]["cache_salt"]] == ["acme", "acme"]
+        assert "kv_hints" not in decode.bodies[0]
+
+
+async def test_server_information_omits_the_command_line():
+    async with serve_pair() as (cluster, _, _):
+        assert (await cluster.http.get("/get_model_info")).json()["served_model_name"] == "tiny"
+        for path in ("/server_info", "/get_server_info"):
+            response = await cluster.http.get(path)
+            assert (response.json()["page_size"], "secret" in response.text) == (16, False)

@@ -46,7 +46,7 @@ def is_batch(body: Mapping[str, Any]) -> bool:
 
 
 def build_pair(
-    body: Mapping[str, Any], decode_fields: Mapping[str, Any], host: str, port: int, room: int, *, is_retry: bool
+    body: Mapping[str, Any], host: str, port: int, room: int, *, is_retry: bool, decode_fields: Mapping[str, Any] | None = None
 ) -> tuple[bytes, bytes]:
     """Return the prefill and decode bodies. SGLang gives the prompts of a batch consecutive rooms.
 
@@ -55,4 +55,4 @@ def build_pair(
     common = {name: value for name, value in body.items() if not (is_retry and name in _ID_FIELDS)}
     common |= {"bootstrap_host": host, "bootstrap_port": port, "bootstrap_room": room}
     unstreamed = {name: value for name, value in common.items() if name not in ("stream", "stream_options")}
-    return write(unstreamed), write({**common, **decode_fields})
+    return write(unstreamed), write({**common, **(decode_fields or {})})

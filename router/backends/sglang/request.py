@@ -84,9 +84,9 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._is_answered = False
 
     async def prefill(self) -> None:
-        source, is_retry = self._monitors[self._prefill], self._run.attempts > 1
+        source, is_retry, fields = self._monitors[self._prefill], self._run.attempts > 1, self._get_decode_fields()
         body, self._decode_body = bodies.build_pair(
-            self._body, self._get_decode_fields(), source.bootstrap_host, source.bootstrap_port, self._room, is_retry=is_retry
+            self._body, source.bootstrap_host, source.bootstrap_port, self._room, is_retry=is_retry, decode_fields=fields
         )
         self._prefilled, answer = asyncio.get_running_loop().create_future(), b""
         await self._run.emit(steps.DecodeReady())

@@ -1,0 +1,48 @@
+"""Dividing SGLang requests into samples, and completing responses with the prefill instance's."""
+
+import base64
+import json
+
+import pytest
+
+from kvferry.errors import InvalidRequestError
+from kvferry.router.backends.sglang import samples
+from kvferry.router.backends.sglang.prefill_output import PrefillOutput
+
+
+def merge(prefill, decode):
+    return json.loads(PrefillOutput(json.dumps(prefill).encode(), echoes=False).merge_body(json.dumps(decode).encode()))
+
+
+def encode(rows):
+    return base64.b64encode(rows).decode()
+
+
+@pytest.mark.parametrize("holder", ["meta_info", "sglext"])
+def test_routed_experts_cover_the_prompt_and_the_output(holder):
+    prefill, decode = ({holder: {"finish_reason": "length", "routed_experts": encode(rows)}} for rows in (b"1234", b"5678"))
+    assert merge(prefill, decode)[holder]["routed_experts"] == encode(b"12345678")
+
+
+def test_unknown_details_of_the_prompt_and_the_first_token_are_merged():
+    prefill = {"input_future": [1, 2], "output_future": [[3]], "only_in_prefill": 4, "completion_tokens": 1}
+    decode = {"input_future": [], "output_future": [None, [5]], "completion_tokens": 2, "finish_reason": "length"}
+    merged = merge([{"meta_info": prefill}], [{"meta_info": decode}])[0]["meta_info"]
+    assert merged == decode | {"input_future": [1, 2], "output_future": [[3], [5]], "only_in_prefill": 4}
+
+
+def test_samples_get_the_seeds_that_sglang_derives():
+    seeds = [7, 7 + 0x9E3779B97F4A7C15 - 2**64, 7 + 2 * 0x9E3779B97F4A7C15 - 2**64]
+    assert samples.split("/v1/chat/completions", {"n": 3, "seed": 7}) == [{"n": 1, "seed": seed} for seed in seeds]
+    divided = samples.split("/generate", {"sampling_params": [{"n": 3, "sampling_seed": 7}]})
+    assert [each["sampling_params"][0]["sampling_seed"] for each in divided] == seeds
+
+
+@pytest.mark.parametrize("params", [None, [], [1], {"n": 0}, {"n": "2"}, {"n": 2, "beam_width": 4}, [{"n": 2}, {"n": 3}]])
+def test_other_values_of_n_are_left_to_the_engine(params):
+    assert samples.split("/generate", {"sampling_params": params}) == [{"sampling_params": params}]
+
+
+def test_number_of_samples_is_bounded():
+    with pytest.raises(InvalidRequestError, match="at most 128"):
+        samples.split("/v1/completions", {"n": 129})
