@@ -18,6 +18,7 @@ from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import edit_events, has_final_event, parse, write
 from kvferry.router.backends.proxy.client import filter_headers
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
+from kvferry.router.blame import EngineError
 
 __all__ = ["adopt_request_id", "build_headers", "serve"]
 
@@ -38,7 +39,7 @@ def adopt_request_id(exchange: Exchange) -> None:
 
 
 async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None = None) -> None:
-    """Run the request and send its response. An engine's 4xx response is passed on unchanged.
+    """Run the request and send its response. An engine's refusal of the request is passed on unchanged.
 
     Args:
         edited: Runs the request and yields its output in place of ``Run.pieces``. No event bypasses it.
@@ -48,7 +49,7 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
     exchange.attach(request.run)
     try:
         await _relay(request, exchange, edited)
-    except InvalidRequestError:
+    except (InvalidRequestError, EngineError):
         if request.refusal is None:
             raise
         exchange.respond(web.Response(body=request.refusal, status=request.status, headers=request.headers), "refused")

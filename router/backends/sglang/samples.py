@@ -22,7 +22,7 @@ _DONE = b"data: [DONE]\n\n"
 def split(path: str, body: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the body of each sample, or just ``body`` if the engine is to judge it. Raises InvalidRequestError."""
     nested = body.get("sampling_params") if path == "/generate" else None
-    groups = nested if isinstance(nested, list) else [nested] if path == "/generate" else [body]
+    groups: list[Any] = nested if isinstance(nested, list) else [nested] if path == "/generate" else [body]
     if not path.endswith(("/generate", "/completions")) or not groups or not all(isinstance(each, Mapping) for each in groups):
         return [body]
     n = groups[0].get("n")
@@ -71,7 +71,7 @@ class StreamJoiner:
 
     def add(self, sample: int, events: bytes) -> bytes:
         """Return what the client should receive now for a batch of whole events."""
-        output = []
+        output: list[bytes] = []
         for raw in events.split(b"\n\n")[:-1]:
             head, _, data = raw.partition(b"data: ")
             if not data.startswith(b"{"):

@@ -55,7 +55,7 @@ def read(content_type: str, raw: bytes) -> list[Field]:
 
 def write(fields: Sequence[Field], boundary: str) -> bytes:
     """Return the body of a form. ``boundary`` must be unpredictable, so that no value contains it."""
-    parts = []
+    parts: list[bytes] = []
     for field in fields:
         head = f'--{boundary}\r\nContent-Disposition: form-data; name="{field.name}"'
         if field.filename is not None:
