@@ -11,7 +11,8 @@ from datetime import UTC, datetime
 from enum import Enum
 
 from kvferry.errors import ConfigError
-from kvferry.redact import redact
+from kvferry.printable import escape_unprintable
+from kvferry.redact import redact, redact_headers
 from kvferry.values import parse_choice
 
 __all__ = ["LEVELS", "LogFormat", "add_context", "parse_level", "set_up", "shown"]
@@ -62,16 +63,25 @@ def _to_json(value: object) -> object:
         return {str(name): _to_json(each) for name, each in value.items() if each is not None}
     if isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
         return value
-    return _redact_urls(str(value))
+    return _redact(str(value))
 
 
-def _redact_urls(text: str) -> str:
+def _redact(text: str) -> str:
+    lowered = text.lower()  # The patterns cost more than the rest of formatting, and most records match none.
+    if any(word in lowered for word in ("authorization", "bearer", "-key", "-token")):
+        text = redact_headers(text)
     return redact(text) if "://" in text else text
 
 
-class _RedactingFormatter(logging.Formatter):
+class _TextFormatter(logging.Formatter):
+    """Escapes control characters, and indents tracebacks, so that no text from a user can pose as a record of its own."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        return escape_unprintable(_redact(super().formatMessage(record)))
+
     def format(self, record: logging.LogRecord) -> str:
-        return _redact_urls(super().format(record))
+        line, _, traceback = super().format(record).partition("\n")
+        return "\n  ".join([line, *map(escape_unprintable, _redact(traceback).split("\n"))]) if traceback else line
 
 
 def parse_level(text: str) -> str:
@@ -92,7 +102,7 @@ def set_up(process: str, level: str, log_format: LogFormat = LogFormat.TEXT) -> 
         logging.captureWarnings(True)
     else:
         line_format = "%(asctime)s %(levelname)-7s %(tag)s %(name)s %(message)s"
-        handler.setFormatter(_RedactingFormatter(line_format, defaults={"tag": process}))
+        handler.setFormatter(_TextFormatter(line_format, defaults={"tag": process}))
     root.handlers[:] = [handler]
     for name in _HTTP_CLIENTS:
         logging.getLogger(name).setLevel(max(root.level, logging.WARNING))
@@ -104,7 +114,10 @@ def add_context(source: Callable[[], Mapping[str, str]]) -> None:
 
 
 def shown(**fields: object) -> str:
-    """Format keyword arguments as ``request=r1 bytes=42``, omitting None values."""
-    text = _Fields(" ".join(f"{name}={value}" for name, value in fields.items() if value is not None))
+    """Format keyword arguments as ``request=r1 bytes=42``, omitting None values.
+
+    Control characters are escaped here too, because a connector logs through its engine's handlers.
+    """
+    text = _Fields(escape_unprintable(" ".join(f"{name}={value}" for name, value in fields.items() if value is not None)))
     text.values = fields
     return text

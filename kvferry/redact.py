@@ -2,7 +2,7 @@
 
 import re
 
-__all__ = ["redact"]
+__all__ = ["redact", "redact_headers"]
 
 _MASK = "***"
 # A name and a colon that are not the start of HOST:PORT.
@@ -10,6 +10,12 @@ _USER = r"[^\s:/?\[]*:(?!(?:\d*|PORT)(?:[/?#,\s'\"\]);:]|\.?$|\.\s))"
 # A URL inside other text ends at whitespace, unless that whitespace is part of a password.
 _EMBEDDED_URL = re.compile(rf"(?<=://)(?:(?=[^\s@]*\s){_USER}[^\n]{{0,256}}@)?\S+")
 _SINGLE_URL = re.compile(r"(\s*[\w+.-]+://|(?!unix:)(?=[\w.%-]*:\S.*@|[\w.:/-]+\?\w+=))(.*)", re.DOTALL)
+# A credential header as on the wire or in the repr of a dict or tuple, or the bare value of an Authorization header.
+_CREDENTIAL = re.compile(
+    r"""((?:authorization|x-api-key|x-kvferry-key|x-amz-security-token)(?:[:=]|\\?['"][:,]) *(?:b?\\?['"])?"""
+    r"""(?:(?:bearer|basic) +)?|\bbearer +)(?:(?!['"](?:[\s,)\]}>]|$))\S)+""",
+    re.IGNORECASE,
+)
 
 
 def redact(text: str) -> str:
@@ -24,6 +30,11 @@ def redact(text: str) -> str:
     if (single := _SINGLE_URL.fullmatch(text)) and not single[2].partition(" ")[0].rstrip(":,.").endswith(f"?{_MASK}"):
         text = single[1] + _mask(single[2])
     return _EMBEDDED_URL.sub(_mask_embedded, text)
+
+
+def redact_headers(text: str) -> str:
+    """Replace the keys in any HTTP headers that ``text`` quotes, as the exceptions of HTTP libraries do, with ``***``."""
+    return _CREDENTIAL.sub(rf"\1{_MASK}", text)
 
 
 def _mask_embedded(match: re.Match[str]) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import gc
+import io
 import logging
 import os
 import sys
@@ -21,6 +22,7 @@ from kvferry.config.mtls import CertsConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
 from kvferry.options import parse
+from kvferry.printable import escape_unprintable
 from kvferry.redact import redact
 
 __all__ = ["main"]
@@ -39,6 +41,8 @@ class Command:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # The terminal's encoding may lack a character of a tenant's name.
     try:
         try:
             return _run(argv)
@@ -69,7 +73,7 @@ def _run(argv: Sequence[str] | None) -> int:
     try:
         return command.run(arguments[1:])
     except KvferryError as error:
-        print(redact(f"kvferry: {error}"), file=sys.stderr)
+        print(escape_unprintable(redact(f"kvferry: {error}")), file=sys.stderr)
         return exit_status(error)
     except ModuleNotFoundError as missing:
         if not command.extras or (missing.name or "").startswith("kvferry"):

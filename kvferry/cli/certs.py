@@ -6,6 +6,7 @@ from datetime import timedelta
 
 from kvferry.config.mtls import CertsConfig
 from kvferry.errors import ConfigError
+from kvferry.printable import escape_unprintable
 from kvferry.security import PeerRole
 from kvferry.security.authority import Authority, read_hosts
 from kvferry.security.credentials import CERT_FILE, KEY_FILE
@@ -35,7 +36,7 @@ def run(config: CertsConfig) -> int:
     purposes |= {"server": f"HTTPS and Redis on {', '.join(hosts)}", "ca": "the CA; keep it off the cluster"}
     print(f"Certificates valid until {expires_at:%Y-%m-%d}:")
     for name, purpose in purposes.items():
-        print(f"  {root}/{name:<7}  {purpose}")
+        print(escape_unprintable(f"  {root}/{name:<7}  {purpose}"))
     return 0
 
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
 
 from kvferry import __version__
@@ -15,6 +14,7 @@ from kvferry.cli.checks import gpu, memory, mtls, network, pair, rdma, software
 from kvferry.cli.checks.row import Row, State
 from kvferry.config import DoctorConfig
 from kvferry.launch.status import EXIT_FAILED
+from kvferry.terminal import create_console, join_lines, styled
 from kvferry.types import Path
 
 __all__ = ["examine", "run"]
@@ -30,7 +30,7 @@ def run(config: DoctorConfig) -> int:
         found = [{**asdict(row), "state": row.state.value} for row in rows]
         print(json.dumps({"version": __version__, "serves": not missing, "rows": found}))
     else:
-        _show(Console(), rows, missing)
+        _show(create_console(), rows, missing)
     return EXIT_FAILED if missing else 0
 
 
@@ -79,11 +79,11 @@ def _show(console: Console, rows: Sequence[Row], missing: Sequence[Row]) -> None
     for row in rows:
         # A missing optional feature is not an error, so it is not shown in red.
         style = _STYLES[row.state] if row.needed or row.state is not State.MISSING else "dim"
-        text = escape(row.why) + (f"\n[dim]→ {escape(row.hint)}[/dim]" if row.hint else "")
-        table.add_row(f"[{style}]{row.state.value}[/{style}]", escape(row.what), text)
+        text = join_lines([row.why, styled(f"→ {row.hint}", "dim")] if row.hint else [row.why])
+        table.add_row(styled(row.state.value, style), row.what, text)
     console.print(table)
     console.print()
     if missing:
-        console.print(f"[red]Required checks failed:[/red] {escape(', '.join(row.what for row in missing))}.")
+        console.print(styled("Required checks failed:", "red"), f"{', '.join(row.what for row in missing)}.")
     else:
-        console.print("[green]All required checks passed.[/green]")
+        console.print("All required checks passed.", style="green")

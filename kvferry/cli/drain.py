@@ -12,6 +12,7 @@ from kvferry.config import DrainConfig
 from kvferry.errors import ConfigError
 from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.launch.status import EXIT_FAILED
+from kvferry.printable import escape_unprintable
 from kvferry.proto import admin_pb2 as pb
 from kvferry.redact import redact
 
@@ -52,7 +53,7 @@ async def _drain(client: AdminClient, node: str, config: DrainConfig) -> pb.Oper
         nonlocal last_line
         line = f"{node} failed to drain: {operation.error}" if operation.error else operation.summary
         if line != last_line and not config.json:
-            print(last_line := line, flush=True)
+            print(escape_unprintable(last_line := line), flush=True)
 
     request = pb.DrainInstanceRequest(instance=node, timeout_seconds=config.timeout, background=True)
     return await client.follow((await client.call(request, pb.DrainInstanceResponse)).operation, show)

@@ -25,6 +25,7 @@ from kvferry.router.admin.control.fleet import Fleet
 from kvferry.router.admin.control.links import probe_links
 from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.tracker import LinkTracker
+from kvferry.terminal import join_lines, styled
 
 __all__ = ["print_matrix", "run"]
 
@@ -97,7 +98,7 @@ async def _probe_directly(router: RouterApi, targets: Sequence[str], request: pb
 
 def print_matrix(console: Console, matrix: pb.LinkMatrix) -> None:
     for rail in sorted({link.rail for link in matrix.links}):
-        console.print(Text(f"{rail}: bandwidth and round-trip time", "bold"))
+        console.print(styled(f"{rail}: bandwidth and round-trip time", "bold"))
         _print_rail(console, [link for link in matrix.links if link.rail == rail])
     if matrix.num_instances < 2:
         console.print(
@@ -107,19 +108,19 @@ def print_matrix(console: Console, matrix: pb.LinkMatrix) -> None:
         console.print(f"Showing {len(matrix.instances)} of {matrix.num_instances} sidecars. Select others with --node.")
     for link in matrix.links:
         if link.error:
-            console.print(Text(f"{link.sender} → {link.receiver} on {link.rail}: {link.error}", "red"))
+            console.print(styled(f"{link.sender} → {link.receiver} on {link.rail}: {link.error}", "red"))
     for failure in matrix.failures:
-        console.print(Text(f"{failure.instance}: {failure.error}", "red"))
+        console.print(styled(f"{failure.instance}: {failure.error}", "red"))
     num_open = sum(each.state == "open" for each in matrix.incidents)
     if matrix.probe_interval_seconds and not num_open:
         console.print("No open incidents.")
     for each in matrix.incidents[: num_open + _MAX_CLOSED_INCIDENTS]:
         age = ago(max(0.0, time.time() - (each.end_time or each.time)))
         if each.state == "open":
-            console.print(Text(f"Incident {each.id}, open for {age}: {each.summary}", "bold red"))
-            console.print(Text("\n".join(f"  {line}" for line in each.evidence)))
+            console.print(styled(f"Incident {each.id}, open for {age}: {each.summary}", "bold red"))
+            console.print(join_lines(f"  {line}" for line in each.evidence))
         else:
-            console.print(Text(f"Incident {each.id}, {each.state} {age} ago: {each.summary}"))
+            console.print(styled(f"Incident {each.id}, {each.state} {age} ago: {each.summary}"))
 
 
 def _print_rail(console: Console, links: Sequence[pb.RailLink]) -> None:
@@ -131,10 +132,10 @@ def _print_rail(console: Console, links: Sequence[pb.RailLink]) -> None:
     for first in range(0, len(receivers), num_columns):
         table, columns = new_table("from \\ to"), receivers[first : first + num_columns]
         for name in columns:
-            table.add_column(Text(name), justify="right", overflow="fold")
+            table.add_column(styled(name), justify="right", overflow="fold")
         for sender in senders:
             if any((sender, name) in cells for name in columns):
-                table.add_row(Text(sender), *(cells.get((sender, name), "-") for name in columns))
+                table.add_row(styled(sender), *(cells.get((sender, name), "-") for name in columns))
         console.print(table, "")
 
 
@@ -143,4 +144,4 @@ def _format_cell(link: pb.RailLink) -> Text:
     latency = f"{micros:.0f} µs" if micros < 1000 else f"{micros / 1000:.1f} ms"
     value = "failed" if link.error else f"{format_rate(link.bytes_per_second)} {latency:>7}"
     note = "avoided" if link.avoided else "" if link.state == "healthy" else link.state
-    return Text(f"({note}) {value}" if note else value, _STYLES.get(link.state, ""))
+    return styled(f"({note}) {value}" if note else value, _STYLES.get(link.state, ""))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,13 +18,14 @@ from kvferry.launch.cluster import ProcessSpec, free_port, processes
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.launch.sglang_cluster import build_sglang_processes
 from kvferry.launch.vllm_cluster import vllm_processes
+from kvferry.terminal import create_console, join_lines
 
 __all__ = ["run"]
 
 
 def run(config: UpCommandConfig) -> int:
     """Serve until SIGINT, SIGTERM or SIGHUP. Raises a UserError if the cluster cannot run as configured."""
-    console = Console()
+    console = create_console()
     if config.store_bytes and config.engine is Engine.REFERENCE:
         raise ConfigError(
             "--store-bytes requires --engine vllm or sglang", hint="The reference engine caches prefixes in --pool-bytes."
@@ -78,8 +80,8 @@ def _print_banner(console: Console, running: RunningCluster, addresses: Mapping[
     lines = [
         *(f"{label:<16} {value}" for label, value in addresses.items()),
         "",
-        f"curl {running.url}/v1/chat/completions -H 'content-type: application/json' -d '{body}'",
+        f"curl {running.url}/v1/chat/completions -H 'content-type: application/json' -d {shlex.quote(body)}",
         "",
         "Press Ctrl-C to stop.",
     ]
-    console.print("\n".join(lines), highlight=False, markup=False, soft_wrap=True)
+    console.print(join_lines(lines), soft_wrap=True)

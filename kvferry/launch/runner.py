@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.markup import escape
 
 from kvferry import logs
 from kvferry.config import UpConfig
@@ -21,6 +20,7 @@ from kvferry.launch.cluster import Cluster, ProcessSpec, directory_of, free_port
 from kvferry.launch.http import get
 from kvferry.launch.status import EXIT_INTERRUPTED
 from kvferry.lifeline import die_with_parent
+from kvferry.terminal import styled
 from kvferry.workers.models import resolve_model
 
 __all__ = ["RunningCluster", "format_url", "until_ready", "with_cluster"]
@@ -87,12 +87,13 @@ async def _supervise(
     use: Callable[[RunningCluster], Awaitable[int]],
 ) -> int | None:
     """Run the cluster and return the result of ``use``, or None if a signal arrived first."""
-    cluster = Cluster(specs, run_dir, lambda event: console.print(f"{time.strftime('%H:%M:%S')} {event}", markup=False))
+    cluster = Cluster(specs, run_dir, lambda event: console.print(styled(f"{time.strftime('%H:%M:%S')} {event}")))
     force_stop = asyncio.Event()
 
     async def serve() -> int:
+        num_instances = sum(spec.name.endswith("-daemon") for spec in specs)
         with console.status("starting the processes") as status:
-            model = await until_ready(url, status.update, sum(spec.name.endswith("-daemon") for spec in specs))
+            model = await until_ready(url, lambda text: status.update(styled(text)), num_instances)
         return await use(RunningCluster(url, model, model_dir, directory_of(run_dir), cluster))
 
     await cluster.start()
@@ -165,7 +166,7 @@ def _format_probe_error(body: bytes) -> str:
         errors = [pair["error"] for pair in json.loads(body).get("pairs", ()) if pair.get("error")]
     except ValueError:  # The router has not started yet.
         return ""
-    return f" ({escape(errors[0])})" if errors else ""
+    return f" ({errors[0]})" if errors else ""
 
 
 def _all_healthy(ready: dict[str, Any]) -> bool:

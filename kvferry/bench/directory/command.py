@@ -21,8 +21,6 @@ from statistics import quantiles
 from tempfile import TemporaryDirectory
 
 from rich import box
-from rich.console import Console
-from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
@@ -37,7 +35,9 @@ from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.inventory import Inventory
 from kvferry.kvstore.journal import Changes, Stored
 from kvferry.node import NodeInfo
+from kvferry.printable import escape_unprintable
 from kvferry.redact import redact
+from kvferry.terminal import create_console
 from kvferry.types import Incarnation, NodeAddress, NodeId
 
 __all__ = ["DirectoryRow", "run"]
@@ -84,12 +84,17 @@ class _Backend:
 def run(config: BenchDirectoryConfig) -> int:
     """Measure each backend in turn and return exit status 0. Raises ConfigError for invalid options or a missing Redis."""
     _check_config(config)
-    console = Console(stderr=True)
-    columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.percentage:.0f}%"), TimeRemainingColumn())
+    console = create_console(stderr=True)
+    columns = (
+        TextColumn("{task.description}", markup=False),
+        BarColumn(),
+        TextColumn("{task.percentage:.0f}%"),
+        TimeRemainingColumn(),
+    )
     with Progress(*columns, console=console, transient=True) as progress:
         rows = []
         for against in config.against:
-            bar = progress.add_task(escape(redact(against)), total=config.nodes + _NUM_LOOKUPS)
+            bar = progress.add_task(escape_unprintable(redact(against)), total=config.nodes + _NUM_LOOKUPS)
             rows.append(asyncio.run(_measure(config, against, lambda bar=bar: progress.advance(bar))))  # type: ignore[misc]
     if config.json:
         print(json.dumps({"rows": [asdict(row) for row in rows]}))
@@ -250,5 +255,5 @@ def _show(rows: list[DirectoryRow]) -> None:
         table.add_column(name, justify="right")
     for row in rows:
         figures = (row.lookup_p50_ms, row.lookup_p99_ms, row.bytes_per_block, row.report_seconds)
-        table.add_row(escape(row.against), f"{row.blocks:,}", str(row.nodes), *(f"{figure:.2f}" for figure in figures))
-    Console().print(table)
+        table.add_row(row.against, f"{row.blocks:,}", str(row.nodes), *(f"{figure:.2f}" for figure in figures))
+    create_console().print(table)

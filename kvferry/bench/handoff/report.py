@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rich import box
-from rich.console import Console
 from rich.table import Table
 
 from kvferry.bench.handoff.config import BenchPath
 from kvferry.bench.handoff.results import Row, Target
 from kvferry.bench.transfer.contenders.registry import Impl
+from kvferry.terminal import create_console
 
 __all__ = ["show"]
 
@@ -18,14 +18,13 @@ _FILE_WIDTH = 150
 
 
 def show(rows: Sequence[Row], targets: Sequence[Target]) -> None:
-    console = Console()
-    console = console if console.is_terminal else Console(width=_FILE_WIDTH)
+    console = create_console(piped_width=_FILE_WIDTH)
     real, noop = ([row for row in rows if (row.path == BenchPath.NOOP.value) is is_noop] for is_noop in (False, True))
     for table in (_tabulate_throughput(real), _tabulate_ceiling(noop), _tabulate_targets(targets)):
         if table.row_count:
             console.print(table)
     for failure in dict.fromkeys(f"{impl} over {row.path} failed: {why}" for row in rows for impl, why in row.errors.items()):
-        console.print(failure, style="red", markup=False, soft_wrap=True)
+        console.print(failure, style="red", soft_wrap=True)
 
 
 def _tabulate_throughput(rows: Sequence[Row]) -> Table:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path as FilePath
 
-from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from kvferry.bench.transfer.config import BenchConfig
@@ -30,6 +29,7 @@ from kvferry.bench.transfer.workload import region_bytes
 from kvferry.bench.validation import require_values
 from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.status import EXIT_FAILED
+from kvferry.terminal import create_console
 from kvferry.types import Path
 
 __all__ = ["run"]
@@ -56,7 +56,7 @@ def run(config: BenchConfig) -> int:
 
 
 def _run(config: BenchConfig) -> int:
-    console = Console(stderr=True)
+    console = create_console(stderr=True)
     with contextlib.ExitStack() as stack:
         directory = FilePath(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvferry-bench-")))
         runner = Runner(config, Regions(region_bytes(config.total, config.sizes)), directory)
@@ -75,7 +75,7 @@ def _run(config: BenchConfig) -> int:
     failed = {(Impl(row.impl), row.path, row.variant, row.error): None for row in rows if row.error is not None}
     for impl, path, variant, why in failed:
         setting = f" with {variant}" if variant else ""
-        console.print(f"{impl.label} over {path}{setting} failed: {why}", style="red", markup=False, soft_wrap=True)
+        console.print(f"{impl.label} over {path}{setting} failed: {why}", style="red", soft_wrap=True)
     return EXIT_FAILED if any(not impl.is_peer and not variant for impl, _, variant, _ in failed) else 0
 
 
@@ -89,8 +89,7 @@ def _print_results(config: BenchConfig, rows: Sequence[Row], costs: Sequence[Cos
         output |= {"costs": [asdict(cost) for cost in costs]} if config.cost else {}
         print(json.dumps(output | ({"enough_streams": recommended, "flags": flags} if config.sweep else {})))
     else:
-        console = Console()
-        console = console if console.is_terminal else Console(width=_FILE_WIDTH)
+        console = create_console(piped_width=_FILE_WIDTH)
         show(console, base_rows, comparisons)
         if costs:
             show_costs(console, costs)

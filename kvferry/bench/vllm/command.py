@@ -29,6 +29,7 @@ from kvferry.launch.cluster import Cluster, free_port, run_directory
 from kvferry.launch.http import get
 from kvferry.launch.runner import until_ready
 from kvferry.launch.vllm_cluster import HOST, require_vllm
+from kvferry.terminal import create_console
 from kvferry.workers.hub import name_of
 from kvferry.workers.models import resolve_model
 
@@ -52,7 +53,7 @@ def run(config: BenchVllmConfig) -> int:
         PeerUnavailableError: A setup failed to start or to serve a request.
     """
     _check_config(config)
-    console = Console(stderr=True)
+    console = create_console(stderr=True)
     with run_directory(config.run_dir) as run_dir:
         model_dir = resolve_model(config.model)
         contenders = asyncio.run(_measure(config, run_dir, model_dir, console))
@@ -132,7 +133,7 @@ async def _start(
     folder, port = run_dir / setup.value, free_port(HOST, 0)
     (folder / "logs").mkdir(parents=True, exist_ok=True)
     specs = build_processes(setup, config, folder, model_dir, port)
-    cluster = Cluster(specs, folder, lambda event: console.print(f"{setup.value}: {event}", markup=False))
+    cluster = Cluster(specs, folder, lambda event: console.print(f"{setup.value}: {event}"))
     contender = _Contender(setup, cluster, f"http://{HOST}:{port}", list_prefill_urls(specs))
     await cluster.start()
     try:

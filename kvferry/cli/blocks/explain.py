@@ -6,7 +6,6 @@ import json
 from typing import Any
 
 from rich.console import Console
-from rich.markup import escape
 
 from kvferry.cli.blocks.options import (
     ExplainConfig,
@@ -27,7 +26,7 @@ def run(config: ExplainConfig) -> int:
     else:
         console = new_console()
         if response.HasField("request"):
-            console.print(response.request.routing.reason, markup=False)
+            console.print(response.request.routing.reason)
         for lookup in response.lookups:
             _show(console, lookup)
     return report_failures(config, response.failures)
@@ -57,15 +56,15 @@ def _to_json(lookup: pb.CacheLookup) -> dict[str, Any]:
 
 def _show(console: Console, lookup: pb.CacheLookup) -> None:
     namespace = f" in namespace {lookup.tenant!r}" if lookup.tenant else ""
-    console.print(lookup.request_id, markup=False)
-    console.print(f"{lookup.stage} at {lookup.instance}{namespace}, {ago(lookup.age_seconds)} ago:", markup=False)
+    console.print(lookup.request_id)
+    console.print(f"{lookup.stage} at {lookup.instance}{namespace}, {ago(lookup.age_seconds)} ago:")
     table = new_table("blocks", "tokens", "outcome")
     for part in lookup.parts:
         first, end = part.first_block, part.first_block + part.num_blocks
         tokens = f"{first * lookup.block_tokens}-{end * lookup.block_tokens - 1}" if lookup.block_tokens else ""
         when = f" {ago(part.seconds_before)} earlier" if part.HasField("seconds_before") else ""
         outcome = part.outcome.replace("_", " ") + when + (f": {part.detail}" if part.detail else "")
-        table.add_row(f"{first}-{end - 1}" if part.num_blocks > 1 else str(first), tokens, escape(outcome))
+        table.add_row(f"{first}-{end - 1}" if part.num_blocks > 1 else str(first), tokens, outcome)
     console.print(table)
     if lookup.not_compared:
-        console.print(f"Could not search other namespaces and models: {lookup.not_compared}", markup=False)
+        console.print(f"Could not search other namespaces and models: {lookup.not_compared}")

@@ -7,8 +7,6 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rich.markup import escape
-
 from kvferry.cli.admin_client import AdminClient
 from kvferry.cli.blocks.options import (
     FindConfig,
@@ -51,9 +49,7 @@ def _show_matches(matches: Sequence[pb.PrefixMatch], *, is_chat: bool) -> None:
     console, table = new_console(), new_table("node", *numeric, "blocks by tier", right=numeric)
     for each in matches:
         counts = each.num_cached_blocks, each.num_blocks, each.num_cached_blocks * each.block_tokens
-        table.add_row(
-            escape(each.instance), *map(str, counts), ", ".join(f"{tier.tier} {tier.num_blocks}" for tier in each.tiers)
-        )
+        table.add_row(each.instance, *map(str, counts), ", ".join(f"{tier.tier} {tier.num_blocks}" for tier in each.tiers))
     console.print(table if matches else "No reachable instance of this model has a KV store (--store-bytes).")
     if sizes := [each.block_tokens for each in matches if each.block_tokens and not each.num_blocks]:
         chat_hint = "" if is_chat else "add --chat for a chat message, "
@@ -90,18 +86,18 @@ def _show_prefixes(found: Mapping[str, pb.ListPrefixesResponse]) -> None:
         last_used = f"{ago(prefix.idle_seconds)} ago" if prefix.HasField("idle_seconds") else "in use"
         table.add_row(
             prefix.key[:_SHOWN_DIGITS],
-            escape(prefix.replicas[0].instance),
+            prefix.replicas[0].instance,
             str(prefix.num_blocks),
             size(prefix.size_bytes),
             str(prefix.num_hits),
             "on disk" if _is_on_disk(prefix) else last_used,
             prefix.pin,
-            escape(prefix.tenant),
+            prefix.tenant,
         )
     console.print(table if rows else "No cached prefixes found.")
     for name, each in found.items():
         if each.total_size > len(each.prefixes):
-            console.print(f"{escape(name)} has {each.total_size} prefixes; use `list --limit` to show more.")
+            console.print(f"{name} has {each.total_size} prefixes; use `list --limit` to show more.")
 
 
 def _is_on_disk(prefix: pb.Prefix) -> bool:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 from functools import partial
 
-from rich.console import Console
-from rich.markup import escape
-from rich.progress import MofNCompleteColumn, Progress, TimeRemainingColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from kvferry.cli.admin_client import AdminClient
 from kvferry.cli.blocks.options import (
@@ -16,7 +14,9 @@ from kvferry.cli.blocks.options import (
 from kvferry.cli.blocks.session import build_query, is_key, with_client
 from kvferry.cli.blocks.tables import new_console
 from kvferry.errors import error_class, read_reason
+from kvferry.printable import escape_unprintable
 from kvferry.proto import admin_pb2 as pb
+from kvferry.terminal import create_console
 
 __all__ = ["run"]
 
@@ -32,7 +32,7 @@ def run(config: MigrateConfig) -> int:
             json.dumps({**ends, "blocks": done.num_blocks, "copied": done.num_blocks_copied, "evicted": done.num_blocks_evicted})
         )
     else:
-        new_console().print(done.summary, markup=False)
+        new_console().print(done.summary)
     return 0
 
 
@@ -41,9 +41,10 @@ async def _migrate(config: MigrateConfig, client: AdminClient) -> pb.Operation:
         prefix=build_query(config), instance=config.node, destination=config.to, move=config.move, background=True
     )
     started = (await client.call(request, pb.MigratePrefixResponse)).operation
-    console, columns = Console(stderr=True), (*Progress.get_default_columns()[:2], MofNCompleteColumn(), TimeRemainingColumn())
+    console = create_console(stderr=True)
+    columns = (TextColumn("{task.description}", markup=False), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
-        task = bar.add_task(f"blocks on {escape(config.to)}", total=None)
+        task = bar.add_task(f"blocks on {escape_unprintable(config.to)}", total=None)
         return await client.follow(
             started, lambda each: bar.update(task, completed=each.num_blocks_done, total=each.num_blocks or None)
         )

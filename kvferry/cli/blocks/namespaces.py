@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 from collections import Counter
 
-from rich.markup import escape
-
 from kvferry.cli.blocks.options import (
     NamespacesConfig,
 )
@@ -33,7 +31,7 @@ def run(config: NamespacesConfig) -> int:
             reasons = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in misses.most_common())
             blocks = f"{each.num_blocks} of {each.quota_blocks}" if each.quota_blocks else str(each.num_blocks)
             counts = blocks, size(each.sent_bytes), str(each.num_hit_blocks), str(misses.total())
-            table.add_row(escape(each.tenant or "(none)"), each.label, *counts, reasons)
+            table.add_row(each.tenant or "(none)", each.label, *counts, reasons)
         new_console().print(table if tenants else "No cache lookups have been recorded.")
     return report_failures(config, response.failures)
 

@@ -129,4 +129,4 @@ class MigrateConfig(PromptConfig):
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class EvictConfig(PromptConfig):
-    """Evict a cached prefix and all prefixes that extend it. Blocks that are in use or shared with other prefixes are kept."""
+    """Evict a cached prefix and all prefixes that extend it. Blocks in use or shared are kept. A hard pin prevents it."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 
-from rich.markup import escape
-
 from kvferry.cli.blocks.options import (
     EvictConfig,
     NodesConfig,
@@ -48,6 +46,6 @@ def _show(config: NodesConfig, operation: pb.Operation, done: str) -> int:
         table = new_table("node", f"blocks {done}", right=(f"blocks {done}",))
         for each in operation.results:
             if not each.error:
-                table.add_row(escape(each.instance), str(each.num_blocks))
+                table.add_row(each.instance, str(each.num_blocks))
         new_console().print(table)
     return report_failures(config, operation.results)

@@ -7,8 +7,6 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
-from rich.markup import escape
-
 from kvferry.cli.admin_client import AdminClient, RouterApi, connect
 from kvferry.cli.blocks.options import NodesConfig, PromptConfig
 from kvferry.cli.blocks.tables import new_console
@@ -49,5 +47,5 @@ def report_failures(config: NodesConfig, results: Iterable[pb.InstanceFailure | 
     """Print one line for each node that failed, unless the output is JSON. Return the exit status."""
     errors = {each.instance: each.error for each in results if each.error}
     for name in () if config.json else errors:
-        new_console().print(f"[red]Request to {escape(name)} failed: {escape(errors[name])}[/red]")
+        new_console().print(f"Request to {name} failed: {errors[name]}", style="red")
     return EXIT_FAILED if errors else 0

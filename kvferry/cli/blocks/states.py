@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from rich.markup import escape
+from rich.text import Text
 
 from kvferry.cli.admin_client import AdminClient
 from kvferry.cli.blocks.options import (
@@ -16,6 +16,7 @@ from kvferry.cli.blocks.options import (
 from kvferry.cli.blocks.session import get_optional, report_failures, with_client
 from kvferry.cli.blocks.tables import new_console, new_table
 from kvferry.proto import admin_pb2 as pb
+from kvferry.terminal import join_lines, styled
 
 __all__ = ["run"]
 
@@ -70,7 +71,7 @@ def _show_counts(pools: Sequence[pb.PoolUsage]) -> None:
     table = new_table("node", "blocks", "free", "free (cached)", "owned", "leased", "quarantined")
     for pool in pools:
         if not pool.error:
-            table.add_row(escape(pool.node), *(str(getattr(pool.counts, name)) for name in _COUNTS))
+            table.add_row(pool.node, *(str(getattr(pool.counts, name)) for name in _COUNTS))
     new_console().print(table if pools else "No daemons are registered.")
 
 
@@ -78,9 +79,9 @@ def _show_holds(holds: Sequence[pb.Hold]) -> None:
     table = new_table("node", "request", "stage", "blocks", "acquired", "released")
     for hold in holds:
         table.add_row(
-            escape(hold.node),
-            escape(hold.request_id),
-            hold.stage + (f" to {escape(hold.peer)}" if hold.peer else ""),
+            hold.node,
+            hold.request_id,
+            hold.stage + (f" to {hold.peer}" if hold.peer else ""),
             _format_ranges(hold.ranges),
             f"{hold.held_seconds:.1f} s ago",
             _format_release(hold),
@@ -88,14 +89,14 @@ def _show_holds(holds: Sequence[pb.Hold]) -> None:
     new_console().print(table if holds else "No held blocks found.")
 
 
-def _format_ranges(ranges: Sequence[pb.SlotRange]) -> str:
+def _format_ranges(ranges: Sequence[pb.SlotRange]) -> Text:
     """Format block IDs with one line per state, such as ``owned 3-7 12``."""
     lines = []
     for state, style in _STYLES.items():
         ends = [(each.start, each.end - 1) for each in ranges if each.state == state]
         if numbers := " ".join(str(first) if first == last else f"{first}-{last}" for first, last in ends):
-            lines.append(f"[{style}]{state}[/{style}] {numbers}")
-    return "\n".join(lines)
+            lines.append(Text.assemble(styled(state, style), f" {numbers}"))
+    return join_lines(lines)
 
 
 def _format_release(hold: pb.Hold) -> str:

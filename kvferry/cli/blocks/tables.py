@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection
 
 from rich.console import Console
 from rich.table import Table
+
+from kvferry.terminal import create_console
 
 __all__ = ["ago", "new_console", "new_table", "size"]
 
@@ -16,7 +17,7 @@ _UNITS = ((86400.0, "d"), (3600.0, "h"), (60.0, "min"))
 
 
 def new_console() -> Console:
-    return Console(width=None if sys.stdout.isatty() else _PIPED_WIDTH, highlight=False)
+    return create_console(piped_width=_PIPED_WIDTH)
 
 
 def new_table(*columns: str, right: Collection[str] = ()) -> Table:

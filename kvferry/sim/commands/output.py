@@ -11,13 +11,13 @@ from statistics import fmean, stdev
 from typing import Any
 
 from rich import box
-from rich.console import Console
 from rich.table import Table
 
 from kvferry.sim.config import SimOptions
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.policies import REIMPLEMENTED
 from kvferry.sim.results import Objectives, Summary
+from kvferry.terminal import create_console
 
 __all__ = ["collect", "label_policy", "print_assumptions", "print_json", "print_progress", "print_table"]
 
@@ -78,7 +78,7 @@ def print_table(heading: str, rows: Iterable[tuple[str, Sequence[Summary]]]) -> 
         table.add_column(title, justify="right", overflow="fold")
     for name, rounds in rows:
         table.add_row(name, *(_format_cell(collect(rounds, statistic), statistic) for statistic in _COLUMNS))
-    Console(width=None if sys.stdout.isatty() else 140, markup=False).print(table)
+    create_console(piped_width=140).print(table)
 
 
 def _format_cell(values: Sequence[float], statistic: str) -> str:

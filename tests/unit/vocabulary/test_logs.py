@@ -4,6 +4,10 @@ import json
 import subprocess
 import sys
 
+import pytest
+
+from kvferry.logs import shown
+
 SCRIPT = """
 from logging import getLogger
 from kvferry import logs
@@ -40,3 +44,35 @@ def test_json_logs_are_single_lines_with_typed_fields_and_no_credentials():
     assert entry["fields"] == {"bytes": 42, "seconds": "inf", "url": "redis://***@redis:6379"}
     assert entry["exception"].startswith("OSError")
     assert "hunter2" not in done.stderr
+
+
+UNTRUSTED_SCRIPT = r"""
+import sys
+from logging import getLogger
+from kvferry import logs
+
+logs.set_up("router", "info", logs.LogFormat(sys.argv[1]))
+text = "x\x1b[2J\n2030-01-01 00:00:00,000 INFO forged"
+getLogger("kvferry").error("tenant %s", text, exc_info=ValueError(text))
+for quoted in (
+    b"Authorization: Bearer hunter2\r",
+    {"x-api-key": "hunter2", "accept": "kept"},
+    [(b"X-Kvferry-Key", b"hunter2")],
+    "<CIMultiDict('authorization': 'Basic hunter2')>",
+    b"Bearer hunter2'hunter2\r",
+):
+    getLogger("library").error("sending %r failed", quoted, exc_info=ValueError(quoted))
+"""
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_records_hold_no_keys_or_control_characters_and_cannot_be_forged(log_format):
+    command = [sys.executable, "-c", UNTRUSTED_SCRIPT, log_format]
+    lines = (log := subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr).splitlines()
+    assert all(line.isprintable() for line in lines)
+    assert sum(not line.startswith(" ") for line in lines) == 6
+    assert ("hunter2" in log, "kept" in log) == (False, True)
+
+
+def test_fields_are_escaped_for_the_handlers_of_an_engine():
+    assert shown(request="a\x1b\nü") == r"request=a\x1b\nü"
