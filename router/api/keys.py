@@ -104,17 +104,21 @@ def _parse_entry(entry: Mapping[str, Any]) -> tuple[bytes, Principal]:
     if not all(name in _FIELDS and isinstance(value, str) for name, value in entry.items()):
         raise ValueError(f"the only fields are {', '.join(_FIELDS)}, and each is a string")
     if not (name := entry.get("name", "").strip()) or not name.isprintable():
-        raise ValueError("name is required and must be printable")
+        raise ValueError("name is required, and must have no control or invisible characters, such as a no-break space")
     if ("key" in entry) == ("sha256" in entry):
         raise ValueError("exactly one of key and sha256 is required")
     if "sha256" in entry and not re.fullmatch(r"[0-9a-fA-F]{64}", entry["sha256"].strip()):
         raise ValueError("sha256 must be 64 hex digits")
     digest = hash_key(check_key(entry["key"])) if "key" in entry else bytes.fromhex(entry["sha256"])
-    role = parse_enum(entry.get("role", "user"), tuple(KeyRole))
-    if "tenant" in entry and entry["tenant"] != _ANY_TENANT and role is KeyRole.VIEWER:
-        raise ValueError("a viewer sees the whole cluster, so it cannot have a tenant")
-    if (tenant := entry.get("tenant", name if role is KeyRole.USER else _ANY_TENANT)) == _ANY_TENANT:
+    try:
+        role = parse_enum(entry.get("role", "user"), tuple(KeyRole))
+    except ValueError as error:
+        raise ValueError(f"role: {error}") from None
+    if entry.get("tenant") == _ANY_TENANT or ("tenant" not in entry and role is not KeyRole.USER):
         return digest, Principal(name, role)
+    if role is not KeyRole.USER:
+        raise ValueError(f"the role {role.value} covers the whole cluster; remove tenant, or give the key the role user")
+    tenant = entry.get("tenant", name)
     if len(tenant) > MAX_NAMESPACE or is_derived(tenant):
         raise ValueError(f"tenant must have at most {MAX_NAMESPACE} characters, and must not end in ~ and 40 hex digits")
     return digest, Principal(name, role, tenant)

@@ -18,6 +18,7 @@ NAMESPACE_HEADER = "x-kvferry-namespace"
 MAX_NAMESPACE = 256
 
 _VALID_VLLM_SALT = re.compile(r"[^@/\\\x00]{1,128}")
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,7 @@ class Tenant:
     @staticmethod
     def parse(headers: Sequence[str], kv_namespace: object, cache_salt: object) -> Tenant:
         """Validate all values of the namespace header and the two body fields. Raises InvalidRequestError."""
-        names = {_check_string(NAMESPACE_HEADER, value) for value in headers}
+        names = {_check_string(NAMESPACE_HEADER, _decode_header(value)) for value in headers}
         if len(names) > 1:  # A gateway may have appended its header to one that the client sent.
             raise InvalidRequestError(f"{NAMESPACE_HEADER}: is repeated with different values", field=NAMESPACE_HEADER)
         if kv_namespace is not None:
@@ -67,7 +68,17 @@ class Tenant:
         return derived[derived.rindex("~") :]
 
 
+def _decode_header(value: str) -> str:
+    """Decode a header as UTF-8, which curl and gateways send, or else as Latin-1, which requests and browsers send.
+
+    aiohttp has decoded ``value`` as UTF-8, with a surrogate for each invalid byte.
+    """
+    return value.encode(errors="surrogateescape").decode("latin-1") if _SURROGATE.search(value) else value
+
+
 def _check_string(field: str, value: object) -> str:
     if not isinstance(value, str) or len(value) > MAX_NAMESPACE:
         raise InvalidRequestError(f"{field}: must be a string of at most {MAX_NAMESPACE} characters", field=field)
+    if _SURROGATE.search(value):
+        raise InvalidRequestError(f"{field}: must not contain a lone surrogate", field=field)
     return value

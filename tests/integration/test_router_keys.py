@@ -25,6 +25,8 @@ KEYS = f"""keys = [
   {{ name = "batch", tenant = "globex", sha256 = "{hashlib.sha256(b"secret-globex").hexdigest().upper()}" }},
   {{ name = "shared", tenant = "", key = "secret-shared" }},
   {{ name = "gateway", tenant = "*", key = "secret-gateway" }},
+  {{ name = "*", key = "secret-star" }},
+  {{ name = "münchen", key = "secret-munich" }},
   {{ name = "viewer", role = "Viewer", key = "secret-viewer" }},
   {{ name = "ops", role = "admin", key = "secret-ops" }},
 ]"""
@@ -101,6 +103,20 @@ async def test_a_key_cannot_leave_its_namespace(router):
         assert (await complete(router, bearer(name) | {"x-kvferry-namespace": "globex"})).status_code == 403
 
 
+async def test_a_key_named_like_the_wildcard_is_confined(router):
+    assert (await complete(router, bearer("star"), kv_namespace="acme")).status_code == 403
+    assert (await complete(router, bearer("star"), cache_salt="acme")).status_code == 200
+    assert get_tenant(router.prefill[0].asked[-1].body["cache_salt"]) == "*"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
+async def test_a_non_ascii_tenant_may_name_itself_in_the_header(router, encoding):
+    for name in ("munich", "gateway"):
+        headers = bearer(name) | {"x-kvferry-namespace": "münchen".encode(encoding)}
+        assert (await complete(router, headers, kv_namespace="münchen")).status_code == 200
+        assert router.prefill[0].asked[-1].body["cache_salt"] == "münchen"
+
+
 async def test_a_tenant_cannot_choose_unsalted_cache_ids(router):
     image = {"type": "image_url", "image_url": {"url": "data:,"}}
     body = {"input": [{"role": "user", "content": [image | {"uuid": "theirs"}]}], "request_id": "resp_theirs"}
@@ -139,8 +155,10 @@ async def test_keys_reload_and_survive_a_broken_file(router, keys_file):
         ("[[keys]]\nname = 'a'\nkey = 'hunter2'\ntennant = 'b'", "the only fields are"),
         ("[[keys]]\nname = 'a'\nkey = ''", "1 to 4096"),
         ("[[keys]]\nname = 'a'\nsha256 = 'hunter2'", "64 hex digits"),
-        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\nrole = 'root'", "viewer"),
+        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\nrole = 'root'", "role: .*viewer"),
         ("[[keys]]\nname = 'a'\nkey = 'hunter2'\nrole = 'viewer'\ntenant = 'a'", "whole cluster"),
+        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\nrole = 'admin'\ntenant = 'a'", "admin covers the whole cluster"),
+        ("[[keys]]\nname = 'a'\nkey = 'hunter2'\nrole = 'admin'\ntenant = ''", "admin covers the whole cluster"),
         ("[[keys]]\nname = 'a'\nkey = 'hunter2'\n" * 2, "entry 2: an earlier entry"),
     ],
 )

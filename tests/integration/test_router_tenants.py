@@ -61,6 +61,12 @@ async def test_every_salt_is_charged_to_the_name(namespace_at_engines):
     assert [get_tenant(each) for each in seen] == [name for name, _ in tenants]
 
 
+async def test_a_header_and_a_body_name_the_same_tenant(namespace_at_engines):
+    for name, encoding in (("münchen", "utf-8"), ("münchen", "latin-1"), ("租户", "utf-8"), ("🙂" * 80, "utf-8")):
+        assert await namespace_at_engines(name.encode(encoding), None) == name
+        assert get_tenant(await namespace_at_engines(name.encode(encoding), "alice")) == name
+
+
 async def test_namespaces_that_vllm_would_refuse_as_salts_are_hashed():
     names = ["team/a", "team@a", "team\\a", "x" * 88, "x" * 200, "x" * 201]
     async with vllm_cluster() as router:
