@@ -6,12 +6,14 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum
+from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from kvferry.keys import namespace_label
 from kvferry.node import NodeStatus
 from kvferry.security import get_credentials
+from kvferry.security.reloading import Reloading
 
 __all__ = ["SIDECAR_PREFIX", "SIDECAR_TABLE", "TABLE", "Kind", "Metric", "Metrics"]
 
@@ -35,6 +37,12 @@ class Metric:
 
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120)
 _EXPIRY = Metric("certificate_expiry_timestamp_seconds", Kind.GAUGE, (), "Expiry of the mTLS certificate. +Inf without mTLS.")
+_RELOAD_FAILED = Metric(
+    "reload_failed",
+    Kind.GAUGE,
+    ("file",),
+    "1 while a changed file is unusable and its previous content stays in use: api_keys, admin_key, engine_key, https or mtls.",
+)
 
 TABLE: tuple[Metric, ...] = (
     Metric(
@@ -48,7 +56,12 @@ TABLE: tuple[Metric, ...] = (
     Metric("queued_requests", Kind.GAUGE, ("model",), "Requests that wait in the router's queue."),
     Metric("queued_tokens", Kind.GAUGE, ("model",), "Uncached prompt tokens of those requests."),
     Metric("queue_seconds", Kind.HISTOGRAM, (), "Time in the router's queue, for requests that had to wait.", _SECONDS),
-    Metric("rejected_requests", Kind.COUNTER, ("why",), "Requests that admission control rejected: full, ttft, tpot or timeout."),
+    Metric(
+        "rejected_requests",
+        Kind.COUNTER,
+        ("why",),
+        "Requests that admission control rejected: full, ttft, tpot, timeout or open_files.",
+    ),
     Metric("pool_pressure", Kind.GAUGE, ("model", "role"), "Load of a prefill or decode pool. At 1, requests start to wait."),
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
@@ -97,6 +110,12 @@ TABLE: tuple[Metric, ...] = (
     ),
     Metric("disk_blocks", Kind.GAUGE, ("node",), "Blocks in a node's disk tier."),
     Metric(
+        "disk_failed",
+        Kind.GAUGE,
+        ("node",),
+        "1 while a node's disk tier is out of service because it is full, has failed or is stalled.",
+    ),
+    Metric(
         "tier_blocks",
         Kind.COUNTER,
         ("node", "tier", "event"),
@@ -120,6 +139,7 @@ TABLE: tuple[Metric, ...] = (
     Metric("rail_sent_bytes", Kind.COUNTER, ("node", "port"), "KV bytes sent over RDMA, by local RDMA port."),
     Metric("replicas", Kind.COUNTER, ("node",), "Replicas of a node's hot prefixes that peers have stored."),
     _EXPIRY,
+    _RELOAD_FAILED,
 )
 
 _NODE_TABLE = tuple(row for row in TABLE if "node" in row.labels)
@@ -177,6 +197,7 @@ SIDECAR_TABLE: tuple[Metric, ...] = (
     Metric("max_send_bytes_per_second", Kind.GAUGE, (), "The value of --max-send-rate. 0 without a cap."),
     Metric("send_throttled_seconds", Kind.COUNTER, (), "Time during which --max-send-rate delayed at least one transfer."),
     _EXPIRY,
+    _RELOAD_FAILED,
     *(replace(row, labels=tuple(_SIDECAR_LABELS.get(label, label) for label in row.labels)) for row in _NODE_TABLE),
 )
 
@@ -206,6 +227,18 @@ class Metrics:
                         name, row.help, row.labels, buckets=row.buckets, registry=self.registry
                     )
         self.gauge(_EXPIRY.name).set_function(_get_certificate_expiry)
+        self._reloaded_files: list[Reloading[Any]] = []
+        if credentials := get_credentials():
+            self.watch_reloads("mtls", credentials)
+
+    def watch_reloads(self, label: str, file: Reloading[Any]) -> None:
+        """Export whether ``file`` fails to reload. Each scrape checks it, so that an idle process notices too."""
+        self._reloaded_files.append(file)
+        self.gauge(_RELOAD_FAILED.name).labels(label).set_function(lambda: bool(file.describe_failure()))
+
+    def list_reload_failures(self) -> list[str]:
+        """Describe the watched files that fail to reload."""
+        return [failure for file in self._reloaded_files if (failure := file.describe_failure())]
 
     def counter(self, name: str) -> Counter:
         return self._counters[name]
@@ -234,6 +267,8 @@ class Metrics:
             self.counter("prompt_blocks").labels(node, label, "found").inc(use.found)
             for missed in use.missed:
                 self.counter("prompt_blocks").labels(node, label, missed.reason.value).inc(missed.blocks)
+        if status.disk is not None or status.disk_error:
+            self.gauge("disk_failed").labels(node).set(bool(status.disk_error))
         if status.disk is not None:
             self.gauge("disk_blocks").labels(node).set(status.disk.blocks)
         for tier, counts in (("disk", status.disk), ("objects", status.objects)):

@@ -184,6 +184,8 @@ class Refusal(Enum):
     OUTSIDE_MEMORY = "outside_memory"
     """A read or write targeted unregistered memory, or ran past the end of a region."""
     NOT_READABLE = "not_readable"
+    OPEN_FILES = "open_files"
+    """A connection was closed because the sidecar is near its open-file limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +254,8 @@ class NodeStatus:
         objects: Object tier usage, or None without an object store.
         key_salt: The extra key that the engine last hashed into its block keys, or "".
         engine_managed: Whether an engine that allocates its own blocks is attached.
+        disk_error: Why the disk tier is out of service, or "".
+        reload_error: Why the sidecar cannot reload its mTLS files, or "".
     """
 
     info: NodeInfo
@@ -267,3 +271,5 @@ class NodeStatus:
     rails: tuple[RailUse, ...] = ()
     key_salt: str = ""
     engine_managed: bool = False
+    disk_error: str = ""
+    reload_error: str = ""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from kvferry.errors import InvalidRequestError
+from kvferry.errors import ConfigError, InvalidRequestError
 from kvferry.keys import NO_NAMESPACE, BlockKey
 from kvferry.kvstore import chains
 from kvferry.kvstore.disk.records import Record
@@ -74,7 +74,7 @@ def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
 def evict_prompt(pool: BlockPool, digits: str) -> int:
     """Evict the unshared blocks of the prefix whose last key starts with ``digits``, and return their number.
 
-    Raises InvalidRequestError if several keys match.
+    Raises the errors of :func:`evictable`.
     """
     first = evictable(pool.stored(), digits)
     return 0 if first is None else pool.evict((first,))
@@ -83,10 +83,16 @@ def evict_prompt(pool: BlockPool, digits: str) -> int:
 def evictable(stored: Mapping[BlockKey, Entry], digits: str) -> BlockKey | None:
     """Return the first unshared key of the prefix whose last key starts with ``digits``, or None if no key matches.
 
-    Raises InvalidRequestError if several keys match.
+    Raises:
+        InvalidRequestError: Several keys match.
+        ConfigError: The prefix, or one that extends it, has a hard pin.
     """
-    key = named(stored, digits)
-    return None if key is None else stem(stored, key, lambda _: True)
+    if (key := named(stored, digits)) is None:
+        return None
+    if isinstance(end := stored[key], Block) and end.pin is Pin.HARD:
+        why = "the prefix is pinned with --hard, or is part of a longer one that is"
+        raise ConfigError("no blocks were evicted", why=why, hint="Run `kvferry blocks unpin` first.")
+    return stem(stored, key, lambda _: True)
 
 
 def keys_of(pool: BlockPool, digits: str) -> tuple[BlockKey, ...]:

@@ -511,12 +511,18 @@ class GetStatusResponse(_message.Message):
     RAILS_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
     ENGINE_MANAGED_FIELD_NUMBER: _builtins.int
+    DISK_ERROR_FIELD_NUMBER: _builtins.int
+    RELOAD_ERROR_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of hot prefixes replicated to peers since the daemon started."""
     key_salt: _builtins.str
     """The key_salt of the latest Acquire or Reserve."""
     engine_managed: _builtins.bool
     """An engine that allocates its own blocks is attached. `info.worker` is absent for such an engine."""
+    disk_error: _builtins.str
+    """Why the disk tier is out of service. Empty if it works, or if there is none."""
+    reload_error: _builtins.str
+    """Why the sidecar cannot reload its mTLS files. Empty if it can."""
     @_builtins.property
     def info(self) -> _types_pb2.NodeInfo: ...
     @_builtins.property
@@ -567,10 +573,12 @@ class GetStatusResponse(_message.Message):
         rails: _abc.Iterable[Global___RailUse] | None = ...,
         key_salt: _builtins.str = ...,
         engine_managed: _builtins.bool = ...,
+        disk_error: _builtins.str = ...,
+        reload_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "info", b"info", "objects", b"objects", "pool", b"pool"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "disk_error", b"disk_error", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "reload_error", b"reload_error", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

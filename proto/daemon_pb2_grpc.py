@@ -182,7 +182,7 @@ class DaemonServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def EvictPrompt(self, request, context):
-        """Evict a prefix and its extensions, except for blocks that are shared or in use.
+        """Evict a prefix and its extensions, except for blocks that are shared or in use. Fails if the prefix has a hard pin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -54,7 +54,7 @@ class DaemonServiceStub:
     PinPrompt: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.PinPromptRequest, _daemon_pb2.PinPromptResponse]
     """Pin or unpin a cached prefix."""
     EvictPrompt: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.EvictPromptRequest, _daemon_pb2.EvictPromptResponse]
-    """Evict a prefix and its extensions, except for blocks that are shared or in use."""
+    """Evict a prefix and its extensions, except for blocks that are shared or in use. Fails if the prefix has a hard pin."""
     Drain: _grpc.UnaryStreamMultiCallable[_daemon_pb2.DrainRequest, _daemon_pb2.DrainResponse]
     """Drain the whole sidecar: reject new work, finish requests, migrate cached blocks and exit. Streams the progress. The drain
     continues if the call is cancelled, and a later call replaces the timeout.
@@ -96,7 +96,7 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     PinPrompt: _aio.UnaryUnaryMultiCallable[_daemon_pb2.PinPromptRequest, _daemon_pb2.PinPromptResponse]  # type: ignore[assignment]
     """Pin or unpin a cached prefix."""
     EvictPrompt: _aio.UnaryUnaryMultiCallable[_daemon_pb2.EvictPromptRequest, _daemon_pb2.EvictPromptResponse]  # type: ignore[assignment]
-    """Evict a prefix and its extensions, except for blocks that are shared or in use."""
+    """Evict a prefix and its extensions, except for blocks that are shared or in use. Fails if the prefix has a hard pin."""
     Drain: _aio.UnaryStreamMultiCallable[_daemon_pb2.DrainRequest, _daemon_pb2.DrainResponse]  # type: ignore[assignment]
     """Drain the whole sidecar: reject new work, finish requests, migrate cached blocks and exit. Streams the progress. The drain
     continues if the call is cancelled, and a later call replaces the timeout.
@@ -195,7 +195,7 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _daemon_pb2.EvictPromptRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.EvictPromptResponse, _abc.Awaitable[_daemon_pb2.EvictPromptResponse]]:
-        """Evict a prefix and its extensions, except for blocks that are shared or in use."""
+        """Evict a prefix and its extensions, except for blocks that are shared or in use. Fails if the prefix has a hard pin."""
 
     @_abc_1.abstractmethod
     def Drain(

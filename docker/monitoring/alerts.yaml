@@ -125,6 +125,15 @@ groups:
           summary: "The {{ $labels.tier }} tier of {{ $labels.pool }} returned corrupt blocks."
           description: The blocks were not used. Check the disk or the object store.
 
+      - alert: KvferryDiskTierFailed
+        expr: kvferry_sidecar_disk_failed == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk tier of {{ $labels.pool }} is full, has failed or is stalled."
+          description: Requests succeed, with fewer cache hits. The dashboard's warning gives the cause.
+
       - alert: KvferryLinkDegraded
         expr: min by (namespace, job, scope, sender, receiver, path, port) (kvferry_link_incident_bandwidth_ratio)
         for: 2m
@@ -146,3 +155,22 @@ groups:
         annotations:
           summary: "The cluster certificate of {{ $labels.instance }} has less than 6 hours left."
           description: Renew the certificate files.
+
+      - alert: KvferryReloadFailing
+        expr: (kvferry_reload_failed or kvferry_sidecar_reload_failed) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot reload its {{ $labels.file }} files."
+          description: Removed keys still work, and a restart would fail. The log and the dashboard give the cause.
+
+      - alert: KvferryOpenFilesExhausted
+        expr: |
+          increase(kvferry_rejected_requests_total{why="open_files"}[15m]) > 0
+            or increase(kvferry_sidecar_refusals_total{reason="open_files"}[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} refuses work because of its open-file limit."
+          description: Raise the hard limit (LimitNOFILE) of the service or the container runtime.

@@ -19,6 +19,7 @@ T = TypeVar("T")
 
 _CHECK_SECONDS = 1.0
 _MAX_ATTEMPTS = 3
+_FAILURE = "reload failed, so the previous files stay in use: %s"
 
 
 class Reloading(Generic[T]):
@@ -50,6 +51,11 @@ class Reloading(Generic[T]):
                 self._reload()
             return self._value
 
+    def describe_failure(self) -> str:
+        """Check the files as :meth:`get` does, and return why they cannot be reloaded, or "" if the value is current."""
+        self.get()
+        return _FAILURE % error if (error := self.error) else ""
+
     def _reload(self) -> None:
         try:
             if self._load():
@@ -57,7 +63,7 @@ class Reloading(Generic[T]):
             self.error = None
         except ConfigError as error:
             if str(error) != str(self.error):
-                log.warning("reload failed, so the previous files stay in use: %s", error)
+                log.warning(_FAILURE, error)
             self.error = error
 
     def _load(self) -> bool:

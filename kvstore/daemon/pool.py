@@ -98,7 +98,7 @@ class Pool:
         if config.disk_dir is not None:
             self._disk = DiskTier(node, memory.arena.array, DiskFolder(config.disk_dir), config.disk_bytes, config.disk_write)
             stack.push_async_callback(self._disk.close)
-            node.disk = self._disk.use
+            node.disk, node.disk_error = self._disk.use, self._disk.describe_failure
         if config.object_url:
             self._objects = _open_object_tier(config.object_url, node, memory.arena)
             stack.push_async_callback(self._objects.close)

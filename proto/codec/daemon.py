@@ -145,6 +145,8 @@ def write_status(value: NodeStatus) -> daemon_pb2.GetStatusResponse:
         objects=daemon_pb2.TierUse(**asdict(value.objects)) if value.objects else None,
         rails=[daemon_pb2.RailUse(**asdict(each)) for each in value.rails],
         engine_managed=value.engine_managed,
+        disk_error=value.disk_error,
+        reload_error=value.reload_error,
         key_salt=value.key_salt,
     )
 
@@ -174,6 +176,8 @@ def read_status(message: daemon_pb2.GetStatusResponse) -> NodeStatus:
         objects=TierUse(**_moved(message.objects)) if message.HasField("objects") else None,
         rails=tuple(RailUse(each.port, each.rails, each.broken, each.sent_bytes) for each in message.rails),
         engine_managed=message.engine_managed,
+        disk_error=message.disk_error,
+        reload_error=message.reload_error,
         key_salt=message.key_salt,
     )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvferry.handoff import HandoffRecord
 from kvferry.proto import admin_pb2 as pb
@@ -53,11 +53,7 @@ def describe_cluster(
         problems.append(("error", "", f"The directory is unreachable: {redact(str(cluster.directory_error))}"))
     if not registry.is_ready() and not registry.is_directory_only():
         problems.append(("error", "", "No instances are ready to serve requests."))
-    problems += [
-        ("warning", member.name, f"{pool.node} has {pool.status.pool.quarantined} blocks in quarantine")
-        for member, pool in list_pools(members)
-        if pool.status and pool.status.pool.quarantined
-    ]
+    problems += [("warning", member.name, text) for member in members for text in dict.fromkeys(_list_faults(member))]
     by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
     problems += [("warning", each.prefill, f"{each.prefill} → {each.decode}: {cause}") for cause, each in by_cause.items()]
     problems += [("warning", "", notice) for notice in notices]
@@ -70,6 +66,19 @@ def describe_cluster(
         ],
         links=links,
     )
+
+
+def _list_faults(member: Member) -> Iterator[str]:
+    """Describe what is wrong with an instance's pools although it serves. They all report the same reload failure."""
+    for pool in member.pools:
+        if (status := pool.status) is None:
+            continue
+        if status.pool.quarantined:
+            yield f"{pool.node} has {status.pool.quarantined} blocks in quarantine"
+        if status.disk_error:
+            yield f"The disk tier of {pool.node} is out of service: {status.disk_error}"
+        if status.reload_error:
+            yield f"{member.name}'s {status.reload_error}"
 
 
 def _describe_links(registry: Registry, members: Sequence[Member]) -> list[pb.Link]:

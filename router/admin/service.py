@@ -146,7 +146,8 @@ class AdminService:
         config, members = self._config, await self.fleet.select()
         addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
         incidents = (each.summary for each in self.links.tracker.incidents.open.values())
-        notices = (*list_warnings(addresses), *list_http_warnings(config), *incidents)
+        reloads = (f"The router's {failure}" for failure in self._cluster.metrics.list_reload_failures())
+        notices = (*reloads, *list_warnings(addresses), *list_http_warnings(config), *incidents)
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices)
         response.num_requests_running, response.refresh_seconds = len(self._admission.running), self.fleet.get_refresh_seconds()
         return response

@@ -79,10 +79,10 @@ class EngineKey:
     """The engines' own API key, from ``--engine-api-key-file``. Raises ConfigError if the file is unusable."""
 
     def __init__(self, path: Path | None) -> None:
-        self._file = _watch(path, "--engine-api-key-file", _parse_key_file)
+        self.file = _watch(path, "--engine-api-key-file", _parse_key_file)
 
     def get_headers(self) -> dict[str, str]:
-        return {"authorization": f"Bearer {self._file.get()}"} if self._file else {}
+        return {"authorization": f"Bearer {self.file.get()}"} if self.file else {}
 
 
 class Authenticator:
@@ -95,9 +95,12 @@ class Authenticator:
     def __init__(self, config: RouterConfig, metrics: Metrics) -> None:
         self.is_enforced = config.api_keys_file is not None
         self._refusals = metrics.counter("refused_http_requests")
-        self._engine_key = EngineKey(config.engine_api_key_file if self.is_enforced else None)
+        self._engine_key = EngineKey(config.engine_api_key_file)
         self._keys = _watch(config.api_keys_file, "--api-keys-file", lambda content: parse_keys(parse_toml(content)))
         self._admin_file = _watch(config.admin_key_file, "--admin-key-file", lambda content: hash_key(_parse_key_file(content)))
+        for label, file in (("api_keys", self._keys), ("admin_key", self._admin_file), ("engine_key", self._engine_key.file)):
+            if file is not None:
+                metrics.watch_reloads(label, file)
         try:
             self._admin_digest = hash_key(check_key(config.admin_key)) if config.admin_key else None
         except ValueError as error:
@@ -138,7 +141,8 @@ class Authenticator:
         headers = request[_ENGINE_HEADERS] = request.headers.copy()
         for name in (_ROUTER_HEADER,) if self._find(headers.get(_ROUTER_HEADER, "")) else _KEY_HEADERS:
             headers.popall(name, None)
-        headers.update(self._engine_key.get_headers())
+        if self.is_enforced:
+            headers.update(self._engine_key.get_headers())
 
     def _find(self, header: str) -> Principal | None:
         scheme, _, key = header.strip().partition(" ")

@@ -6,12 +6,13 @@ import ssl
 from pathlib import Path
 
 from kvferry.errors import ConfigError
+from kvferry.metrics import Metrics
 from kvferry.security.reloading import Reloading
 
 __all__ = ["create_server_context"]
 
 
-def create_server_context(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
+def create_server_context(certificate: Path | None, key: Path | None, metrics: Metrics | None = None) -> ssl.SSLContext | None:
     """Return a context that serves each new connection with the files' current content, or None for plain HTTP.
 
     Without ``key``, the certificate file must contain the key. Raises ConfigError if the files are unusable.
@@ -21,6 +22,8 @@ def create_server_context(certificate: Path | None, key: Path | None) -> ssl.SSL
             raise ConfigError("--http-key-file needs --http-cert-file")
         return None
     contexts = Reloading([certificate, key or certificate], lambda: _load(certificate, key))
+    if metrics is not None:
+        metrics.watch_reloads("https", contexts)
 
     def select_current(connection: ssl.SSLObject, *_: object) -> None:
         connection.context = contexts.get()

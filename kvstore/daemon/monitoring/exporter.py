@@ -18,7 +18,7 @@ from kvferry.kvstore.daemon.monitoring.fabric_metrics import FabricMetrics
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
-from kvferry.node import NodeState
+from kvferry.node import NodeState, Port, Refusal
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
 
@@ -78,6 +78,7 @@ class Exporter:
     def _get_metrics(self) -> Response:
         metrics, statuses = self._metrics, [node.status() for node in self._nodes]
         metrics.set_node_statuses(statuses)
+        metrics.counter("refusals").labels(self._nodes[0].address.node, Port.DATA.value, Refusal.OPEN_FILES.value)  # Starts at 0.
         for state in (NodeState.STARTING, NodeState.READY, NodeState.DRAINING):
             metrics.gauge("state").labels(state.value).set(state is self._get_state())
         metrics.gauge("transfers_in_flight").set(sum(len(node.pushes.owners()) for node in self._nodes))

@@ -37,6 +37,7 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.layout import Layout
 from kvferry.node import DiskUse, NodeInfo, NodeStatus, TierUse, WorkerInfo
 from kvferry.refusals import Refusals
+from kvferry.security import get_credentials
 from kvferry.types import BlockId, GrantId, NodeAddress, OwnerId, PoolCounts
 
 __all__ = ["GenerationFactory", "Node"]
@@ -61,6 +62,7 @@ class Node:
         control: The gRPC target of this pool.
         changed: Called when :meth:`describe` would return something new.
         disk: Returns the disk tier's usage.
+        disk_error: Returns why the disk tier is out of service, or "".
         objects: Returns the object tier's usage.
         grow: Replaces the arena with one of at least the given size, and returns its size. None if the size is fixed.
         min_bytes: The size to grow to for a worker that leaves allocation to the daemon.
@@ -82,6 +84,7 @@ class Node:
     changed: Callable[[], None] = lambda: None
     on_detach: Callable[[], None] = field(default=lambda: None, kw_only=True)
     disk: Callable[[], DiskUse | None] = lambda: None
+    disk_error: Callable[[], str] = field(default=lambda: "", kw_only=True)
     objects: Callable[[], TierUse | None] = lambda: None
     lifecycle: Lifecycle = field(default_factory=Lifecycle)
     drained: asyncio.Event = field(default_factory=asyncio.Event)
@@ -136,6 +139,8 @@ class Node:
             refusals=self.refusals.counts(),
             namespaces=self.lookups.uses(),
             disk=self.disk(),
+            disk_error=self.disk_error(),
+            reload_error=credentials.describe_failure() if (credentials := get_credentials()) else "",
             reads=self.reads.counts(),
             replicas=self.replicas,
             objects=self.objects(),

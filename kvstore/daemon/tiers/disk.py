@@ -79,6 +79,11 @@ class DiskTier:
         self._progress_at = 0.0  # when the disk last started an operation or made progress
         self._is_stalled = False  # a restore timed out and the disk has not responded since
         self._is_disabled = False
+        self._failure = ""
+
+    def describe_failure(self) -> str:
+        """Return why the tier is out of service, or "" if it works."""
+        return self._failure or ("the disk is not responding" if self._is_stalled else "")
 
     def use(self) -> DiskUse | None:
         """Return usage including pending writes, or None before the first worker and after a disk failure."""
@@ -98,6 +103,7 @@ class DiskTier:
 
         Raises:
             InvalidRequestError: The hex ``digits`` match more than one key.
+            ConfigError: The prefix has a hard pin.
             PeerUnavailableError: The disk stalled or failed.
         """
         if self._is_disabled or self._is_stalled:
@@ -149,6 +155,7 @@ class DiskTier:
                 await self._step()
         except OSError as error:
             log.error("disk tier disabled after an I/O error: %s", logs.shown(folder=self._folder.path, why=error))
+            self._failure = f"{error.strerror or error}. Free or repair the disk, and restart the sidecar."
         finally:
             self._is_disabled = True
             for restore in self._restores:
@@ -232,6 +239,7 @@ class DiskTier:
         index = DiskIndex(files.slots, files.records(), quotas)
         files.forget(index.keep_to_quotas())
         fields = logs.shown(folder=self._folder.path, room=files.slots, found=len(index), direct=files.direct)
+        self._failure = "" if files.slots else "it cannot hold a single block. Increase --disk-bytes."
         if files.slots:
             log.info("disk tier opened: %s", fields)
         else:

@@ -143,6 +143,7 @@ class DiskBlocks:
 
         Raises:
             InvalidRequestError: The hex ``digits`` match more than one key.
+            ConfigError: The prefix has a hard pin.
         """
         obsolete = self._apply_journal()
         try:

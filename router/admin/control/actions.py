@@ -37,10 +37,20 @@ async def unpin(fleet: Fleet, request: pb.UnpinPrefixRequest, operation: pb.Oper
 
 
 async def evict(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Operation) -> None:
-    """Evict a prefix where it is fully cached, because a partial match belongs to a different prompt."""
-    await _change(
-        fleet, request.prefix, operation, "evicted", lambda pool, key: fleet.call(pool, api.EVICT_PROMPT, key), whole=True
-    )
+    """Evict a prefix where it is fully cached, because a partial match belongs to a different prompt.
+
+    An instance that keeps the prefix counts as failed, even if it has evicted some of the prefix's extensions.
+    """
+
+    async def evict_on_rank(pool: Pool, key: str) -> int:
+        num_evicted = await fleet.call(pool, api.EVICT_PROMPT, key)
+        remaining, _ = await find_prefix(fleet, pb.PrefixQuery(key=key), pool.node)
+        if any(each.num_cached == each.num_blocks > 0 for each in remaining):
+            what = f"only {num_evicted} blocks of longer prefixes were evicted" if num_evicted else "no blocks were evicted"
+            raise ConfigError(what, why="the prefix is in use or pinned", hint="Retry when its requests have finished.")
+        return num_evicted
+
+    await _change(fleet, request.prefix, operation, "evicted", evict_on_rank, whole=True)
 
 
 async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.Operation) -> None:
@@ -69,12 +79,12 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
                 )
 
     if request.move:
-        await _require_leaf(fleet, stores[0], keys[0])
+        await _require_movable(fleet, stores[0], keys[0])
     for error in await asyncio.gather(*map(copy, stores, keys, targets), return_exceptions=True):
         if error is not None:
             raise error
     if request.move:
-        await _require_leaf(fleet, stores[0], keys[0])  # A request may have extended the prefix during the copy.
+        await _require_movable(fleet, stores[0], keys[0])  # A request may have extended the prefix during the copy.
         evictions = (fleet.call(pool, api.EVICT_PROMPT, key) for pool, key in zip(stores, keys, strict=True))
         operation.num_blocks_evicted = max(await asyncio.gather(*evictions))
         operation.summary += f", {operation.num_blocks_evicted} evicted there"
@@ -110,12 +120,17 @@ async def _change(
     """Apply ``call`` on every rank to the longest match in memory or, with ``whole`` or a key, to the exact prefix."""
     found, unreachable = await find_prefix(fleet, query, operation.instance)
     matches = {each.member: each for each in found if each.ranks}
+    refusals: list[ConfigError] = []
 
     async def apply(member: Member) -> int:
         match = matches[member]
         keys = _choose_keys(match, query, match.num_blocks if whole or query.key else match.num_in_memory)
         _require_all_ranks(match)
-        counts = await asyncio.gather(*(call(pool, key) for pool, key in zip(member.stores, keys, strict=True) if key))
+        try:
+            counts = await asyncio.gather(*(call(pool, key) for pool, key in zip(member.stores, keys, strict=True) if key))
+        except ConfigError as error:
+            refusals.append(error)
+            raise
         if any(counts):
             operation.key = keys[0]
         return max(counts, default=0)
@@ -127,6 +142,8 @@ async def _change(
     operation.error = "; ".join(f"{each.instance}: {each.error}" for each in operation.results if each.error)
     if names := [member.name for member, count in changed.items() if count]:
         operation.summary = f"{operation.num_blocks} blocks {done} on {', '.join(names)}"
+    elif refusals and len(refusals) == len(failures) + len(unreachable):
+        raise refusals[0]
     elif not operation.error:
         if any(each.num_cached == each.num_blocks > 0 for each in found):
             why = {"evicted": "in use or pinned", "pinned": "only on disk", "unpinned": "not pinned"}[done]
@@ -175,8 +192,11 @@ async def _find_targets(fleet: Fleet, source: Member, destination: str) -> list[
     return [pool.node for pool in member.stores]
 
 
-async def _require_leaf(fleet: Fleet, pool: Pool, key: str) -> None:
-    """Raise ConfigError if longer prefixes extend this one: a move would evict them without copying them."""
+async def _require_movable(fleet: Fleet, pool: Pool, key: str) -> None:
+    """Raise ConfigError if longer prefixes extend this one: a move would evict them without copying them.
+
+    A hard pin is refused too, before anything is copied.
+    """
     listed = await fleet.call(pool, api.LIST_PROMPTS, ListPrompts(key, 1, disk=True))
     if listed.total > 1 or not all(each.key.hex().startswith(key) for each in listed.prompts):
         raise ConfigError(
@@ -184,6 +204,8 @@ async def _require_leaf(fleet: Fleet, pool: Pool, key: str) -> None:
             why=f"{pool.node} would also evict the longer prefixes that extend it ({listed.total})",
             hint="Copy it instead, or move one of the keys that `kvferry blocks find KEY` lists.",
         )
+    if any(each.pin is Pin.HARD for each in listed.prompts):
+        raise ConfigError("the prefix cannot be moved", why="it is pinned with --hard", hint="Copy it, or unpin it first.")
 
 
 def _format_drain(progress: DrainProgress) -> str:

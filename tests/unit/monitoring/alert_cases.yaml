@@ -153,6 +153,16 @@ tests:
         eval_time: 35m
         exp_samples: [{labels: '{alertname="KvferryTierCorruption", job="bad"}', value: 1}]
 
+  - name: KvferryDiskTierFailed
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_sidecar_disk_failed{job="bad", pool="p"}', values: "0x10 1x30"}
+      - {series: 'kvferry_sidecar_disk_failed{job="good", pool="p"}', values: "0x33 1 1 0x5"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryDiskTierFailed", job="bad"}', value: 1}]
+
   - name: KvferryLinkDegraded
     interval: 1m
     input_series:
@@ -173,3 +183,25 @@ tests:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 35m
         exp_samples: [{labels: '{alertname="KvferryCertificateExpiring", job="bad"}', value: 1}]
+
+  - name: KvferryReloadFailing
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_reload_failed{job="bad", instance="r", file="api_keys"}', values: "0x10 1x30"}
+      - {series: 'kvferry_sidecar_reload_failed{job="bad", instance="s", file="mtls"}', values: "0x10 1x30"}
+      - {series: 'kvferry_reload_failed{job="good", file="https"}', values: "0x33 1 1 0x5"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryReloadFailing", job="bad"}', value: 2}]
+
+  - name: KvferryOpenFilesExhausted
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_rejected_requests_total{job="bad", why="open_files"}', values: "0x30 9x10"}
+      - {series: 'kvferry_sidecar_refusals_total{job="bad", reason="open_files"}', values: "0x30 9x10"}
+      - {series: 'kvferry_rejected_requests_total{job="good", why="full"}', values: "0x30 9x10"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryOpenFilesExhausted", job="bad"}', value: 2}]
