@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from kvferry import logs, security, tracing
+from kvferry import logs, open_files, security, tracing
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.control import Announce, Empty
@@ -25,6 +25,7 @@ from kvferry.redact import redact
 from kvferry.router.admin.control.search import find_replicas
 from kvferry.router.admin.transports import create_grpc_handlers
 from kvferry.router.api.auth import list_http_warnings
+from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
 from kvferry.types import NodeAddress
@@ -80,6 +81,7 @@ def run(config: RouterConfig) -> int:
     security.configure(config.mtls_dir, security.PeerRole.ROUTER)
     if config.die_with_parent:
         die_with_parent()
+    open_files.raise_limit()
     if bool(config.prefill) != bool(config.decode):
         given, missing = ("--prefill", "--decode") if config.prefill else ("--decode", "--prefill")
         raise ConfigError(f"{given} needs {missing}", hint="Pass both flags, or neither if daemons announce the instances.")
@@ -95,6 +97,8 @@ async def _serve(config: RouterConfig) -> None:
         listener = stack.enter_context(_listen(config.host, config.port, get_idle_seconds(config)))
         router = Router(config, directory)
         stack.push_async_callback(router.close)
+        router.cluster.gate.max_open = count_max_requests()
+        log.info("the open-file limit allows %d concurrent requests", count_max_requests())
         await _serve_admin(router, config.admin_listen, stack)
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)

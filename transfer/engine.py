@@ -33,6 +33,7 @@ from kvferry.handoff import Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.logs import shown
+from kvferry.open_files import explain_exhaustion
 from kvferry.transfer.checksummer import Checks, begin_checksums
 from kvferry.transfer.connect import OtherNodeError, unreached
 from kvferry.transfer.credit import Credit
@@ -286,7 +287,11 @@ class Engine:
                 remaining = max(0.001, deadline - self._clock.now())
                 seconds = remaining if next_path is None else remaining / 2
                 return path, self._transports[path].connect(ticket.endpoint, ticket.target, seconds), "; ".join(failures)
-            except PeerUnavailableError as error:
+            except (PeerUnavailableError, OSError) as error:
+                if overloaded := explain_exhaustion(error, "the sender"):  # Neither the peer nor the path is at fault.
+                    raise overloaded from error
+                if isinstance(error, OSError):
+                    raise
                 # In a container with its own mounts, the ticket's socket path may lead to another daemon, or to this one.
                 if next_path is None or not (isinstance(error, OtherNodeError) or unreached(error)):
                     raise

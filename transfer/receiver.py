@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from pathlib import Path as FilePath
 from typing import Protocol
 
+from kvferry import open_files
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
 from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint
@@ -197,7 +198,11 @@ class Receiver:
             log.warning("could not accept connection %s", shown(why=error))
             self._closed.wait(_ACCEPT_RETRY_SECONDS)
             return
-        self.serve(sock)
+        if open_files.is_reserved(sock.fileno()):
+            self._refusals.add(Port.DATA, Refusal.OPEN_FILES)
+            open_files.refuse(sock)
+        else:
+            self.serve(sock)
 
     def serve(self, sock: socket.socket) -> None:
         """Take ownership of an accepted connection and start its handshake. Do not call this once :meth:`close` has begun."""

@@ -12,7 +12,7 @@ import socket
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
-from kvferry import logs, security, tracing
+from kvferry import logs, open_files, security, tracing
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.sidecar import Sidecar
@@ -33,10 +33,10 @@ def run(config: DaemonConfig) -> int:
         die_with_parent()
     go_first()
     os.umask(0o077)
-    for kind in (resource.RLIMIT_NOFILE, resource.RLIMIT_MEMLOCK):
-        _, limit = resource.getrlimit(kind)
-        with contextlib.suppress(OSError, ValueError):  # A sandbox may forbid this, which only limits peers and RDMA.
-            resource.setrlimit(kind, (limit, limit))
+    open_files.raise_limit()
+    _, max_locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    with contextlib.suppress(OSError, ValueError):  # A sandbox may forbid this, which only limits RDMA.
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (max_locked, max_locked))
     asyncio.run(_serve_until_signalled(config))
     return 0
 

@@ -9,6 +9,7 @@ from kvferry.clock import Clock
 from kvferry.config.admission import AdmissionOptions
 from kvferry.errors import OverloadedError, Stage, Where
 from kvferry.metrics import Metrics
+from kvferry.open_files import create_limit_error
 from kvferry.router.admission.controller import Cause, Controller, Entry, Limits, Rejection
 from kvferry.router.admission.pressure import measure_pressure
 from kvferry.router.scheduling.scheduler import Scheduler
@@ -29,15 +30,21 @@ _MESSAGES = {
 
 
 class Gate:
-    """Admission control for the requests of one event loop."""
+    """Admission control for the requests of one event loop.
+
+    Attributes:
+        max_open: The number of open requests, running or waiting, for which the process has descriptors.
+    """
 
     def __init__(self, scheduler: Scheduler, clock: Clock, metrics: Metrics) -> None:
         self.controller = Controller(scheduler, Limits())
+        self.max_open = math.inf
         self._scheduler = scheduler
         self._now = clock.now
         self._metrics = metrics
         self._waiters: dict[Entry, asyncio.Future[Rejection | None]] = {}
         self._poll: asyncio.TimerHandle | None = None
+        self._open_files_rejections = metrics.counter("rejected_requests").labels("open_files")  # Its alert needs the 0.
 
     def configure(self, options: AdmissionOptions) -> None:
         self.controller.limits = Limits(
@@ -55,6 +62,9 @@ class Gate:
 
         A request is read if it could displace a waiting one, because only its body may tell which tenant it belongs to.
         """
+        if num_open >= self.max_open:
+            self._open_files_rejections.inc()
+            return create_limit_error("the router"), 1
         controller = self.controller
         if num_open < controller.max_running + controller.limits.max_queue + len(controller.waiting):
             return None

@@ -48,13 +48,13 @@ def loopback_tcp() -> Row:
 
 
 def open_files() -> Row:
-    """Check the open-file limit, which bounds the number of connections."""
+    """Check the hard open-file limit, to which routers and sidecars raise their own. It bounds the number of connections."""
     what = "open files"
-    limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     why = f"limited to {limit:,} per process"
     if limit >= _MIN_OPEN_FILES or limit == resource.RLIM_INFINITY:
         return Row(what, State.OK, why)
-    hint = f"For hundreds of peers, run `ulimit -n {hard_limit}` or set LimitNOFILE={hard_limit} in the systemd unit."
+    hint = "For hundreds of peers or streams, raise the hard limit: `ulimit -Hn` as root, or LimitNOFILE in the systemd unit."
     return Row(what, State.SLOW, why, hint)
 
 

@@ -8,7 +8,7 @@ import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
 
-from kvferry import security
+from kvferry import open_files, security
 from kvferry.errors import ConfigError, KvferryError, Reason
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.node import Port, Refusal
@@ -63,7 +63,10 @@ class DataPort:
                     await asyncio.sleep(_RETRY_SECONDS)
                     continue
                 nodes = list_nodes()
-                if len(nodes) == 1 and not self.services:
+                if open_files.is_reserved(sock.fileno()):
+                    nodes[0].refusals.add(Port.DATA, Refusal.OPEN_FILES)
+                    open_files.refuse(sock)
+                elif len(nodes) == 1 and not self.services:
                     _deliver(sock, nodes[0])
                 elif len(pending) >= _MAX_PENDING:
                     nodes[0].refusals.add(Port.DATA, Reason.OVERLOADED)
