@@ -1,6 +1,7 @@
 """Client for S3-compatible stores, Google Cloud Storage, Azure or a local directory. Requires the ``kvferry[object]`` extra.
 
-An operation that fails or times out enters a cooldown, so that later requests do not wait for the same failure.
+A request is retried a few times. If it still fails or times out, its operation enters a cooldown that grows with each failure, so
+that later requests do not wait for the same failure.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import logging
 from collections.abc import Awaitable, Sequence
 from datetime import timedelta
 from enum import Enum
+from random import Random
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import urlsplit
 
@@ -21,11 +23,12 @@ from obstore.store import HTTPStore, from_url
 
 from kvferry.clock import Clock
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError, Where
+from kvferry.kvstore.objects.cooldown import Cooldown
 from kvferry.logs import shown
 from kvferry.redact import redact
 
 if TYPE_CHECKING:
-    from obstore.store import ObjectStore
+    from obstore.store import ObjectStore, RetryConfig
 
 __all__ = ["Ask", "Bucket"]
 
@@ -36,7 +39,8 @@ T = TypeVar("T")
 
 _METADATA_SECONDS = 1.0
 _WRITE_SECONDS = 10.0
-_COOLDOWN_SECONDS = 30.0
+# obstore draws each delay between the first and twice the previous one. All five take 0.4 s on average, and a lookup has 1 s.
+_RETRIES: RetryConfig = {"max_retries": 5, "backoff": {"init_backoff": timedelta(milliseconds=40), "base": 2}}
 
 
 class Ask(Enum):
@@ -60,7 +64,7 @@ class Bucket:
         """Create the client without connecting. Raises ConfigError if the URL is invalid."""
         self._url = redact(url)
         self._clock = clock
-        self._failing: dict[Ask, float] = {}  # End of the cooldown for each operation whose last attempt failed.
+        self._cooldowns = {ask: Cooldown(Random()) for ask in Ask}
         self._last_response_at = float("-inf")
         try:
             self._store = _open(url)
@@ -73,7 +77,7 @@ class Bucket:
 
     def works(self, *asks: Ask) -> bool:
         """Return whether none of these operations is in a cooldown after a failure."""
-        return all(self._failing.get(ask, 0.0) <= self._clock.now() for ask in asks)
+        return all(self._cooldowns[ask].ends_at <= self._clock.now() for ask in asks)
 
     async def has(self, name: str) -> bool:
         """Return whether the object exists."""
@@ -92,12 +96,13 @@ class Bucket:
 
     async def write(self, name: str, parts: Sequence[memoryview | bytes]) -> None:
         """Atomically upload ``parts`` as one object. Reuse the buffers only after success, because obstore may hold them."""
+        started_at = self._clock.now()
         try:
             call = obstore.put_async(self._store, name, list(parts), use_multipart=False)
             await self._request(Ask.WRITE, call, _WRITE_SECONDS)
         except FileNotFoundError as error:
             missing = PeerUnavailableError(f"the bucket of {self._url} does not exist", why=_summarize(error))
-            raise self._record_failure(Ask.WRITE, missing) from None
+            raise self._record_failure(Ask.WRITE, missing, started_at) from None
 
     async def remove(self, name: str) -> None:
         """Delete the object if it exists."""
@@ -124,22 +129,26 @@ class Bucket:
             late = DeadlineExceededError(f"request to object store {self._url} timed out", where=Where(elapsed=seconds))
             # Start no cooldown if the store has served other requests in the meantime or the timeout was very short.
             slow = self._last_response_at > started_at or seconds < _METADATA_SECONDS
-            raise (late if slow else self._record_failure(ask, late)) from None
+            raise (late if slow else self._record_failure(ask, late, started_at)) from None
         except (BaseError, OSError, ValueError) as error:
             failure = PeerUnavailableError(f"object store {self._url} cannot be used", why=_summarize(error))
-            raise self._record_failure(ask, failure) from None
+            raise self._record_failure(ask, failure, started_at) from None
         self._record_success(ask)
         return result
 
     def _record_success(self, ask: Ask) -> None:
         self._last_response_at = self._clock.now()
-        if self._failing.pop(ask, None) is not None:
+        if self._cooldowns[ask].is_failing:
             log.info("the object store has recovered: %s", shown(url=self._url, operation=ask.value))
+        self._cooldowns[ask].record_success()
 
-    def _record_failure(self, ask: Ask, error: KvferryError) -> KvferryError:
-        if ask not in self._failing:
-            log.warning("object store request failed; backing off: %s", shown(retry_seconds=_COOLDOWN_SECONDS, error=error))
-        self._failing[ask] = self._clock.now() + _COOLDOWN_SECONDS
+    def _record_failure(self, ask: Ask, error: KvferryError, started_at: float) -> KvferryError:
+        cooldown, now = self._cooldowns[ask], self._clock.now()
+        was_failing = cooldown.is_failing
+        cooldown.record_failure(started_at, now)
+        if not was_failing:
+            fields = shown(retry_seconds=round(cooldown.ends_at - now, 2), error=error)
+            log.warning("object store request failed; backing off: %s", fields)
         return error
 
 
@@ -148,7 +157,7 @@ def _open(url: str) -> ObjectStore:
         return from_url(url, mkdir=True)
     if url.startswith("gcs:"):  # fsspec's spelling, which obstore does not accept.
         url = url.replace("gcs:", "gs:", 1)
-    store = from_url(url, retry_config={"max_retries": 2, "backoff": {"init_backoff": timedelta(milliseconds=50)}})
+    store = from_url(url, retry_config=_RETRIES)
     parts = urlsplit(url)
     if (parts.password or parts.query) and not isinstance(store, HTTPStore):
         log.warning(

@@ -1,0 +1,34 @@
+"""Decides for how long to skip an object-store operation that fails. Pure."""
+
+from __future__ import annotations
+
+from random import Random
+
+__all__ = ["Cooldown"]
+
+_MIN_SECONDS = 0.5
+_MAX_SECONDS = 30.0
+
+
+class Cooldown:
+    """An exponential backoff. Each pause is a random 50 to 100% of its limit, so that a fleet does not retry in step."""
+
+    def __init__(self, random: Random) -> None:
+        self._random = random
+        self._limit_seconds = 0.0
+        self._failed_at = self.ends_at = float("-inf")
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last request failed, even if its pause is over."""
+        return self._limit_seconds > 0
+
+    def record_failure(self, started_at: float, now: float) -> None:
+        """Start a pause with twice the previous limit. Requests that were already in flight then count as the same failure."""
+        if self.is_failing and started_at <= self._failed_at:
+            return
+        self._limit_seconds = min(max(2 * self._limit_seconds, _MIN_SECONDS), _MAX_SECONDS)
+        self._failed_at, self.ends_at = now, now + self._limit_seconds * self._random.uniform(0.5, 1.0)
+
+    def record_success(self) -> None:
+        self._limit_seconds, self.ends_at = 0.0, float("-inf")

@@ -1,0 +1,76 @@
+"""An S3 server that answers 503 Slow Down."""
+
+import asyncio
+import threading
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from random import Random
+
+import pytest
+
+from kvferry.clock import ManualClock
+from kvferry.errors import KvferryError
+from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.cooldown import Cooldown
+
+
+class ThrottlingStore(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.server.num_refusals -= 1
+        self.send_response(HTTPStatus.SERVICE_UNAVAILABLE if self.server.num_refusals >= 0 else HTTPStatus.OK)
+        for name, value in {"Content-Length": "0", "ETag": "e", "Last-Modified": "Mon, 01 Jan 2024 00:00:00 GMT"}.items():
+            self.send_header(name, value)
+        self.end_headers()
+
+    do_HEAD = do_PUT = do_GET  # noqa: N815
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def server(monkeypatch):
+    with ThreadingHTTPServer(("127.0.0.1", 0), ThrottlingStore) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+        monkeypatch.setenv("AWS_SKIP_SIGNATURE", "true")
+        monkeypatch.setattr("kvferry.kvstore.objects.bucket._METADATA_SECONDS", 60.0)
+        yield server
+        server.shutdown()
+
+
+@pytest.mark.parametrize(("method", "arguments"), [("has", ()), ("read", (60.0,)), ("write", ([b"content"],))])
+async def test_three_refusals_are_retried(server, method, arguments):
+    bucket, server.num_refusals = Bucket("s3://bucket", ManualClock()), 3
+    await getattr(bucket, method)("name", *arguments)
+    assert server.num_refusals == -1
+    assert bucket.works(*Ask)
+
+
+async def test_burst_of_failed_requests_pauses_briefly_and_the_next_failure_longer(server):
+    clock = ManualClock()
+    bucket, server.num_refusals = Bucket("s3://bucket", clock), 1000
+    for limit in 0.5, 1.0:
+        outcomes = await asyncio.gather(*(bucket.has(str(number)) for number in range(4)), return_exceptions=True)
+        assert all(isinstance(outcome, KvferryError) for outcome in outcomes)
+        clock.advance(0.49 * limit)
+        assert not bucket.works(Ask.HAS)
+        clock.advance(0.52 * limit)
+        assert bucket.works(*Ask)
+
+
+def test_cooldown_grows_to_a_limit_with_jitter_and_success_resets_it():
+    cooldown, now, shares = Cooldown(Random(0)), 0.0, set()
+    for _ in range(2):
+        for limit in 0.5, 1, 2, 4, 8, 16, 30, 30:
+            cooldown.record_failure(now, now)
+            shares.add((cooldown.ends_at - now) / limit)
+            now = cooldown.ends_at
+        cooldown.record_success()
+        assert not cooldown.is_failing
+    assert len(shares) == 16
+    assert 0.5 <= min(shares) < max(shares) <= 1
