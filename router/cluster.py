@@ -5,12 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any, TypeVar
 
 from kvferry.clock import Clock
-from kvferry.errors import ChecksumMismatchError, ContextLengthError, InternalError, KvferryError, NoWorkersError, Stage, Where
+from kvferry.errors import (
+    ChecksumMismatchError,
+    ContextLengthError,
+    InternalError,
+    KvferryError,
+    NoWorkersError,
+    OverloadedError,
+    Stage,
+    Where,
+)
 from kvferry.handoff import HandoffReport
 from kvferry.kvstore.directory import Directory
 from kvferry.logs import shown
@@ -20,6 +30,7 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.redact import redact
 from kvferry.router.admission.gate import Gate
 from kvferry.router.backends.base import Backend
+from kvferry.router.evidence import Evidence
 from kvferry.router.instances import Pair
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.registry import PairState, Registry
@@ -53,6 +64,7 @@ class Cluster:
     ) -> None:
         self.registry = Registry()
         self.scheduler = Scheduler(self.registry, policy)
+        self.evidence = Evidence(self.registry, clock)
         self.directory = directory
         self.directory_error: KvferryError | None = None
         self.channels = channels
@@ -97,13 +109,15 @@ class Cluster:
         self._notify()
 
     async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> Flight:
-        """Choose a prefill and a decode instance, waiting for restarting ones. The caller must finish the flight.
+        """Choose a prefill and a decode instance, which the caller must finish as a flight.
+
+        This waits for instances that are restarting, in a long step or changing their weights or adapters.
 
         Raises:
             ContextLengthError: The prompt exceeds the capacity of every current and recent pair.
             NoWorkersError: No instances became available in time.
         """
-        deadline = min(deadline, self.clock.now() + _ABSENCE_SECONDS)
+        max_absence = self.clock.now() + _ABSENCE_SECONDS
         while (flight := self.scheduler.place(demand, failures, self.clock.now(), self.rng)) is None:
             max_tokens = self.registry.max_tokens(demand.model)
             if max_tokens is not None and demand.num_tokens > max_tokens and any(self.registry.find_ready(demand.model)):
@@ -113,21 +127,19 @@ class Cluster:
                     field="prompt",
                 )
             may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes
-            if not may_return or self.clock.now() >= deadline:
+            until = (
+                self.clock.now() + _POLL_SECONDS if self._is_busy(demand, failures) else max_absence if may_return else -math.inf
+            )
+            if self.clock.now() >= min(until, deadline):
                 raise self._explain_unavailable(demand, failures)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(deadline - self.clock.now(), 0.001)):
+                async with asyncio.timeout(max(min(until, deadline) - self.clock.now(), 0.001)):
                     await self._changed.wait()
         return flight
 
-    def report_failure(self, pair: Pair, error: KvferryError) -> None:
-        """Take the instance that the error names out of service, or the pair if it names neither."""
-        if error.where.peer is not None and error.where.peer in pair.key:
-            log.warning("node is suspect: %s", shown(node=error.where.peer, error=error))
-            self.registry.instance_failed(error.where.peer, error, self.clock.now())
-        else:
-            log.warning("pair is suspect: %s", shown(pair=pair, error=error))
-            self.registry.pair_failed(pair, error, self.clock.now())
+    def report_failure(self, pair: Pair, error: KvferryError, model: str = "") -> None:
+        """Take out of service whatever a failure on ``pair`` is evidence against."""
+        self.evidence.report_failure(pair, error, model)
 
     def set_link_health(self, health: LinkHealth) -> None:
         """Make degraded paths more costly for placement."""
@@ -169,12 +181,25 @@ class Cluster:
         if error is not None and not isinstance(error, KvferryError):
             log.error("internal error in a background task", exc_info=error)
 
+    def _is_busy(self, demand: Demand, failures: Failures) -> bool:
+        """Return whether a request that cannot be placed only has to wait for a rollout or a long step."""
+        failed = {*failures.prefills, *failures.decodes, *failures.excluded}
+        if not failed and self.registry.is_changing(demand.model, demand.engine, self.clock.now()):
+            return True
+        return demand.needs_handoff and not failed.issuperset(self.registry.list_hung(demand.model, demand.engine))
+
     def _explain_unavailable(self, demand: Demand, failures: Failures) -> NoWorkersError:
         hint = "See /ready for the state of each instance, and retry."
         if last := next(reversed(failures.decodes.values()), None):
             return NoWorkersError("no decode instance is available", where=last.where, why=last.why, hint=hint)
         if demand.needs_handoff:
             causes = [*failures.prefills.values(), *(each.error for each in self.registry.incompatible())]
+            serving = (
+                each
+                for each in self.registry.statuses()
+                if demand.model in self.registry.records[each.pair.decode.name].instance.models
+            )
+            causes += (each.error for each in serving if each.error)
             what, cause = "no compatible prefill/decode pair is ready", str(causes[0]) if causes else ""
             return NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=cause, hint=hint)
         if not demand.num_tokens:
@@ -218,6 +243,9 @@ class Cluster:
         try:
             result: HandoffReport | KvferryError | None = await backend.probe(pair)
         except KvferryError as error:
+            if isinstance(error, OverloadedError) and pair.decode.standalone:  # The router is out of descriptors.
+                self.registry.skip_probe(pair, self.clock.now())
+                return
             result = error
         except Exception as error:  # Without a result, the pair would never be probed again.
             log.exception("internal error in a probe: %s", shown(pair=pair))

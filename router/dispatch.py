@@ -13,18 +13,20 @@ from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
 
 from kvferry import tracing
-from kvferry.errors import FingerprintMismatchError, InternalError, KvferryError, Reason, Stage
+from kvferry.errors import FingerprintMismatchError, KvferryError, Reason, Stage
 from kvferry.handoff import HandoffReport
 from kvferry.logs import shown
 from kvferry.router import steps
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Request
+from kvferry.router.blame import EngineError, RouterError, Scope, find_scope
 from kvferry.router.cluster import Cluster
 from kvferry.router.failover import explain_failure, has_other_weights
 from kvferry.router.feedback import Feedback
 from kvferry.router.instances import Instance, Pair
 from kvferry.router.lifecycle import Attempts, Rules
-from kvferry.router.scheduling.policy import Demand, Failures
+from kvferry.router.scheduling.candidates import has_alternative
+from kvferry.router.scheduling.policy import Demand, Failures, Progress
 from kvferry.router.steps import Part
 from kvferry.router.timeline import Span, Timeline
 
@@ -93,7 +95,9 @@ class Run(Generic[T]):
         self._readable, self._drained = asyncio.Event(), asyncio.Event()
         self.feedback = Feedback(None, self._now)
         self._failures = Failures()
-        self._has_left_stalled = self._may_bypass = False
+        self._suspects: dict[str, KvferryError] = {}  # Healthy instances on which the request has failed.
+        self._last_error: KvferryError | None = None
+        self._has_left_stalled = self._may_bypass = self._has_decoded = False
         self._interruption: _Interruption | None = None
         self._end: steps.End | None = None
 
@@ -164,6 +168,8 @@ class Run(Generic[T]):
                 if self.first_token_at is None:
                     self.first_token_at = self.last_token_at
                 self._may_bypass = True
+                if not self._has_decoded and isinstance(event, steps.Decoded):
+                    self._report_success()
                 if self._interruption:
                     self._close_interruption("resumed")
             else:
@@ -235,6 +241,7 @@ class Run(Generic[T]):
                 case steps.Retry(part, error, resumes):
                     self._prepare_retry(part, error, resumes=resumes)
                 case steps.End(cause):
+                    self._report_end(cause)
                     final = cause and self._explain_end(cause)
                     self._end = steps.End(final and self._locate(final, _PARTS.get(final.where.stage, Part.CHOICE)))
                     self._end_attempt()
@@ -253,12 +260,15 @@ class Run(Generic[T]):
         try:
             with tracing.start_child(part.value, is_call=part is not Part.CHOICE):
                 tracing.annotate(attempt=self.attempts)
-                await work()
+                try:
+                    await work()
+                except KvferryError as error:
+                    raise error if part is Part.CHOICE else await self._attempt.diagnose(part, error) from None
         except KvferryError as error:
             done = steps.Failed(part, self._locate(error, part))
         except Exception as error:
             log.exception("internal error during %s", part.value)
-            done = steps.Failed(part, self._locate(InternalError(f"{part.value} failed", why=type(error).__name__), part))
+            done = steps.Failed(part, self._locate(RouterError(f"{part.value} failed", why=type(error).__name__), part))
         finally:
             if span is not None:
                 span.end = self._now()
@@ -301,14 +311,13 @@ class Run(Generic[T]):
         part = self.feedback.find_part(name)
         if part is None or self._has_left_stalled or self._demand.only:
             return
-        excluded = {name, *self._failures.decodes, *self._failures.excluded}
+        excluded = {name, *self._failures.prefills, *self._failures.decodes, *self._failures.excluded}
         if self.pair and self._machine.is_mid_stream:
             may_fail_over = part is Part.DECODE and self.num_failovers < self._rules.max_failovers
             if not may_fail_over or self._request.find_failover_obstacle():
                 return
             excluded |= self._find_other_weights(self.pair.decode)
-        others = self._cluster.registry.find_standalone(self._demand.model, self._demand.engine)
-        if any(record.is_ready and not record.is_paused and record.instance.name not in excluded for record in others):
+        if has_alternative(self._cluster.registry, self._demand, excluded):
             self._has_left_stalled = True
             self._handle(steps.Failed(part, self._locate(error, part)))
 
@@ -318,7 +327,8 @@ class Run(Generic[T]):
     def _explain_end(self, error: KvferryError) -> KvferryError:
         """If ``error`` ended a failover, report it as a detail of the failure that interrupted the stream."""
         if (interruption := self._interruption) is None:
-            return error
+            has_no_second_opinion = error.reason is Reason.NO_WORKERS and isinstance(self._last_error, EngineError)
+            return self._last_error or error if has_no_second_opinion else error
         self._close_interruption("failed")
         if error.reason in (Reason.CANCELLED, Reason.DEADLINE_EXCEEDED):
             return error
@@ -350,9 +360,32 @@ class Run(Generic[T]):
 
     def _blame(self, part: Part, error: KvferryError) -> None:
         if self.pair is not None and self._only is None:
-            self._cluster.report_failure(self.pair, error)
-            if self.pair.decode.standalone and error.where.peer:
-                (self._failures.prefills if part is Part.PREFILL else self._failures.decodes)[error.where.peer] = error
+            self._cluster.report_failure(self.pair, error, self._demand.model)
+            scope, peer = find_scope(error), error.where.peer
+            if self.pair.decode.standalone and peer and scope is not Scope.MODEL:
+                (self._failures.prefills if part is Part.PREFILL else self._failures.decodes)[peer] = error
+                if scope is Scope.UNDECIDED and peer in self.pair.key:
+                    self._suspects[peer] = error
+
+    def _report_success(self) -> None:
+        self._has_decoded = True
+        if self.pair is not None and self._only is None:
+            self._cluster.evidence.report_success(self.pair, self._demand)
+
+    def _report_end(self, error: KvferryError | None) -> None:
+        """Report what the request's outcome shows about its instances."""
+        flight, evidence = self.feedback.flight, self._cluster.evidence
+        if flight is None or Progress.FINISHED in flight.times:
+            return
+        if error is None:
+            for name in self._suspects.keys() - set(flight.pair.key):
+                evidence.report_outlier(name, self._suspects[name], self._demand.model)
+        elif error.reason is Reason.DEADLINE_EXCEEDED and not (
+            self._rules.streams and self._outputs
+        ):  # The client is not behind.
+            since = max(flight.times[Progress.DISPATCHED], self.last_token_at)
+            if self._now() - since >= min(self._idle_seconds, self._rules.deadline - self._arrived) / 2:
+                evidence.report_timeout(flight.pair, self._demand, error.where.stage, since)
 
     def _prepare_retry(self, part: Part, error: KvferryError, *, resumes: bool) -> None:
         failed = f"{self.id}-{self.attempts - 1}"  # The state machine already counts the next attempt.
@@ -361,7 +394,7 @@ class Run(Generic[T]):
         if self.pair is not None:
             self._failures.pairs.add(self.pair.key)
         self._end_attempt()
-        self.report = None
+        self.report, self._last_error = None, error
         if resumes and self.pair is not None:
             self._request.resume()
             self._interruption = _Interruption(self.pair.decode, error, self.timeline.begin("failover", self.last_token_at))
@@ -375,7 +408,7 @@ class Run(Generic[T]):
             self._outputs.clear()
 
     def _end_attempt(self) -> None:
-        self._may_bypass = False
+        self._may_bypass = self._has_decoded = False
         for task in self._tasks.values():
             task.cancel()
         self._tasks.clear()

@@ -26,6 +26,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
+from kvferry.router.blame import EngineError, Scope, find_scope
 from kvferry.router.steps import (
     Blame,
     CallerLeft,
@@ -85,25 +86,13 @@ _RETRIED = frozenset(
 # These indicate a bug, so they get a single retry.
 _RETRIED_ONCE = frozenset({Reason.INTERNAL, Reason.PROTOCOL})
 _FULL = frozenset({Reason.OUT_OF_BLOCKS, Reason.OVERLOADED})
-_BLAMED = frozenset(
-    {
-        Reason.PEER_UNAVAILABLE,
-        Reason.CANCELLED,
-        Reason.WRONG_ROLE,
-        Reason.VERSION_MISMATCH,
-        Reason.LAYOUT_MISMATCH,
-        Reason.FINGERPRINT_MISMATCH,
-        Reason.CHECKSUM_MISMATCH,
-        Reason.INTERNAL,
-        Reason.PROTOCOL,
-    }
-)
-
 
 MAX_ATTEMPTS = 20
 FULL_SECONDS = 15.0
 """How long a request retries against a full pool or queue before it gets a 429."""
 
+# How long a request retries while the instances have different versions of its weights or adapter.
+_ROLLOUT_SECONDS = 30.0
 _FIRST_WAIT_SECONDS = 0.1
 _MAX_WAIT_SECONDS = 1.0
 # How long a complete response waits for the hand-off report.
@@ -147,7 +136,9 @@ class Attempts:
         self._full_since: float | None = None
         self._full = Part.GRANT  # The step that most recently hit a full pool or queue.
         self._last_error: KvferryError | None = None
-        self._had_internal_error = False
+        self._had_internal_error = self._had_engine_error = self._had_crash = False
+        self._rollout_since: float | None = None
+        self._num_rollout_retries = 0  # These do not count toward max_attempts.
 
     @property
     def is_mid_stream(self) -> bool:
@@ -254,32 +245,45 @@ class Attempts:
     def _fail(self, event: Failed, now: float) -> Sequence[Command]:
         self._running.discard(event.part)
         commands: list[Command] = []
-        if event.part is not Part.CHOICE and (event.error.reason in _BLAMED or _in_handoff(event.error)):
+        if event.part is not Part.CHOICE and find_scope(event.error) is not Scope.REQUEST:
             commands.append(Blame(event.part, event.error))
         commands += self._stop(str(event.error))
         wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * 2.0**self._num_retries)
+        if self._has_followed(event):
+            return [*commands, *self._end(event.error)]
         if self._may_retry(event, now):
             commands.append(Retry(event.part, event.error))
             self._num_retries += 1
         elif self._may_fail_over(event, now):
             commands.append(Retry(event.part, event.error, resumes=True))
             self.num_failovers += 1
-            self._num_retries, self._seen, self._full_since, wait = 0, None, None, 0.0
+            self._num_retries = self._num_rollout_retries = 0
+            self._seen, self._full_since, self._rollout_since, wait = None, None, None, 0.0
         else:
             return [*commands, *self._end(event.error)]
         self.attempt += 1
         self._has_token = self._has_decoded = False
+        self._had_engine_error |= isinstance(event.error, EngineError)
+        self._had_crash |= event.crashed
         self._last_error = event.error
         self.state = State.WAITING
         return [*commands, StartTimer(wait)]
 
+    def _has_followed(self, event: Failed) -> bool:
+        """Return whether an engine error or a crash has followed the request to a second instance, which makes it the cause."""
+        return (self._had_engine_error and isinstance(event.error, EngineError)) or (self._had_crash and event.crashed)
+
     def _may_retry(self, event: Failed, now: float) -> bool:
         reason = event.error.reason
-        if event.crashed:
+        if event.crashed and not event.has_run:
             return False  # Replaying the request could crash one engine after another.
         if event.part is Part.CHOICE or (self._rules.streams and self._has_token and not self._is_corrupt_transfer(reason)):
             return False
-        if now >= self._rules.deadline or self._num_retries + 1 >= self._rules.max_attempts:
+        if now < self._rules.deadline and find_scope(event.error) is Scope.MODEL:
+            self._num_rollout_retries += 1
+            self._rollout_since = now if self._rollout_since is None else self._rollout_since
+            return now - self._rollout_since < _ROLLOUT_SECONDS
+        if now >= self._rules.deadline or self._num_retries - self._num_rollout_retries + 1 >= self._rules.max_attempts:
             return False
         if reason in _FULL:
             self._full = event.part

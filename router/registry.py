@@ -15,7 +15,8 @@ from itertools import product
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
-from kvferry.router.instances import REFERENCE, SGLANG, Instance, Pair
+from kvferry.router.blame import HungError, Ledger
+from kvferry.router.instances import ANY_MODEL, REFERENCE, SGLANG, Instance, Pair
 from kvferry.router.records import Incompatible, PairState, PairStatus, Record, RecordIndex
 from kvferry.router.scheduling.probes import take_probes
 from kvferry.types import NodeId, Role
@@ -25,12 +26,14 @@ __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]
 _NUM_PROBE_PARTNERS = 4
 _HEALTH_CHECK_SECONDS = 2.0
 _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 0.5, 5.0
-# The first cooldown is short, because the request may have caused the failure.
+# The first cooldown is short, because a health check follows at once.
 _MIN_COOLDOWN_SECONDS, _MAX_COOLDOWN_SECONDS = 0.25, 8.0
 # The router reports ready once every instance was probed, or this long after the first one became ready.
 _STARTUP_SECONDS = 60.0
 # How long unlisted instances and models are remembered. Longer than a restart of a worker or of the directory.
 _RETENTION_SECONDS = 120.0
+# How long after the last change to a model's instances a rollout is assumed to continue.
+_ROLLOUT_SECONDS = 60.0
 _PREFILL, _DECODE = _SIDES = (0, 1)
 
 
@@ -61,6 +64,8 @@ class Registry:
 
     def __init__(self) -> None:
         self.records: dict[str, Record] = {}
+        self.ledger = Ledger()
+        self._changed_at: dict[str, float] = {}  # By model.
         self._unlisted: dict[str, tuple[Record, float]] = {}
         self._draining: dict[str, Record] = {}  # Removed instances that still have requests in flight.
         self._listed, self._ready = RecordIndex(), RecordIndex()
@@ -95,7 +100,7 @@ class Registry:
             if current.get(name) is record.instance:
                 continue
             if name in current and record.instance.standalone:
-                self.update_instance(current[name])
+                self.update_instance(current[name], now)
             elif current.get(name) != record.instance:
                 self._unlisted[name] = self.records.pop(name), now
                 self._reindex_with_partners(record)
@@ -111,14 +116,26 @@ class Registry:
                 self._reindex_with_partners(record)
         self._add_probe_pairs()
 
-    def update_instance(self, instance: Instance) -> None:
+    def update_instance(self, instance: Instance, now: float = -math.inf) -> None:
         """Apply a standalone instance's new models or settings without taking it out of service."""
         record = self.records.get(instance.name)
         if record is not None and record.instance != instance:
+            before, after = set(record.instance.models), set(instance.models)
+            if record.is_ready and ANY_MODEL not in before:
+                self.note_change(before ^ after if record.instance.kv_format == instance.kv_format else before | after, now)
             for index, side in product((self._listed, self._ready), _SIDES):
                 index.update(record, side, include=False)
             record.instance = instance
             self._reindex(record)
+
+    def note_change(self, models: Iterable[str], now: float) -> None:
+        """Record that a working instance has gained, lost or updated models, so that others are likely to follow."""
+        self._changed_at |= dict.fromkeys(models, now)
+
+    def is_changing(self, model: str, engine: str, now: float) -> bool:
+        """Return whether a change to a model that some instance still lists may be rolling through the fleet."""
+        is_recent = now - self._changed_at.get(model, -math.inf) < _ROLLOUT_SECONDS
+        return is_recent and any((engine, model, side) in self._listed.groups for side in _SIDES)
 
     def expire(self, now: float) -> None:
         """Forget instances that have been unlisted for too long, and check whether start-up is over."""
@@ -127,6 +144,8 @@ class Registry:
                 self._remove(record, since)
         self._draining = {name: record for name, record in self._draining.items() if record.load}
         self._past_capacity = {key: since for key, since in self._past_capacity.items() if now - since <= _RETENTION_SECONDS}
+        self._changed_at = {model: at for model, at in self._changed_at.items() if now - at < _ROLLOUT_SECONDS}
+        self.ledger.expire(now)
         self._check_started(now)
 
     def take_due(self, now: float, limit: int) -> list[Pair]:
@@ -149,6 +168,8 @@ class Registry:
         if pair.is_aggregated:
             status.next_probe = min(status.next_probe, now + _HEALTH_CHECK_SECONDS)
         self._transition(status, _Event.PROBE_FAILED if status.error else _Event.PROBE_OK)
+        if status.report and not status.error:  # Unlike a health check, a hand-off has run both engines.
+            self.ledger.note_success(pair.key, pair.model)
         for side, name in enumerate(pair.key):
             if record := self.records.get(name):
                 record.was_probed = True
@@ -159,11 +180,26 @@ class Registry:
         self._check_started(now)
         return before != (status.state, str(status.error))
 
+    def skip_probe(self, pair: Pair, now: float) -> None:
+        """Repeat a probe later that the router itself could not run."""
+        if (status := self._pairs.get(pair.key)) and status.pair is pair:
+            status.is_probing, status.next_probe = False, now + _MIN_RETRY_SECONDS
+
+    def check_soon(self, name: str) -> None:
+        """Probe an instance ahead of any backlog of routine checks."""
+        for pairs in self.records[name].pairs if name in self.records else ():
+            for status in pairs.values():
+                status.next_probe = -math.inf
+
+    def instance_succeeded(self, name: str, now: float) -> None:
+        """Reset an instance's backoff. A running cooldown stays, because the output may be older than the failure."""
+        if (record := self.records.get(name)) and record.cooldown_until <= now:
+            record.cooldown_seconds = 0.0
+
     def instance_failed(self, name: str, error: KvferryError, now: float) -> None:
         """Take an instance out of service until a probe succeeds.
 
-        A standalone instance gets a health check and a cooldown instead, which doubles while failures continue. Requests that
-        an engine responds to with 5xx therefore cannot make the router unready.
+        A standalone instance gets a health check and a cooldown instead, which doubles until a request succeeds there.
         """
         if name not in self.records and name not in self._unlisted:
             return
@@ -172,7 +208,7 @@ class Registry:
             for status in [*record.pairs[_PREFILL].values(), *record.pairs[_DECODE].values()]:
                 self.pair_failed(status.pair, error, now)
         elif record.cooldown_until <= now:  # Requests that fail together count once.
-            is_repeat = now - record.cooldown_until < _MAX_COOLDOWN_SECONDS
+            is_repeat = record.cooldown_seconds and now - record.cooldown_until < _MAX_COOLDOWN_SECONDS
             record.cooldown_seconds = (
                 min(2 * record.cooldown_seconds, _MAX_COOLDOWN_SECONDS) if is_repeat else _MIN_COOLDOWN_SECONDS
             )
@@ -198,6 +234,15 @@ class Registry:
         for (ours, prefills), (theirs, decodes) in product(*(self._ready.find(engine, model, side) for side in _SIDES)):
             if not ours.find_mismatch(theirs):
                 yield prefills.values(), decodes.values()
+
+    def list_ready(self, model: str, engine: str, side: int) -> list[str]:
+        """Return the names of a model's ready prefill (side 0) or decode (side 1) instances."""
+        return [name for _, group in self._ready.find(engine, model, side) for name in group]
+
+    def list_hung(self, model: str, engine: str) -> list[str]:
+        """Return the names of a model's standalone instances that were ejected for making no progress."""
+        names = {name for side in _SIDES for _, group in self._listed.find(engine, model, side) for name in group}
+        return [name for name in names if (status := self._pairs.get((name, name))) and isinstance(status.error, HungError)]
 
     def sample_formats(self, model: str, engine: str = REFERENCE) -> Iterator[Instance]:
         """Yield one ready instance per KV format, for each side that has more than one instance to choose from."""

@@ -103,12 +103,14 @@ class Failed:
     Attributes:
         crashed: The engine died while running the request, which may be the cause.
         resumable: Another attempt could continue after the output that the client has.
+        has_run: The request is known to have got through an engine step, although it has no output.
     """
 
     part: Part
     error: KvferryError
     crashed: bool = False
     resumable: bool = False
+    has_run: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +172,7 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True)
 class Blame:
-    """Report the failure to the registry, so that other requests avoid the instance or pair."""
+    """Report a failure that may not be the request's own, so that other requests can avoid its cause."""
 
     part: Part
     error: KvferryError

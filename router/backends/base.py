@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.instances import Instance, Pair
 from kvferry.router.scheduling.policy import Demand
+from kvferry.router.steps import Part
 
 __all__ = ["Attempt", "Backend", "Request"]
 
@@ -58,6 +60,9 @@ class Attempt(Protocol):
 
     async def decode(self) -> None:
         """Run decode, emitting Decoded for each piece of output."""
+
+    async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
+        """Check the instances briefly after a step has failed, and return the error that :mod:`~kvferry.router.blame` judges."""
 
     def abort(self, why: str) -> None:
         """Release, in the background, any KV blocks that decode has not consumed. Idempotent; called after every attempt."""

@@ -6,11 +6,12 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from kvferry.router.blame import Target
 from kvferry.router.instances import Pair
 from kvferry.router.registry import Record, Registry
 from kvferry.router.scheduling.demand import Demand, Failures
 
-__all__ = ["Candidates", "find_candidates"]
+__all__ = ["Candidates", "find_candidates", "has_alternative"]
 
 # Standalone instances per side that one request may fail on, so that a harmful request cannot reach all of them.
 _MAX_FAILURES = 3
@@ -31,7 +32,7 @@ class Candidates:
     allows_local: bool
     _registry: Registry | None = None
     _num_tokens: int = 0
-    _avoided: Collection[tuple[str, str]] = ()
+    _avoided: Collection[Target] = ()
 
     def allows(self, prefill: Record, decode: Record) -> bool:
         """Return whether two of these instances may serve together. A pair can fail although both instances work."""
@@ -53,41 +54,69 @@ def find_candidates(registry: Registry, demand: Demand, failures: Failures, now:
         if not failures.decodes and (record := registry.records.get(demand.only)):
             yield [Candidates((), (record,), allows_local=True)]
         return
+    suspended = registry.ledger.find_suspended(demand.model, now)
     if not demand.aggregated and len(failures.prefills) < _MAX_FAILURES:
-        yield from _find_pairs(registry, demand, failures, now)
-    if not demand.needs_handoff:
-        standalone = registry.find_standalone(demand.model, demand.engine)
-        # An unhealthy instance may have recovered since its last check, so it is better than none.
-        for records in ([each for each in standalone if each.is_ready], standalone):
-            if decodes := _prefer_available(records, demand.num_tokens, {*failures.decodes, *failures.excluded}, now):
-                yield [Candidates((), decodes, allows_local=True)]
+        yield from _find_pairs(registry, demand, failures, suspended, now)
+    if demand.needs_handoff:
+        return
+    if registry.is_changing(demand.model, demand.engine, now) and not registry.serves(demand.model, demand.engine):
+        return  # A decode instance is about to load the adapter.
+    standalone, excluded = registry.find_standalone(demand.model, demand.engine), {*failures.decodes, *failures.excluded}
+    # An unhealthy instance may have recovered since its last check, so it is better than none.
+    for records in ([each for each in standalone if each.is_ready], standalone):
+        if decodes := _prefer_available(records, demand.num_tokens, excluded, suspended, now):
+            yield [Candidates((), decodes, allows_local=True)]
 
 
-def _find_pairs(registry: Registry, demand: Demand, failures: Failures, now: float) -> Iterator[list[Candidates]]:
+def has_alternative(registry: Registry, demand: Demand, excluded: Collection[Target]) -> bool:
+    """Return whether ready standalone instances that are neither paused nor ``excluded`` can serve a request."""
+
+    def has_usable(records: Iterable[Record]) -> bool:
+        return any(each.is_ready and not each.is_paused and each.instance.name not in excluded for each in records)
+
+    if demand.needs_handoff:
+        return any(all(map(has_usable, sides)) for sides in registry.find_ready(demand.model, demand.engine))
+    return has_usable(registry.find_standalone(demand.model, demand.engine))
+
+
+def _find_pairs(
+    registry: Registry, demand: Demand, failures: Failures, suspended: set[Target], now: float
+) -> Iterator[list[Candidates]]:
     classes, num_tokens = list(registry.find_ready(demand.model, demand.engine)), demand.num_tokens
+    no_prefills, no_decodes = {*failures.prefills, *failures.excluded}, {*failures.decodes, *failures.excluded}
+
+    def combine(avoided: Collection[Target], unwanted: Collection[Target], max_cooldown: float) -> list[Candidates]:
+        return [
+            Candidates(
+                prefills, decodes, decodes[0].instance.standalone and not demand.needs_handoff, registry, num_tokens, avoided
+            )
+            for senders, receivers in classes
+            if (prefills := _select(senders, num_tokens - 1, {*no_prefills, *unwanted}, now))
+            and (decodes := _select(receivers, num_tokens, {*no_decodes, *unwanted}, max_cooldown))
+        ]
+
+    if suspended:
+        yield combine(suspended | failures.pairs, suspended, now)
+        if not demand.needs_handoff and has_alternative(registry, demand, {*no_decodes, *suspended}):
+            return  # A local prefill is better than a suspended instance or pair.
     for avoided in (failures.pairs, ()) if failures.pairs else ((),):
         for max_cooldown in (now, math.inf):
-            yield [
-                Candidates(
-                    prefills, decodes, decodes[0].instance.standalone and not demand.needs_handoff, registry, num_tokens, avoided
-                )
-                for senders, receivers in classes
-                if (prefills := _select(senders, num_tokens - 1, {*failures.prefills, *failures.excluded}, now))
-                and (decodes := _select(receivers, num_tokens, {*failures.decodes, *failures.excluded}, max_cooldown))
-            ]
+            yield combine(avoided, (), max_cooldown)
     if demand.needs_handoff:  # Even a suspect pair is better than none.
         yield [
             Candidates(prefills, decodes, allows_local=False)
             for senders, receivers in classes
-            if (prefills := _prefer_available(senders, 0, {*failures.prefills, *failures.excluded}, now))
-            and (decodes := _prefer_available(receivers, 0, {*failures.decodes, *failures.excluded}, now))
+            if (prefills := _prefer_available(senders, 0, no_prefills, suspended, now))
+            and (decodes := _prefer_available(receivers, 0, no_decodes, suspended, now))
         ]
 
 
-def _prefer_available(records: Iterable[Record], num_tokens: int, excluded: Collection[str], now: float) -> Sequence[Record]:
-    return _select(records, num_tokens, excluded, now) or _select(records, num_tokens, excluded, math.inf)
+def _prefer_available(
+    records: Iterable[Record], num_tokens: int, excluded: Collection[str], suspended: Collection[Target], now: float
+) -> Sequence[Record]:
+    return _select(records, num_tokens, {*excluded, *suspended}, now) or _select(records, num_tokens, excluded, math.inf)
 
 
-def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[str], max_cooldown: float) -> Sequence[Record]:
+def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[Target], max_cooldown: float) -> Sequence[Record]:
     found = [each for each in records if each.cooldown_until <= max_cooldown and num_tokens <= each.instance.max_tokens]
     return tuple([each for each in found if each.instance.name not in excluded] if excluded else found)

@@ -20,10 +20,18 @@ _TOKENIZER.decoder = decoders.Sequence(
 
 
 class TokenEngine(FakeVllm):
-    """Each token's ID is its position. ``delta_field`` receives the text of chats."""
+    """Each token's ID is its position. ``delta_field`` receives the text of chats.
+
+    Attributes:
+        order: The tokens in another order, starting with the prompt.
+        has_tool_parser: Chat events without text have an empty delta, and are sent only to carry token IDs.
+        num_consumed: The parser swallows the text of this many tokens.
+    """
 
     delta_field = "content"
     accepts_chat_ids = True
+    order = range(len(_PIECES))
+    has_tool_parser, num_consumed = False, 0
 
     async def _generate(self, request):
         body = await request.json()
@@ -44,8 +52,9 @@ class TokenEngine(FakeVllm):
         if is_chat:
             role = {"index": 0, "delta": {"role": "assistant", "content": ""}, "logprobs": None, "finish_reason": None}
             yield {"choices": [role], "prompt_token_ids": has_ids and prompt}
-        for text, ids, reason in _decode(body, prompt):
-            choice = {"index": 0, **({"delta": {self.delta_field: text}} if is_chat else {"text": text})}
+        for text, ids, reason in _decode(body, prompt, self.order):
+            is_empty = self.has_tool_parser and (not text or len(prompt) + usage["completion_tokens"] < 2 + self.num_consumed)
+            choice = {"index": 0, **({"delta": {} if is_empty else {self.delta_field: text}} if is_chat else {"text": text})}
             choice |= {"logprobs": None, "finish_reason": reason}
             if reason or not is_chat:
                 choice["stop_reason"] = body["stop"] if reason == "stop" else None
@@ -53,24 +62,25 @@ class TokenEngine(FakeVllm):
                 choice["prompt_token_ids"] = None if usage["completion_tokens"] else has_ids and prompt
             usage |= {name: usage[name] + len(ids) for name in ("total_tokens", "completion_tokens")}
             running = {"usage": usage} if body.get("stream_options", {}).get("continuous_usage_stats") else {}
-            yield {"choices": [{**choice, "token_ids": has_ids and ids}], **running}
+            if has_ids or reason or choice.get("delta") != {}:
+                yield {"choices": [{**choice, "token_ids": has_ids and ids}], **running}
         if body.get("stream_options"):
             yield {"choices": [], "usage": usage}
 
 
-def _decode(body, prompt):
+def _decode(body, prompt, order):
     """Yield the text, token IDs and finish reason of each event."""
-    assert prompt == list(range(len(prompt)))
+    assert prompt == list(order[: len(prompt)])
     stream, stop = decoders.DecodeStream(prompt, skip_special_tokens=True), body.get("stop", "")
-    end = min(len(_PIECES), len(prompt) + body.get("max_tokens", 99 if "messages" in body else 16))
+    end = min(len(order), len(prompt) + body.get("max_tokens", 99 if "messages" in body else 16))
     text, ids = "", []
-    for token in range(len(prompt), end):
+    for index, token in list(enumerate(order))[len(prompt) : end]:
         text += stream.step(_TOKENIZER, token) or ""
         ids.append(token)
         if stop and stop in text:
             yield text.partition(stop)[0], ids, "stop"
             return
-        if token == end - 1:
+        if index == end - 1:
             yield text, ids, "length"
         elif len(ids) == body.get("stream_interval", 1):
             cut = max(len(text) - max(len(stop) - 1, 0), 0)

@@ -22,6 +22,8 @@ from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.integration.daemons import ROOT
 
 REQUEST: dict[str, Any] = {"model": "m", "prompt": "the fox", "max_tokens": 9, "min_tokens": 2}
+INVALID = "file:///photos/cat.png"
+"""A prompt to which a healthy server responds with 500."""
 ANSWER = 'answer to "the fox"'
 
 
@@ -47,6 +49,7 @@ class FakeVllm:
         connector: HOST:PORT that prefill responses name, as kvferry's connector does.
         loses: Every hand-off to this server fails, and it recomputes the prompt.
         unreachable: Every hand-off from this server fails.
+        aborts: Requests are cut short, as each API reports it: when "stopping", canaries too, and when "asked", only the others.
         steps: Engine steps so far, which the metrics reflect.
     """
 
@@ -58,10 +61,13 @@ class FakeVllm:
     paused: bool | None = None
     connector: str = ""
     models: tuple[str, ...] = ("m",)
+    adapters: tuple[str, ...] = ()
     api_key: str = ""
     block_size: int = 32
     loses: bool = False
     unreachable: bool = False
+    aborts: str = ""
+    num_cut: int = 0
     responses: dict[str, str] = field(default_factory=dict)
     events_endpoint: str = ""
     token_seconds: float = 0.0
@@ -80,7 +86,8 @@ class FakeVllm:
         if self.api_key and request.path.startswith("/v1") and request.headers.get("authorization") != f"Bearer {self.api_key}":
             return web.json_response({"error": "Unauthorized"}, status=401)
         if request.path == "/metrics":
-            return web.Response(text=format_metrics(self.steps, self.block_size, self.fetched, self.lost))
+            num_cut = f'vllm:request_success_total{{engine="0",finished_reason="abort"}} {self.num_cut}.0\n'
+            return web.Response(text=format_metrics(self.steps, self.block_size, self.fetched, self.lost) + num_cut)
         if request.path == "/is_paused":
             return web.Response(status=404) if self.paused is None else web.json_response({"is_paused": self.paused})
         if request.path == "/kv_event_sources":
@@ -93,7 +100,8 @@ class FakeVllm:
             text = self.responses.get(request.path.split("/")[3])
             return web.json_response({"text": text, "call": f"{request.method} {request.path_qs}"}, status=200 if text else 404)
         if request.method == "GET":
-            return web.json_response({"object": "list", "data": [{"id": name} for name in self.models]}, status=self.status)
+            cards = [{"id": name, **({"parent": self.models[0]} if name in self.adapters else {})} for name in self.models]
+            return web.json_response({"object": "list", "data": cards}, status=self.status)
         self.running += 1
         try:
             return await self._generate(request)
@@ -123,7 +131,11 @@ class FakeVllm:
             self.asked.append(Asked(request.path, {name.lower(): value for name, value in request.headers.items()}, body))
         if self.hold is not None:
             await self.hold.wait()
+        if self.aborts == "stopping" or (self.aborts and not is_canary):
+            self.num_cut += 1
+            return _build_aborted(request.path, is_stream=body.get("stream"))
         status = self.status if body.get("model") in (None, *self.models) else 404
+        status = 500 if body.get("prompt") == INVALID else status
         self.steps += is_canary and status == 200
         if body.get("previous_response_id") not in (None, *self.responses):
             status = 404
@@ -183,6 +195,18 @@ class FakeVllm:
                 transfer |= {"remote_host": host, "remote_port": int(port), "remote_other_ranks": [], "shares_prompts": True}
         usage = {"prompt_tokens": len(str(prompt)), "completion_tokens": 4, "prompt_tokens_details": {"cached_tokens": cached}}
         return {"text": f"answer to {json.dumps(prompt)}", "usage": usage, "kv_transfer_params": transfer}
+
+
+def _build_aborted(path: str, *, is_stream: bool) -> web.Response:
+    body = event = {"choices": [{"text": "", "finish_reason": "abort"}]}
+    if path == "/v1/messages":
+        body, event = {"type": "message", "content": []}, {"type": "message_delta", "delta": {"stop_reason": None}, "usage": {}}
+    elif path == "/v1/responses":
+        body = {"status": "completed", "usage": {}}
+        event = {"type": "response.completed", "response": body}
+    if not is_stream:
+        return web.json_response(body)
+    return web.Response(text=f"data: {json.dumps(event)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
 
 
 def format_metrics(steps: int, block_size: int = 32, received: int = 0, lost: int = 0) -> str:

@@ -51,6 +51,30 @@ async def test_stream_is_the_same_wherever_it_is_cut(body):
         assert 'kvferry_stream_failovers_total{outcome="completed"}' in await rig.metrics()
 
 
+@pytest.mark.parametrize(
+    ("body", "has_tool_parser"),
+    [
+        (CHAT | {"stop": ". END"}, True),
+        (CHAT | {"stop": "never generated, and long", "stream_interval": 2}, True),
+        (CHAT | {"stream_interval": 3}, False),
+        (COMPLETION | {"stop": "left. END", "max_tokens": 30}, False),
+    ],
+)
+async def test_stream_continues_after_skipped_tokens_and_behind_a_tool_parser(body, has_tool_parser):
+    async with start() as rig:
+        rig.engine.order = [0, 1, 20, 2, 3, 21, 4, 5, 6, 7, 20, *range(8, 14), 22, 22, *range(14, 20)]
+        rig.engine.has_tool_parser = has_tool_parser
+        expected = merge(await rig.stream(USAGE | body, url=rig.engine.url))
+        for num_events in range(1, len(rig.engine.order) // body.get("stream_interval", 1)):
+            assert merge(await rig.stream(USAGE | body, num_events)) == expected, num_events
+
+
+async def test_stream_does_not_continue_if_a_parser_has_consumed_text():
+    async with start() as rig:
+        rig.engine.has_tool_parser, rig.engine.num_consumed = True, 1
+        assert "reasoning or tool parser" in (await rig.stream(CHAT, 14))[-1]["error"]["message"]
+
+
 @pytest.mark.parametrize("body", [COMPLETION, CHAT | {"max_tokens": 16, "stream_options": {"continuous_usage_stats": True}}])
 async def test_undisturbed_stream_is_unchanged_and_its_tokens_are_counted(body):
     async with start() as rig:
@@ -90,7 +114,6 @@ async def test_error_event_names_the_obstacle():
     async with start(4) as rig:
         assert "failover was not possible: the request sets presence_penalty" in await fail(CHAT | {"presence_penalty": 1}, 3)
         assert "--max-failovers" in await fail(CHAT, 2, 2, 2)
-        assert "does not end at a token boundary" in await fail(CHAT | {"stream_interval": 5}, 5)
         rig.cutter.fault = "crash"
         assert "may have caused the crash" in await fail(CHAT, 2, 2)
         rig.engine.accepts_chat_ids = False

@@ -6,17 +6,20 @@ import asyncio
 import contextlib
 import hashlib
 import io
+import re
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
 import aiohttp
-from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
+from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
 from kvferry.router.api.auth import EngineKey
+from kvferry.router.backends.proxy.bodies import parse, write
+from kvferry.router.blame import EngineError, UnexplainedError
 
-__all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session"]
+__all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session", "quote_response"]
 
 _CONNECT_SECONDS = 3.0
 _DETOKENIZE_SECONDS = 10.0
@@ -24,7 +27,10 @@ _DETOKENIZE_SECONDS = 10.0
 _KEEPALIVE_SECONDS = 2.0
 _MAX_QUOTED_BYTES = 1000
 _MAX_UNSTREAMED_BYTES = 1 << 20  # aiohttp warns about larger bodies passed as bytes.
-_ENGINE_DEAD = "EngineCore encountered an issue"  # The message of vLLM's EngineDeadError.
+# The older and newer messages of vLLM's EngineDeadError. They must start the message, because other errors quote the request.
+_ENGINE_DEAD = re.compile(
+    r'(?:^|"message": ?")(?:EngineCore encountered an issue|The server had an error while processing your request)'
+)
 _PER_HOP_HEADERS = {
     *("connection", "expect", "host", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "upgrade"),
     *("accept-encoding", "content-encoding", "content-length", "transfer-encoding", "date", "server", "x-request-id"),
@@ -53,6 +59,10 @@ def filter_headers(headers: Mapping[str, str]) -> dict[str, str]:
     return kept
 
 
+def quote_response(path: str, status: int, body: bytes) -> str:
+    return f"{path} returned HTTP {status}: {body[:_MAX_QUOTED_BYTES].decode(errors='replace')}"
+
+
 class Client:
     """Sends requests to one server. ``name`` is its URL without credentials, and ``tag`` a short hash of that."""
 
@@ -71,6 +81,7 @@ class Client:
 
         Raises:
             EngineCrashedError: The response says that the engine died.
+            OverloadedError: The router is out of descriptors.
             PeerUnavailableError: The connection failed, or the status is another 5xx that is not ``allowed``.
         """
         data = io.BytesIO(body) if body is not None and len(body) > _MAX_UNSTREAMED_BYTES else body
@@ -82,27 +93,28 @@ class Client:
                 if response.status < 500 or response.status in allowed:
                     yield response
                     return
-                text = (await response.read())[:_MAX_QUOTED_BYTES].decode(errors="replace")
-                why = f"{path} returned HTTP {response.status}: {text}"
+                why = quote_response(path, response.status, await response.read())
         except aiohttp.ClientError as error:
+            if overloaded := explain_exhaustion(error, "the router"):
+                raise overloaded from None
             why = redact(str(error)) or type(error).__name__
         raise self.classify_failure(why)
 
-    def classify_failure(self, why: str) -> EngineCrashedError | PeerUnavailableError:
-        """Return the exception for a connection failure or for the message of a server error."""
-        if _ENGINE_DEAD in why:
+    def classify_failure(self, why: str, *, is_internal: bool = False) -> EngineCrashedError | PeerUnavailableError:
+        """Return the exception for a connection failure or a server error. ``is_internal`` means that its status is 500."""
+        if _ENGINE_DEAD.search(why):
             return EngineCrashedError(why)
-        return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
+        return (EngineError if is_internal else PeerUnavailableError)("the instance failed", where=Where(peer=self.name), why=why)
 
     async def detokenize(self, headers: Mapping[str, str], fields: Mapping[str, Any], tokens: list[int]) -> str:
         """Return the text of ``tokens``. Raises PeerUnavailableError, or InvalidRequestError if the server refuses."""
         try:
             async with asyncio.timeout(_DETOKENIZE_SECONDS):
-                status, raw = await self.fetch("/detokenize", headers, to_json({**fields, "tokens": tokens}))
+                status, raw = await self.fetch("/detokenize", headers, write({**fields, "tokens": tokens}))
         except TimeoutError:
             raise PeerUnavailableError("/detokenize timed out", where=Where(peer=self.name)) from None
         try:
-            body = from_json(raw)
+            body = parse(raw)
             return str(body["prompt"] if "prompt" in body else body["text"])  # vLLM's and SGLang's names.
         except (ValueError, LookupError, TypeError):
             raise InvalidRequestError(f"/detokenize returned no text (HTTP {status})") from None
@@ -112,9 +124,13 @@ class Client:
         try:
             return await self._session.ws_connect(self._url + path, headers=headers)
         except aiohttp.ClientError as error:
-            if isinstance(error, aiohttp.WSServerHandshakeError) and 400 <= error.status < 500:
+            if overloaded := explain_exhaustion(error, "the router"):
+                raise overloaded from None
+            status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else 0
+            if 400 <= status < 500:
                 raise
-            raise PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=redact(str(error))) from None
+            kind = UnexplainedError if status == 500 else PeerUnavailableError
+            raise kind("the instance failed", where=Where(peer=self.name), why=redact(str(error))) from None
 
     async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: bytes | None = None) -> tuple[int, bytes]:
         """Return the status and body of one of the router's own requests. Raises PeerUnavailableError."""

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar, Self
 
 from pydantic_core import from_json
 
+from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.blame import apply_health
 from kvferry.router.cluster import Cluster
 from kvferry.router.engine_cache import EngineCache
-from kvferry.router.instances import ANY_MODEL, Instance, KvFormat
+from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.types import Role
 
-__all__ = ["ProxyMonitor"]
+__all__ = ["DIAGNOSIS_SECONDS", "ProxyMonitor"]
+
+DIAGNOSIS_SECONDS = 1.0
+"""How long a failed request waits for a check of its instance."""
 
 
 class ProxyMonitor:
@@ -28,6 +35,9 @@ class ProxyMonitor:
         requires_key: The instance lists its models only to authenticated clients.
         progressed_at: When a check last saw the engine make progress.
     """
+
+    liveness_path: ClassVar[str] = "/health"
+    """A route that responds at once, and fails if the engine has died."""
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, engine: str) -> None:
         self.client = client
@@ -63,9 +73,32 @@ class ProxyMonitor:
             return 502 if status == 200 else status, {}
         return status, body
 
+    async def diagnose(self, error: PeerUnavailableError) -> PeerUnavailableError:
+        """Reclassify a failure of this instance according to whether it is still alive."""
+        is_healthy = None
+        try:
+            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+                is_healthy = bool(await self.client.fetch(self.liveness_path))
+        except PeerUnavailableError:
+            is_healthy = False
+        except (TimeoutError, OverloadedError):
+            pass
+        return apply_health(error, is_healthy=is_healthy)
+
+    async def diagnose_handoff(self, error: KvferryError, pair: Pair, monitors: Sequence[Self]) -> KvferryError:
+        """Reclassify a failed hand-off between the instances of ``monitors``, which ``pair`` describes as it was chosen."""
+        return error
+
+    async def has_dropped(self, model: str, headers: Mapping[str, str]) -> bool:
+        """List the models again, and return whether ``model`` is no longer among them."""
+        with contextlib.suppress(TimeoutError, KvferryError):
+            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+                await self.list_models(headers)
+        return model not in self.instance.models
+
     def _report_load(self, num_requests: int, capacity_tokens: int) -> None:
         self._cluster.scheduler.report_engine_load(self.client.name, num_requests, self._cluster.clock.now(), capacity_tokens)
 
     def _update(self, **changes: Any) -> None:
         self.instance = replace(self.instance, **changes)
-        self._cluster.registry.update_instance(self.instance)
+        self._cluster.registry.update_instance(self.instance, self._cluster.clock.now())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
@@ -14,21 +15,22 @@ from typing import Any, ClassVar, Generic, TypeVar
 import aiohttp
 
 from kvferry import tracing
-from kvferry.errors import InvalidRequestError
+from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
 from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, measure_prompt
-from kvferry.router.backends.proxy.client import filter_headers
+from kvferry.router.backends.proxy.client import filter_headers, quote_response
 from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.stream import read_body, read_events
+from kvferry.router.blame import EngineError, RolloutError
 from kvferry.router.dispatch import Run
-from kvferry.router.instances import Pair
+from kvferry.router.instances import SGLANG, Pair
 from kvferry.router.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.policy import Demand
@@ -41,6 +43,7 @@ M = TypeVar("M", bound=ProxyMonitor)
 COMPLETION_PATHS = ("/v1/completions", "/v1/chat/completions")
 
 _DONE = b"data: [DONE]\n\n"
+_INTERNAL = re.compile(rb'"code": ?500\b')
 # A miss means recomputing the prefix, while requests that hit the cache are short. So a hit is worth several queued requests.
 _HIT_WEIGHT = 4.0
 # How long the end of a response waits for the hand-off report.
@@ -54,6 +57,7 @@ class Call:
     Attributes:
         form: A multipart body to send, in which case ``body`` only names the model.
         owner: The instance that must serve the request, because it stores the response that the request refers to.
+        tenant: The namespace name, to which a stored response is bound.
     """
 
     path: str
@@ -63,10 +67,11 @@ class Call:
     form: bytes | None = None
     owner: str | None = None
     method: str = "POST"
+    tenant: str = ""
 
     @property
     def needs_prefill(self) -> bool:
-        return self.method == "POST" and not self.path.endswith(("tokenize", "/count_tokens", "/cancel"))
+        return self.method == "POST" and not self.path.endswith(("tokenize", "/count_tokens", "/cancel", "render"))
 
 
 class ProxyRequest(ABC, Generic[B]):
@@ -74,7 +79,9 @@ class ProxyRequest(ABC, Generic[B]):
 
     Attributes:
         status: Status of the response to pass on, together with ``headers``.
-        refusal: Body of an instance's 4xx response. The run then ends with InvalidRequestError.
+        refusal: Body of an instance's error response, to pass on if the run ends with InvalidRequestError or EngineError.
+        model: The listed name of the model or adapter that it uses.
+        prefill_response: The body that the prefill instance returned for the client's prompt, if any.
         aggregation_reason: Why the last attempt had no hand-off, if it had none.
         forward: Sends a framed HTTP chunk straight to the client, or returns False to receive it as output of the run.
         journal: The record of the stream until its first failover, if it is eligible for one.
@@ -98,13 +105,16 @@ class ProxyRequest(ABC, Generic[B]):
         self.headers: dict[str, str] = {}
         self.is_stream = False
         self.refusal: bytes | None = None
+        self.prefill_response = b""
         self.aggregation_reason: str | None = None
         self.forward: Callable[[bytes], bool] = lambda _: False
         self.journal: Journal | None = None
         self.transcript: Transcript | None = None
         self._obstacle = self.dialect.find_obstacle(call.path, call.body)
         self._backend = backend
-        self._model = backend.resolve_model(str(call.body.get("model") or ""))
+        adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
+        has_adapter = isinstance(adapter, str) and backend.cluster.registry.serves(adapter, SGLANG)
+        self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
         self._prefixes: list[tuple[int, float]] = []
 
     @abstractmethod
@@ -113,6 +123,9 @@ class ProxyRequest(ABC, Generic[B]):
     def start(self, pair: Pair) -> Attempt:
         if self._backend.history:
             self._backend.history.record(self._prefixes, pair.key)
+        self.refusal = None
+        if not self.transcript:
+            self.prefill_response = b""
         if self._backend.max_failovers and not self._obstacle and not self.transcript:
             self.journal = Journal(self.call.body, self.dialect)
         return self._create_attempt(pair)
@@ -171,12 +184,13 @@ class ProxyAttempt(ABC, Generic[M]):
 
     def __init__(self, request: ProxyRequest[Any], backend: ProxyBackend[M], pair: Pair) -> None:
         self._request, self._call, self._run = request, request.call, request.run
-        self._prefill, self._decode = pair.key
+        self._pair, (self._prefill, self._decode) = pair, pair.key
         self._feedback = request.run.feedback
         self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._body = request.call.body
         self._journal = request.journal
         self._continuation: Continuation | None = None
+        self._refusals: dict[str, tuple[bytes, int, dict[str, str]]] = {}  # Body, status and headers, by instance.
         self._is_decoding = self._has_output = False
         self._report: asyncio.Future[HandoffReport | None] | None = None
 
@@ -193,6 +207,20 @@ class ProxyAttempt(ABC, Generic[M]):
         is_silent = self._is_decoding and not self._call.body.get("stream")
         return self._monitors[self._decode].progressed_at if is_silent else -math.inf
 
+    async def diagnose(self, part: steps.Part, error: KvferryError) -> KvferryError:
+        """Gather evidence on a failure. The instance's own response is kept for the client, in case it is the final one."""
+        request, instance = self._request, self._pair.prefill if part is steps.Part.PREFILL else self._pair.decode
+        monitor, refusal = self._monitors[instance.name], self._refusals.get(instance.name)
+        if error.where.stage is Stage.HANDOFF:
+            return await monitor.diagnose_handoff(error, self._pair, [*self._monitors.values()])
+        if isinstance(error, PeerUnavailableError):
+            error = await monitor.diagnose(error)
+        elif refusal and request.model in instance.models[1:] and await monitor.has_dropped(request.model, self._call.headers):
+            return RolloutError("the instance has unloaded the adapter", where=Where(peer=instance.name))
+        if refusal and isinstance(error, InvalidRequestError | EngineError) and self._run.first_token_at is None:
+            request.refusal, request.status, request.headers = refusal
+        return error
+
     def _get_decode_fields(self) -> dict[str, Any]:
         """Return the fields that the router adds to the decode request only."""
         return {"return_token_ids": True} if self._journal or self._continuation else {}
@@ -205,6 +233,8 @@ class ProxyAttempt(ABC, Generic[M]):
                 request.status, request.headers = response.status, filter_headers(response.headers)
                 request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
             output = await (self._relay_events(response) if request.is_stream else read_body(response))
+        if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
+            raise failure
         await self._run.emit(steps.Decoded(last=True), await self._inspect(output, last=True))
 
     async def _relay_events(self, response: aiohttp.ClientResponse) -> bytes:
@@ -214,6 +244,13 @@ class ProxyAttempt(ABC, Generic[M]):
             async for events, is_last in batches:
                 if is_last:
                     break
+                if not self._has_output and (failure := self._find_failure(events)):
+                    ending = b"" if events.endswith(_DONE) else _DONE
+                    self._refusals[self._decode] = events + ending, response.status, filter_headers(response.headers)
+                    raise failure
+                events, failure = await self._cut_at_failure(events)  # noqa: PLW2901
+                if failure and not events:
+                    raise failure
                 await self._inspect(events, last=False)
                 self._has_output, is_done = True, is_done or events.endswith(_DONE)
                 if self._continuation:
@@ -224,6 +261,8 @@ class ProxyAttempt(ABC, Generic[M]):
                     await self._emit_recorded(self._journal, events)
                 else:
                     await self._run.emit(steps.Decoded(last=False), events)
+                if failure:
+                    raise failure
         if not is_done and (self._continuation or (self._journal and self._journal.prompt_ids)):
             raise self._monitors[self._decode].client.classify_failure("the stream ended early")
         return events
@@ -251,7 +290,12 @@ class ProxyAttempt(ABC, Generic[M]):
 
     def _find_failure(self, event: bytes) -> Exception | None:
         message = find_stream_error(event) if event.startswith(b'data: {"error"') else None
-        return None if message is None else self._monitors[self._decode].client.classify_failure(message)
+        is_internal = _INTERNAL.search(event) is not None
+        return None if message is None else self._monitors[self._decode].client.classify_failure(message, is_internal=is_internal)
+
+    async def _cut_at_failure(self, output: bytes) -> tuple[bytes, Exception | None]:
+        """Return the output that precedes an ending which only looks regular, and the failure behind that ending, if any."""
+        return output, None
 
     def _forward(self, chunk: bytes) -> bool:
         """Send a framed chunk straight to the client, unless its events need rewriting or end the response."""
@@ -276,11 +320,13 @@ class ProxyAttempt(ABC, Generic[M]):
     @contextlib.asynccontextmanager
     async def _open(self, name: str, body: bytes | None) -> AsyncIterator[aiohttp.ClientResponse]:
         headers = {**self._call.headers, **tracing.get_headers()}
-        async with self._monitors[name].client.open(self._call.path, headers, body) as response:
+        client = self._monitors[name].client
+        async with client.open(self._call.path, headers, body, allowed=(500, 501)) as response:
             if response.status >= 400:
-                request, refusal = self._request, await response.read()
-                if self._run.first_token_at is None:
-                    request.refusal, request.status, request.headers = refusal, response.status, filter_headers(response.headers)
+                refusal = await response.read()
+                self._refusals[name] = refusal, response.status, filter_headers(response.headers)
+                if response.status == 500:
+                    raise client.classify_failure(quote_response(self._call.path, 500, refusal), is_internal=True)
                 raise InvalidRequestError(f"the engine refused the request with HTTP {response.status}")
             yield response
 

@@ -169,6 +169,10 @@ class _Attempt:
                 piece = self._detokenize(token)
                 await self._run.emit(steps.Decoded(piece.finish is not None), piece)
 
+    async def diagnose(self, part: steps.Part, error: KvferryError) -> KvferryError:
+        """Return ``error``, because a worker's errors already say whether the request is at fault."""
+        return error
+
     def abort(self, why: str) -> None:
         ticket, self._ticket, self._is_aborted = self._ticket, None, True
         if ticket is not None:

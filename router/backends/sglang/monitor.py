@@ -7,20 +7,22 @@ timestamps in ``/v1/loads`` show whether the schedulers are running.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 from pydantic_core import from_json
 
-from kvferry.errors import KvferryError, PeerUnavailableError, Where, WrongRoleError
+from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
-from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
+from kvferry.router.blame import HungError, RolloutError, UnexplainedError, recast
 from kvferry.router.cluster import Cluster
-from kvferry.router.instances import SGLANG
+from kvferry.router.instances import SGLANG, Pair
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -29,10 +31,18 @@ _CHECK_SECONDS = 5.0
 _FIRST_CHECK_SECONDS = 30.0
 _DEFAULT_EVENTS_ENDPOINT = "tcp://*:5557"
 _SHARED_SETTINGS = ("page_size", "disaggregation_transfer_backend")
+# How kvferry's transfer backend refuses a hand-off.
+_OTHER_WEIGHTS, _OTHER_ADAPTER, _OTHER_TOKENS = (
+    "weights of the instances differ",
+    "different LoRA adapters",
+    "different token IDs",
+)
 
 
 class Monitor(ProxyMonitor):
     """The router's knowledge of one instance. Decode instances reach its bootstrap server at the host of its URL."""
+
+    liveness_path = "/v1/models"
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         super().__init__(client, role, cluster, SGLANG)
@@ -43,7 +53,9 @@ class Monitor(ProxyMonitor):
         self._model = ""
         self._mirror: CacheMirror | None = None
         self._load_timestamp = 0.0
-        self._alive_at = cluster.clock.now()
+        self._alive_at, self._checked_at = cluster.clock.now(), -math.inf
+        self._is_hung = False
+        self._unidentified = ""  # Why the instance cannot identify its weights, if it cannot.
 
     def close(self) -> None:
         if self._mirror is not None:
@@ -51,14 +63,33 @@ class Monitor(ProxyMonitor):
             self._mirror = None
 
     async def check(self) -> None:
-        """Run one health check. Raises KvferryError if the instance is down, hung or in the wrong mode."""
+        """Run one health check. Raises KvferryError if the instance is down, hung, in the wrong mode or unable to hand off."""
         try:
-            await self._check()
+            is_paused = await self._check()
+        except OverloadedError:
+            raise
         except KvferryError as error:
-            self._settings = []
+            self._settings, self._is_hung = [], isinstance(error, HungError)
             if self._is_stalled():
                 self._cluster.report_stall(self.client.name, error)
             raise
+        self._is_hung = False
+        if self._unidentified and not is_paused:
+            raise FingerprintMismatchError("the weights are unidentified", where=self._where, why=self._unidentified)
+
+    async def diagnose_handoff(self, error: KvferryError, pair: Pair, monitors: Sequence[Self]) -> KvferryError:
+        """Narrow a refused hand-off down to the request, to its adapter or to a weight update that is under way."""
+        if _OTHER_TOKENS in error.why:
+            return recast(error, UnexplainedError)
+        if _OTHER_WEIGHTS not in error.why:
+            return recast(error, RolloutError) if _OTHER_ADAPTER in error.why else error
+        with suppress(TimeoutError, KvferryError, ValueError, LookupError, TypeError):
+            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+                for each in monitors:
+                    await each._read_weights()
+        formats = [each.instance.kv_format for each in monitors]
+        has_changed = formats != [pair.prefill.kv_format, pair.decode.kv_format] or any(each._unidentified for each in monitors)
+        return recast(error, RolloutError) if has_changed else error
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
         """Keep the name that the model had at start. After a weight update from disk, SGLang lists the new path instead."""
@@ -68,7 +99,8 @@ class Monitor(ProxyMonitor):
             self._update(models=(self._model, *self.adapters))
         return status, body
 
-    async def _check(self) -> None:
+    async def _check(self) -> bool:
+        """Return whether the instance is paused."""
         try:
             async with asyncio.timeout(
                 _CHECK_SECONDS if self._settings else min(_FIRST_CHECK_SECONDS, max(_CHECK_SECONDS, self._stall_seconds))
@@ -78,23 +110,38 @@ class Monitor(ProxyMonitor):
                 async with self.client.open("/ready", {}, allowed=(503,)) as response:
                     is_paused = response.status == 503
                 await self.list_models(self.client.key.get_headers())
-                version = "weight_version", str((await self._get("/model_info"))["weight_version"])
-                self._update(kv_format=replace(self.instance.kv_format, settings=(*self._settings, version)))
+                await self._read_weights()
+                started = self._cluster.clock.now()
                 self._read_loads((await self._get("/v1/loads"))["loads"], is_paused=is_paused)
+                self._checked_at = started
         except TimeoutError:
-            raise PeerUnavailableError("the health check timed out", where=self._where) from None
+            raise HungError("the health check timed out", where=self._where) from None
         except (ValueError, LookupError, TypeError, ZeroDivisionError) as error:
             raise PeerUnavailableError("the URL is not an SGLang server", where=self._where, why=repr(error)) from None
         self._cluster.registry.set_paused(self.client.name, is_paused=is_paused)
         if self._is_stalled():
             why = f"it has made no progress for {self._stall_seconds:g} s"
-            raise PeerUnavailableError("the SGLang scheduler is hung", where=self._where, why=why, hint="See --stall-timeout.")
+            raise HungError("the SGLang scheduler is hung", where=self._where, why=why, hint="See --stall-timeout.")
+        return is_paused
+
+    async def _read_weights(self) -> None:
+        info, registry = await self._get("/model_info"), self._cluster.registry
+        version = "weight_version", str(info["weight_version"])
+        if self._settings:
+            self._update(kv_format=replace(self.instance.kv_format, settings=(*self._settings, version)))
+        was_unidentified, self._unidentified = bool(self._unidentified), str(info.get("kvferry_unidentified_weights") or "")
+        record = registry.records.get(self.client.name)
+        if record and record.was_probed and was_unidentified != bool(self._unidentified):
+            registry.note_change(self.instance.models, self._cluster.clock.now())
 
     def _is_stalled(self) -> bool:
         return self._cluster.clock.now() - self._alive_at >= self._stall_seconds
 
     async def _read_settings(self) -> None:
-        await self.client.fetch("/health")
+        async with self.client.open("/health", {}, allowed=(503,)) as response:
+            if response.status == 503:  # It is starting, or its forward pass has timed out.
+                kind = HungError if self._is_hung else PeerUnavailableError
+                raise kind("the instance failed", where=self._where, why="/health returned HTTP 503")
         info, role = await self._get("/server_info"), self.instance.role.value
         if (mode := info["disaggregation_mode"]) != role:
             why = f"its --disaggregation-mode is {mode}"
@@ -122,6 +169,8 @@ class Monitor(ProxyMonitor):
         has_run, self._load_timestamp = timestamp != self._load_timestamp, timestamp
         if has_run or is_paused or not loads or not self._cluster.registry.get_load(self.client.name):
             self._alive_at = now
+        if has_run:
+            self._cluster.registry.ledger.note_progress(self.client.name, self._checked_at)
         if has_run and not is_paused and any(each["num_running_reqs"] for each in loads):
             self.progressed_at = now
         capacity = sum(each["max_total_num_tokens"] for each in loads)

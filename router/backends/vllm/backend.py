@@ -23,6 +23,7 @@ from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.prediction import Ahead
 from kvferry.router.backends.vllm.prefixes import PrefixFinder
+from kvferry.router.blame import RolloutError, recast
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM, Instance, Pair
 from kvferry.types import RequestId, Role
@@ -75,6 +76,10 @@ class VllmBackend(ProxyBackend[Monitor]):
             failing = Pair(self.monitors[source].instance, monitor.instance)
             hint = "The decode instance's log names the cause."
             error = PeerUnavailableError("all recent hand-offs failed", where=Where(Stage.HANDOFF, str(failing)), hint=hint)
+            if (models := monitor.handoffs.failed_models[source]).issubset(monitor.adapters):
+                for adapter in models:
+                    self.cluster.report_failure(failing, recast(error, RolloutError), adapter)
+                continue
             self._degraded[failing.key] = self.cluster.clock.now() + _SUSPENSION_SECONDS[:num_suspensions][-1], error
             self.cluster.report_failure(failing, error)
 

@@ -7,7 +7,7 @@ arrives, every source is suspect. If some hand-offs arrive, the suspects are the
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 __all__ = ["HandoffHealth"]
 
@@ -21,14 +21,21 @@ class _Streak:
     num_lost_before: float
     num_confirmed_before: int
     length: int = 0
+    models: set[str] = field(default_factory=set)
 
 
 class HandoffHealth:
-    """The recent hand-offs to one decode instance. A source is the name of a prefill instance."""
+    """The recent hand-offs to one decode instance. A source is the name of a prefill instance.
+
+    Attributes:
+        failed_models: The models and adapters whose hand-offs made each source fail at the last :meth:`take_failing`.
+    """
 
     def __init__(self) -> None:
         self._num_received, self._num_lost, self._num_lost_before = math.nan, 0.0, 0.0
         self._num_confirmed = 0
+        self.failed_models: dict[str, set[str]] = {}
+        self._models: set[str] = set()  # Unconfirmed since the last successful hand-off.
         self._sources: set[str] = set()  # Used since the last successful hand-off.
         self._num_outages = 0  # How often all sources were suspended since then.
         self._streaks: dict[str, _Streak] = {}
@@ -37,33 +44,39 @@ class HandoffHealth:
     def note_start(self, source: str) -> None:
         self._sources.add(source)
 
-    def note_end(self, source: str, *, is_confirmed: bool) -> None:
+    def note_end(self, source: str, *, is_confirmed: bool, model: str = "") -> None:
         """Record whether the source's sidecar reported a complete transfer. A missing report alone does not imply a failure."""
         if is_confirmed:
             self._num_confirmed += 1
             self._clear_suspicion(source)
         else:
-            self._streaks.setdefault(source, _Streak(self._num_lost, self._num_confirmed)).length += 1
+            streak = self._streaks.setdefault(source, _Streak(self._num_lost, self._num_confirmed))
+            streak.length += 1
+            streak.models.add(model)
+            self._models.add(model)
 
     def set_totals(self, num_received: float, num_lost: float) -> None:
         """Apply the decode instance's counters, which start from 0 when it restarts."""
         if num_received != self._num_received or num_lost < self._num_lost:
-            self._sources, self._num_lost_before, self._num_outages = set(), num_lost, 0
+            self._sources, self._models, self._num_lost_before, self._num_outages = set(), set(), num_lost, 0
         self._num_received, self._num_lost = num_received, num_lost
 
     def take_failing(self) -> dict[str, int]:
         """Return the sources to suspend, each with its number of consecutive suspensions, and start counting them again."""
         failing: dict[str, int] = {}
-        if self._num_lost - self._num_lost_before >= (1 if self._num_outages else _MAX_CONSECUTIVE_LOSSES):
+        self.failed_models = {}
+        # A request that the prefill instance refused can lose its hand-off too, but has no output and so names no model.
+        if self._models and self._num_lost - self._num_lost_before >= (1 if self._num_outages else _MAX_CONSECUTIVE_LOSSES):
             self._num_outages += bool(self._sources)
             failing = dict.fromkeys(self._sources, self._num_outages)
-            self._sources, self._num_lost_before = set(), self._num_lost
+            self.failed_models = dict.fromkeys(self._sources, self._models)
+            self._sources, self._models, self._num_lost_before = set(), set(), self._num_lost
         for source, streak in list(self._streaks.items()):
             is_long, num_suspensions = streak.length >= _MAX_CONSECUTIVE_LOSSES, self._num_suspensions.get(source, 0)
             has_losses = self._num_lost - streak.num_lost_before >= streak.length / 2  # The counter lags behind the responses.
             if has_losses and (num_suspensions or (is_long and self._num_confirmed > streak.num_confirmed_before)):
                 failing[source] = self._num_suspensions[source] = num_suspensions + 1
-                del self._streaks[source]
+                self.failed_models[source] = self._streaks.pop(source).models
             elif is_long:
                 self._clear_suspicion(source)
         return failing

@@ -12,15 +12,18 @@ import asyncio
 import contextlib
 import math
 import re
+from collections.abc import Mapping
 from dataclasses import replace
 
 from pydantic_core import from_json, to_json
 
-from kvferry.errors import PeerUnavailableError, Where
+from kvferry.errors import OverloadedError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
-from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
+from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
+from kvferry.router.blame import HungError
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM
 from kvferry.types import Role
@@ -34,6 +37,8 @@ _FINGERPRINT_REFRESH_SECONDS = 5.0
 _IDLE_SCRAPE_SECONDS = 30.0
 # An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
 _EJECTION_SECONDS = 30.0
+_MAX_CONNECTORS = 16
+_ABORTED = re.compile(rb'\nvllm:request_success_total\{.*\bfinished_reason="abort".*\} ([\d.e+]+)')
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
 _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
@@ -48,12 +53,19 @@ class Monitor(ProxyMonitor):
 
     Attributes:
         mirror: Its prefix cache, if it publishes KV events.
+        connectors: The rank addresses that its recent prefill responses named. One URL may have several engines behind it.
+        num_aborted: The requests that the engine itself has aborted, as last seen.
+        progressed_after: The engine is known to have run a step after this time.
     """
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         super().__init__(client, role, cluster, VLLM)
         self.mirror: CacheMirror | None = None
         self.handoffs = HandoffHealth()
+        self.connectors: dict[tuple[str, ...], None] = {}
+        self.num_aborted = 0.0
+        self.progressed_after = self._scraped_at = -math.inf
+        self._requests: set[object] = set()  # Those that wait for this engine alone.
         self._stall_seconds = stall_seconds
         self._pending_since = math.inf  # Since when the engine has had work without showing progress.
         self._next_scrape = -math.inf
@@ -65,11 +77,41 @@ class Monitor(ProxyMonitor):
             self.mirror.close()
             self.mirror = None
 
-    def note_request(self, source: str | None = None) -> None:
-        """Record that a request is being sent, whose KV comes from the prefill instance ``source``."""
+    def note_request(self, request: object) -> None:
+        """Expect progress until :meth:`note_done`. A decode request counts only once it no longer waits for its prefill."""
         self._pending_since = min(self._pending_since, self._cluster.clock.now())
-        if source is not None:
-            self.handoffs.note_start(source)
+        self._requests.add(request)
+
+    def note_done(self, request: object) -> None:
+        self._requests.discard(request)
+
+    def note_connector(self, addresses: tuple[str, ...]) -> None:
+        if addresses and addresses not in self.connectors:
+            self.connectors = dict.fromkeys([*self.connectors, addresses][-_MAX_CONNECTORS:])
+
+    async def has_aborted_since(self, num_aborted: float) -> bool:
+        """Return whether the abort counter has passed an earlier value, or the server has gone. Disconnects are not counted."""
+        try:
+            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+                self._read_aborts((await self.client.fetch("/metrics?name[]=vllm:request_success_total"))[1])
+        except PeerUnavailableError:
+            return True
+        except (TimeoutError, OverloadedError):
+            pass
+        return self.num_aborted > num_aborted
+
+    async def is_stopping(self, headers: Mapping[str, str]) -> bool:
+        """Return whether an engine that aborted a request is shutting down, as opposed to obeying an operator.
+
+        ``/health`` stays 200 until the engine process has exited. Until then, it rejects or ignores whatever it is sent.
+        """
+        try:
+            async with asyncio.timeout(_CANARY_SECONDS):
+                if self._can_pause and _PAUSED.search((await self.client.fetch("/is_paused"))[1]):
+                    return False
+                return not await self._run_canary(headers)
+        except (TimeoutError, PeerUnavailableError):
+            return True
 
     async def check(self, *, follows_events: bool, follows_load: bool = False) -> None:
         """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
@@ -77,7 +119,8 @@ class Monitor(ProxyMonitor):
         next_scrape, self._next_scrape = self._next_scrape, -math.inf  # After a failure it may restart with other settings.
         if self._can_pause or next_scrape == -math.inf:
             await self._check_paused()
-        if now() - self._pending_since >= self._stall_seconds / 2 and not self._is_paused:
+        is_silent = self._cluster.registry.ledger.is_silent(self.client.name, now())
+        if (is_silent or now() - self._pending_since >= self._stall_seconds / 2) and not self._is_paused:
             await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
@@ -92,8 +135,9 @@ class Monitor(ProxyMonitor):
                     with contextlib.suppress(PeerUnavailableError):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
                 if follows_load or self._pending_since < math.inf or now() >= next_scrape:
+                    started = now()
                     self._read_metrics((await self.client.fetch("/metrics"))[1])
-                    next_scrape = now() + _IDLE_SCRAPE_SECONDS
+                    self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
         except TimeoutError:
             error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
             if now() - self._pending_since >= self._stall_seconds:
@@ -109,7 +153,7 @@ class Monitor(ProxyMonitor):
         if self._progress and is_stalled:
             why = f"it has made no progress for {self._stall_seconds:g} s"
             hint = "If one engine step can take that long, raise --stall-timeout."
-            error = PeerUnavailableError("the vLLM engine is hung", where=where, why=why, hint=hint)
+            error = HungError("the vLLM engine is hung", where=where, why=why, hint=hint)
             self._cluster.report_stall(self.client.name, error)
             raise error
 
@@ -135,7 +179,8 @@ class Monitor(ProxyMonitor):
     def _read_metrics(self, text: bytes) -> None:
         if (progress := _PROGRESS.findall(text)) != self._progress:
             self._progress = progress
-            self._note_progress()
+            self._note_progress(self._scraped_at)
+        self._read_aborts(text)
         handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
         num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.search(text), self.cache
         cache.num_blocks, cache.usage = int(num_blocks[1]) if num_blocks else 0, float(usage[1]) if usage else 0.0
@@ -150,9 +195,14 @@ class Monitor(ProxyMonitor):
         received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
         self.handoffs.set_totals(received, lost)
 
-    def _note_progress(self) -> None:
-        self.progressed_at = self._cluster.clock.now()
-        self._pending_since = self.progressed_at if self._cluster.registry.get_load(self.client.name) else math.inf
+    def _read_aborts(self, metrics: bytes) -> None:
+        self.num_aborted = sum(map(float, _ABORTED.findall(metrics)))
+
+    def _note_progress(self, since: float = -math.inf) -> None:
+        """Restart the wait for progress. The engine has run a step at some time after ``since``."""
+        self.progressed_at, self.progressed_after = self._cluster.clock.now(), max(since, self.progressed_after)
+        self._pending_since = self.progressed_at if self._requests else math.inf
+        self._cluster.registry.ledger.note_progress(self.client.name, since)
 
     async def _check_paused(self) -> None:
         """Read ``/is_paused``, which exists wherever ``/pause`` does. An engine that is too busy to respond keeps its state."""
@@ -165,13 +215,19 @@ class Monitor(ProxyMonitor):
         self._cluster.registry.set_paused(self.client.name, is_paused=self._is_paused)
 
     async def _send_canary(self) -> None:
-        body = to_json({"model": self.instance.models[0] or None, "prompt": [0], "max_tokens": 1, "temperature": 0})
+        started = self._cluster.clock.now()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CANARY_SECONDS):
-                headers = {"content-type": "application/json", **self.client.key.get_headers()}
-                status, _ = await self.client.fetch("/v1/completions", headers, body)
+                has_run = await self._run_canary(self.client.key.get_headers())
             overdue = self._cluster.clock.now() - self._pending_since - self._stall_seconds
-            if status == 200:
-                self._note_progress()
-            elif overdue >= _EJECTION_SECONDS or (overdue < 0 and not self._cluster.registry.get_load(self.client.name)):
+            if has_run:
+                self._note_progress(started)
+            elif overdue >= _EJECTION_SECONDS or (overdue < 0 and not self._requests):
                 self._pending_since = math.inf
+
+    async def _run_canary(self, headers: Mapping[str, str]) -> bool:
+        """Request one token with the credentials in ``headers``, and return whether the engine generated it."""
+        body = to_json({"model": self.instance.models[0] or None, "prompt": [0], "max_tokens": 1, "temperature": 0})
+        key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
+        status, answer = await self.client.fetch("/v1/completions", {"content-type": "application/json", **key}, body)
+        return status == 200 and find_abort("/v1/completions", answer, is_stream=False) is None

@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import secrets
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
-from kvferry.errors import InternalError, PeerUnavailableError, StaleGrantError, Where
+from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
-from kvferry.router.backends.proxy.bodies import has_final_event
+from kvferry.router.backends.proxy.bodies import has_final_event, parse
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyAttempt, ProxyRequest
 from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.vllm import bodies
+from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.prediction import is_at
+from kvferry.router.backends.vllm.response_ids import build_id
+from kvferry.router.blame import Scope, StoppingError, find_scope
 from kvferry.router.instances import Pair
 from kvferry.router.scheduling.policy import Demand
 from kvferry.router.steps import Part
@@ -29,6 +33,8 @@ SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages", "/inference/v
 
 # Under concurrent dispatch, decode's usage can overtake the prefill response that carries the number of cached tokens.
 _USAGE_WAIT_SECONDS = 0.5
+# How long an abandoned prefill may still respond, if nothing else can name the KV that it leaves behind.
+_LINGER_SECONDS = 1.0
 
 
 class VllmRequest(ProxyRequest[VllmBackend]):
@@ -61,47 +67,83 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._backend = backend
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
         self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
-        self._is_prefilling = False
+        self._is_prefilling = self._has_kv = self._is_aborted = False
         self._prefilled = asyncio.Event()
+        self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
+        self._num_aborted = self._monitors[self._decode].num_aborted
 
     async def prefill(self) -> None:
-        self._held, delay = self._plan_concurrent_dispatch()
-        predicted, self._is_prefilling = self._held, True
-        sending = asyncio.create_task(self._send_prefill(predicted))
+        predicted, delay = self._plan_concurrent_dispatch()
+        claim = self._held = predicted or self._name_transfer()
+        self._is_prefilling = True
+        self._monitors[self._prefill].note_request(self)
+        sending = asyncio.create_task(self._send_prefill(claim))
         try:
             async with self._report_crash(Part.PREFILL):
                 if predicted and not (await asyncio.wait({sending}, timeout=delay))[0]:
                     self._params = predicted
                     await self._run.emit(steps.DecodeReady())
-                await sending
+                actual = await asyncio.shield(sending)
         finally:
             self._is_prefilling = False
             self._prefilled.set()
-            if not sending.cancel() and not sending.cancelled():
-                sending.exception()  # Marks it as retrieved in case this task was cancelled first.
-        actual = sending.result()
+            self._monitors[self._prefill].note_done(self)
+            sending.add_done_callback(_retrieve_error)
+            if claim:
+                sending.cancel()
+            elif not sending.done():
+                _ = self._backend.cluster.spawn(_linger(sending))
+        self._has_kv = bool(actual)
         if self._params is None:
             self._params, self._request.aggregation_reason = actual, None if actual else "not_kept"
             await self._run.emit(steps.DecodeReady())
-        elif not is_at(self._params, actual):
+        elif is_at(self._params, actual):
+            self._start_decode_clock()
+        else:
             raise StaleGrantError("the KV is not at the predicted address", why="the prefill instance's connector has changed")
 
     async def decode(self) -> None:
         await self.reserve()  # An aggregated attempt starts here.
-        self._monitors[self._decode].note_request(self._prefill if self._params else None)
+        if self._params:
+            self._monitors[self._decode].handoffs.note_start(self._prefill)
+        if not self._is_prefilling:
+            self._start_decode_clock()
         async with self._report_crash(Part.DECODE):
             await self._relay_decode(self._build_decode_body())
 
+    async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
+        error = await super().diagnose(part, error)
+        if part is Part.PREFILL and find_scope(error) is Scope.INSTANCE:
+            self._backend.predictor.failed(self._prefill)
+        return error
+
     def abort(self, why: str) -> None:
-        held, self._held = self._held, None
+        held, self._held, self._is_aborted = self._held, None, True
+        self._monitors[self._decode].note_done(self)
         if held:
             self._backend.release(held)
+
+    def _start_decode_clock(self) -> None:
+        self._decoding_since = self._backend.cluster.clock.now()
+        self._monitors[self._decode].note_request(self)
+
+    def _name_transfer(self) -> dict[str, Any] | None:
+        """Return parameters that can release the prompt's KV even if the prefill response is lost, or None if none are known."""
+        monitor = self._monitors[self._prefill]
+        addresses = [address for each in monitor.connectors for address in each]
+        if node := monitor.instance.node:
+            addresses = [node.control, *addresses]
+        if not addresses:
+            return None
+        name, (host, _, port) = secrets.token_hex(12), addresses[0].rpartition(":")
+        place = {"remote_host": host, "remote_port": port, "remote_other_ranks": addresses[1:]}
+        return {"transfer_id": name, "remote_request_id": name, **place}
 
     def _build_decode_body(self) -> bytes | None:
         call, body = self._call, {**self._body, **self._get_decode_fields()}
         if call.path == "/v1/responses":
             # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
-            body = {"request_id": f"resp_{secrets.token_hex(16)}{self._monitors[self._decode].client.tag}", **body}
+            body = {"request_id": build_id(secrets.token_hex(16), call.tenant, self._monitors[self._decode].client.tag), **body}
         params = {**(self._params or {}), **self._get_prompt_params()}
         return None if call.method == "GET" else call.form or bodies.for_decode(body, params)
 
@@ -117,31 +159,53 @@ class _Attempt(ProxyAttempt[Monitor]):
         If the prefill instance has other requests, this one may queue while the decode instance holds blocks for it.
         """
         predictor, get_load, size = self._backend.predictor, self._backend.cluster.registry.get_load, self._call.size
-        if get_load(self._prefill) > 1 or self._call.path not in COMPLETION_PATHS or self._continuation:
+        if get_load(self._prefill) > 1 or self._call.path not in COMPLETION_PATHS or self._run.attempts > 1:
             return None, 0.0
         splits = self._backend.splits_prefill and get_load(self._decode) == 1 and predictor.is_shared(self._prefill, size)
         predicted = predictor.early(self._prefill, secrets.token_hex(12), may_share=splits)
         return predicted, 0.0 if splits else predictor.seconds(self._prefill, size)
 
-    async def _send_prefill(self, predicted: Mapping[str, Any] | None) -> dict[str, Any]:
+    async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         predictor, now = self._backend.predictor, self._backend.cluster.clock.now
-        self._monitors[self._prefill].note_request()
-        started, body = now(), bodies.for_prefill(self._body, predicted, **self._get_prompt_params())
-        try:
-            async with self._open(self._prefill, body) as response:
-                params = self._held = bodies.params_in(self._feedback.note_prefill(await read_body(response))) or {}
-        except (PeerUnavailableError, EngineCrashedError):
-            predictor.failed(self._prefill)
-            raise
+        started, body = now(), bodies.for_prefill(self._body, claim, **self._get_prompt_params())
+        async with self._open(self._prefill, body) as response:
+            answer = await read_body(response)
+        params = self._held = bodies.params_in(answer) or {}
+        self._monitors[self._prefill].note_connector(bodies.keepers(params)[1])
+        if self._is_aborted:
+            self.abort("the attempt ended during its prefill")
+            return params
+        self._feedback.note_prefill(answer)
         if not self._continuation:  # Its prompt is longer than the call's.
             predictor.answered(self._prefill, params, self._call.size, now() - started)
+            self._request.prefill_response = answer
             self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
         return params
 
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None
-        self._monitors[self._decode].handoffs.note_end(self._prefill, is_confirmed=is_confirmed)
+        self._monitors[self._decode].handoffs.note_end(self._prefill, is_confirmed=is_confirmed, model=self._request.model)
+
+    async def _cut_at_failure(self, output: bytes) -> tuple[bytes, Exception | None]:
+        monitor, path, is_stream = self._monitors[self._decode], self._call.path, self._request.is_stream
+        offset = find_abort(path, output, is_stream=is_stream) if self._call.needs_prefill else None
+        if offset is None or (path == HIDES_ABORTS and not await monitor.has_aborted_since(self._num_aborted)):
+            return output, None
+        if not await monitor.is_stopping(self._call.headers):
+            return output, None
+        return output[:offset], StoppingError("the vLLM engine is shutting down", where=Where(peer=self._decode))
+
+    def _has_run(self) -> bool:
+        """Return whether a decode request has got through an engine step, so that it is unlikely to have caused a crash.
+
+        The prefill instance ran its first step, unless the request has sampling options that were left out there.
+        """
+        if self._monitors[self._decode].progressed_after >= self._decoding_since:
+            return True
+        sent = parse(bodies.for_prefill(self._body))
+        harmless = ("stream_options", "min_tokens", *(("seed",) if self._body.get("temperature") == 0 else ()))
+        return self._has_kv and all(name in sent or name in harmless or value is None for name, value in self._body.items())
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
         if not self._has_output and self._params:
@@ -170,5 +234,17 @@ class _Attempt(ProxyAttempt[Monitor]):
             where = Where(part.stage, self._prefill if part is Part.PREFILL else self._decode)
             hint = "The request was not retried, because it may have caused the crash."
             error = InternalError("the vLLM engine crashed", where=where, why=str(crash), hint=hint)
-            await self._run.emit(steps.Failed(part, error, crashed=True))
+            if part is Part.PREFILL:
+                self._backend.predictor.failed(self._prefill)
+            await self._run.emit(steps.Failed(part, error, crashed=True, has_run=part is Part.DECODE and self._has_run()))
             raise error from None
+
+
+async def _linger(sending: asyncio.Task[dict[str, Any]]) -> None:
+    await asyncio.wait({sending}, timeout=_LINGER_SECONDS)
+    sending.cancel()
+
+
+def _retrieve_error(sending: asyncio.Task[dict[str, Any]]) -> None:
+    if not sending.cancelled():
+        sending.exception()

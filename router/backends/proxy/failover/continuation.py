@@ -9,7 +9,9 @@ recovers that text and takes over the matching.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import combinations
 from typing import Any
 
 from kvferry.errors import InvalidRequestError, ProtocolError
@@ -25,6 +27,10 @@ _MAX_DETOKENIZED_TOKENS = 2048
 _NUM_CONTEXT_TOKENS = 4
 _NUM_COMPARED_CHARS = 16
 _MAX_INCOMPLETE_TOKENS = 32
+# What special tokens look like, such as <|im_end|>, </s> and [INST].
+_MAX_MARKER_CHARS = 64
+_MARKER = re.compile(r"<[^<>\s]{1,62}>|\[[^\[\]\s]{1,62}\]")
+_MAX_GUESSED_TOKENS = 4
 _DROPPED_FIELDS = ("max_completion_tokens", "truncate_prompt_tokens", "truncation_side", "prompt_logprobs")
 
 
@@ -51,6 +57,7 @@ class Continuation:
         self._max_held_chars = 0 if self._includes_stop else max(map(len, self._stops), default=1) - 1
         self._min_tokens = int(float(body.get("min_tokens") or 0))
         self._held = ""
+        self._skipped: set[int] = set()  # The special tokens near the seam that produced no text.
         self._position = 0  # The index in the whole output of the engine's next token.
         self._has_confirmed_prompt = False
 
@@ -89,22 +96,62 @@ class Continuation:
             raise ProtocolError("the engine sent a malformed event", why=type(error).__name__) from None
 
     async def _find_seam(self) -> None:
-        """Find the last token that completed the client's text, and the text that the failed engine was holding back."""
-        transcript = self._transcript
-        span, text = transcript.last_text_span, ""
-        for index in span[::-1][:_MAX_INCOMPLETE_TOKENS]:
-            self._position = index + 1
-            if not (text := await self._read(transcript.tokens[: self._position])).endswith(_INCOMPLETE):
-                break
-        # vLLM's /detokenize includes the special tokens that streams skip, so only the end of the text is comparable.
-        expected = (transcript.tail if self._max_held_chars else transcript.last_text)[-_NUM_COMPARED_CHARS:]
-        sent, self._held = self._hold_back(text)
-        if text.endswith(_INCOMPLETE) or not sent.endswith(expected):
+        """Find the last token that completed the client's text, and the text that the failed engine was holding back.
+
+        vLLM's ``/detokenize`` includes the special tokens that streams skip, and nothing lists them. So each way of skipping
+        the tokens that look special is tried, and all those that reproduce the client's text must agree.
+        """
+        transcript, span = self._transcript, self._transcript.last_text_span
+        await self._check_opening()
+        markers = await self._find_markers(transcript.tokens[: span.stop])
+        known = {token for token in markers if transcript.has_text.get(token) is False}
+        unknown = [token for token in markers if token not in transcript.has_text]
+        sizes = range(len(unknown) + 1) if len(unknown) <= _MAX_GUESSED_TOKENS else (0, len(unknown))
+        seams: dict[tuple[int, str], set[int]] = {}
+        for skipped in (known.union(each) for size in sizes for each in combinations(unknown, size)):
+            self._skipped = skipped
+            if seam := await self._match_text():
+                seams[seam] = skipped
+        if len(seams) != 1:
             raise InvalidRequestError("the streamed text does not end at a token boundary")
+        [((self._position, self._held), self._skipped)] = seams.items()
         unmatched = () if self._stops else list_stops(self._body)
         if any(transcript.tail.endswith(stop[:size]) for stop in unmatched for size in range(1, len(stop))):
             raise InvalidRequestError("the streamed text ends with a part of a stop string")
         transcript.last_text_span = range(span.start, self._position)
+
+    async def _check_opening(self) -> None:
+        """Refuse a stream whose first events were empty because a parser consumed text, and not because it was held back."""
+        if self._transcript.opening:
+            sent, num_tokens = self._transcript.opening
+            text = (await self._read(self._transcript.tokens[:num_tokens])).removeprefix(await self._read([]))
+            if not (text.startswith(sent) or _MARKER.sub("", text).startswith(sent)):
+                raise InvalidRequestError(PARSED)
+
+    async def _find_markers(self, output: list[int]) -> list[int]:
+        """Return the tokens that look special, among those whose text :meth:`_match_text` compares or holds back."""
+        num_chars = self._max_held_chars + max(_NUM_COMPARED_CHARS, len(self._transcript.last_text))
+        if not _MARKER.search((await self._read(output))[-num_chars - _MAX_MARKER_CHARS :]):
+            return []
+        texts: dict[int, str] = {}
+        for token in reversed(output[-_MAX_DETOKENIZED_TOKENS:]):
+            if token not in texts:
+                texts[token] = (await self._detokenize([token])).strip()
+            if not _MARKER.fullmatch(texts[token]):
+                num_chars -= len(texts[token].replace(_INCOMPLETE, ""))
+            if num_chars < 0:
+                break
+        return [token for token, text in texts.items() if _MARKER.fullmatch(text)]
+
+    async def _match_text(self) -> tuple[int, str] | None:
+        """Return the position of the seam and the held-back text, or None if the tokens do not give the client's text."""
+        transcript = self._transcript
+        expected = (transcript.tail if self._max_held_chars else transcript.last_text)[-_NUM_COMPARED_CHARS:]
+        for index in transcript.last_text_span[::-1][:_MAX_INCOMPLETE_TOKENS]:
+            if not (text := await self._read(transcript.tokens[: index + 1])).endswith(_INCOMPLETE):
+                sent, held = self._hold_back(text)
+                return (index + 1, held) if sent.endswith(expected) else None
+        return None
 
     async def _rewrite(self, event: dict[str, Any]) -> bytes:
         transcript, start = self._transcript, self._position
@@ -184,4 +231,5 @@ class Continuation:
     async def _read(self, output: list[int], more: Sequence[int] = ()) -> str:
         """Return the text of the end of ``output``, followed by that of ``more``."""
         context = self._transcript.prompt[-_NUM_CONTEXT_TOKENS:]
-        return await self._detokenize([*(context + output)[-_MAX_DETOKENIZED_TOKENS:], *more])
+        tokens = [*(context + output)[-_MAX_DETOKENIZED_TOKENS:], *more]
+        return await self._detokenize([token for token in tokens if token not in self._skipped])

@@ -34,12 +34,14 @@ class Journal:
 
     Attributes:
         prompt_ids: Decimal IDs, each followed by a comma, like ``output_ids``.
+        first: The opening events. Those that a parser left empty do not count toward their number.
         recent: Single events, some of which have HTTP chunk framing.
     """
 
     def __init__(self, body: Mapping[str, Any], dialect: Dialect) -> None:
         self.prompt_ids, self.output_ids = bytearray(), bytearray()
         self.first: list[bytes] = []
+        self._num_first_left = _NUM_FIRST_EVENTS
         max_stop_chars = max(map(len, list_stops(body)), default=0)
         self.recent: deque[bytes] = deque(maxlen=_NUM_RECENT_EVENTS + _MAX_TOKENS_PER_CHAR * max_stop_chars)
         self._hides_ids = not body.get("return_token_ids")
@@ -48,8 +50,8 @@ class Journal:
     def record(self, event: bytes) -> bytes:
         """Record one event, and return what the client should receive."""
         self.recent.append(event)
-        if len(self.first) < _NUM_FIRST_EVENTS and event.startswith(b"data:"):
-            self.first.append(event)
+        if self._num_first_left and event.startswith(b"data:"):
+            self._keep_first(event)
         hidden = _move_ids(
             _move_ids(event, _PROMPT_IDS, self._no_prompt_ids, self.prompt_ids), _IDS, self._no_ids, self.output_ids
         )
@@ -69,9 +71,13 @@ class Journal:
             return False
         self.output_ids += ids + b","
         self.recent.append(chunk)
-        if len(self.first) < _NUM_FIRST_EVENTS:
-            self.first.append(chunk)
+        if self._num_first_left:
+            self._keep_first(chunk)
         return True
+
+    def _keep_first(self, event: bytes) -> None:
+        self.first.append(event)
+        self._num_first_left -= b'"delta":{},' not in event or len(self.first) > (self.recent.maxlen or 0)
 
 
 def _move_ids(event: bytes, key: bytes, replacement: bytes, target: bytearray) -> bytes:

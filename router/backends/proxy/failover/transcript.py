@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pydantic_core import from_json, to_json
-
+from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
 
@@ -25,6 +24,8 @@ class Transcript:
         identity: The fields that are the same in all its events.
         tail: The end of the text.
         last_text: The text of the last event that had any. That event carried the tokens at ``last_text_span``.
+        opening: The first text and the number of tokens that produced it, if a parser may have consumed some of those.
+        has_text: For tokens that had an event of their own, by ID, whether that event had text.
         next_offset: The ``text_offset`` of the next token's logprob.
         obstacle: Why the stream cannot continue, if it cannot.
     """
@@ -35,6 +36,8 @@ class Transcript:
         self.tokens: list[int] = []
         self.tail = self.last_text = ""
         self.last_text_span = range(0)
+        self.opening: tuple[str, int] | None = None
+        self.has_text: dict[int, bool] = {}
         self.next_offset = 0
         self.obstacle: str | None = None
         self.is_finished = self.is_done = self._owes_usage = False
@@ -50,7 +53,10 @@ class Transcript:
         if event.get("usage"):  # A server can be configured to send usage that the client did not request.
             self._owes_usage = bool(event["choices"])
         for choice in event["choices"]:
-            if text := get_text(choice):
+            text = get_text(choice)
+            if len(span) == 1 and span.start < len(self.tokens) and (text or self.tail):  # Before, all text may be held back.
+                self.has_text[self.tokens[span.start]] = bool(text)
+            if text:
                 self.tail, self.last_text, self.last_text_span = (self.tail + text)[-_MAX_TAIL_CHARS:], text, span
             if (logprobs := choice.get("logprobs")) and logprobs.get("text_offset"):
                 self.next_offset = logprobs["text_offset"][-1] + len(logprobs["tokens"][-1])
@@ -77,7 +83,10 @@ class Transcript:
             self.add(event, range(position, position := position + count))
         choices = [choice for event in (*first, *recent) for choice in event["choices"]]
         opening: dict[str, Any] = next((choice for choice in choices if choice.get("token_ids")), {})
-        if opening.get("delta") == {} or any(map(is_parsed, choices)):
+        if opening.get("delta") == {} and self.tail:
+            early = [choice for event in first for choice in event["choices"]]
+            self.opening = "".join(map(get_text, early)), sum(len(choice.get("token_ids") or ()) for choice in early)
+        if any(map(is_parsed, choices)) or (self.opening and not self.opening[0]):
             self.obstacle = PARSED
         elif not self.tail and len(self.tokens) > sum(counts):
             self.obstacle = "too many of the last tokens produced no text"
@@ -86,11 +95,11 @@ class Transcript:
 def parse_event(raw: bytes) -> dict[str, Any] | None:
     """Return the JSON object of an event, or None for a comment or ``[DONE]``. Raises ValueError."""
     data = raw.partition(b"data: ")[2]
-    return from_json(data) if data.startswith(b"{") else None
+    return parse(data) if data.startswith(b"{") else None
 
 
 def format_event(event: Mapping[str, Any]) -> bytes:
-    return b"data: %b\n\n" % to_json(event)
+    return b"data: %b\n\n" % write(event)
 
 
 def get_text(choice: Mapping[str, Any]) -> str:

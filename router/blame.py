@@ -1,0 +1,200 @@
+"""Decides whether a failure belongs to the request, a model or adapter, a pair or an instance. Pure.
+
+The narrowest scope that the evidence supports wins, so that one client's input costs other clients nothing. Backends report what
+they observed through the error types here. :func:`find_scope` judges one failure, and :class:`Ledger` weighs those that only
+other attempts can explain.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum
+
+from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, Reason, Stage
+
+__all__ = [
+    "EngineError",
+    "HungError",
+    "Ledger",
+    "RolloutError",
+    "RouterError",
+    "Scope",
+    "StoppingError",
+    "Target",
+    "UnexplainedError",
+    "apply_health",
+    "find_scope",
+    "recast",
+]
+
+Target = str | tuple[str, str]
+"""The name of an instance, or the key of a pair."""
+
+# A single failure can be chance, or an input that fails only sometimes.
+_MIN_STRIKES = 2
+_MIN_ERROR_SECONDS, _MAX_ERROR_SECONDS = 1.0, 16.0
+# Each wrong guess that a silent instance works again costs a request, and any sign of progress ends the suspension early.
+_MIN_TIMEOUT_SECONDS, _MAX_TIMEOUT_SECONDS = 30.0, 120.0
+_RETENTION_SECONDS = 600.0
+_PEER_REASONS = frozenset(
+    {
+        Reason.PEER_UNAVAILABLE,
+        Reason.CANCELLED,
+        Reason.WRONG_ROLE,
+        Reason.VERSION_MISMATCH,
+        Reason.LAYOUT_MISMATCH,
+        Reason.FINGERPRINT_MISMATCH,
+        Reason.CHECKSUM_MISMATCH,
+        Reason.INTERNAL,
+        Reason.PROTOCOL,
+    }
+)
+
+
+class Scope(Enum):
+    REQUEST = "request"
+    UNDECIDED = "undecided"
+    """The request's, unless it goes on to succeed on another instance."""
+    MODEL = "model"
+    PAIR = "pair"
+    INSTANCE = "instance"
+
+
+class UnexplainedError(PeerUnavailableError):
+    """An instance failed a request, but passes its health check."""
+
+
+class EngineError(UnexplainedError):
+    """An engine responded with an internal error, as engines do for some invalid input."""
+
+
+class RolloutError(PeerUnavailableError):
+    """An instance lacks the request's adapter, or the two instances have different versions of its adapter or weights."""
+
+
+class StoppingError(PeerUnavailableError):
+    """An engine is shutting down, although its health check may still pass."""
+
+
+class HungError(PeerUnavailableError):
+    """An instance makes no progress. It may only be in a very long step."""
+
+
+class RouterError(InternalError):
+    """The router's own code failed on a request."""
+
+
+def find_scope(error: KvferryError) -> Scope:
+    """Return the narrowest scope that explains a failed attempt."""
+    if isinstance(error, RouterError):
+        return Scope.REQUEST
+    if isinstance(error, UnexplainedError):
+        return Scope.UNDECIDED
+    if isinstance(error, RolloutError):
+        return Scope.MODEL
+    if error.where.stage is Stage.HANDOFF:
+        return Scope.PAIR
+    return Scope.INSTANCE if error.reason in _PEER_REASONS else Scope.REQUEST
+
+
+def apply_health(error: PeerUnavailableError, *, is_healthy: bool | None) -> PeerUnavailableError:
+    """Reclassify an instance's failure by a health check that followed it. None means that the check timed out."""
+    if isinstance(error, EngineError):  # The instance has just responded, so a slow check only shows that it is busy.
+        return recast(error, PeerUnavailableError) if is_healthy is False else error
+    return recast(error, UnexplainedError) if is_healthy and not isinstance(error, StoppingError) else error
+
+
+def recast(error: KvferryError, kind: type[PeerUnavailableError]) -> PeerUnavailableError:
+    """Return an error of another type with the same text."""
+    return kind(error.what, where=error.where, why=error.why, hint=error.hint)
+
+
+@dataclass(slots=True)
+class _Strikes:
+    """Consecutive failures of one target. ``at`` is the time of the last, or the start of its silence if it is a timeout."""
+
+    count: int = 0
+    at: float = -math.inf
+    seconds: float = 0.0
+    until: float = -math.inf
+
+    def suspend(self, now: float, min_seconds: float, max_seconds: float) -> bool:
+        """Start a suspension that is twice as long as the last. Requests that fail together count once."""
+        if now < self.until:
+            return False
+        self.seconds = min(max(2 * self.seconds, min_seconds), max_seconds)
+        self.until = now + self.seconds
+        return True
+
+
+class Ledger:
+    """The evidence against instances and pairs that pass their health checks, and the suspensions that follow from it.
+
+    Requests use a suspended target only as a last resort. Methods that add evidence return whether they started a suspension.
+    """
+
+    def __init__(self) -> None:
+        self._errors: dict[str, dict[Target, _Strikes]] = {}  # By model.
+        self._timeouts: dict[str, _Strikes] = {}
+        self._progressed_after: dict[str, float] = {}
+
+    def note_success(self, targets: Iterable[Target], model: str) -> None:
+        """Clear targets that produced output for a model. That says nothing about their other models."""
+        for target in targets:
+            self._errors.get(model, {}).pop(target, None)
+            if isinstance(target, str):
+                self._timeouts.pop(target, None)
+
+    def note_progress(self, name: str, since: float) -> None:
+        """Record that an engine has run a step at some time after ``since``."""
+        self._progressed_after[name] = max(since, self._progressed_after.get(name, since))
+        if name in self._timeouts and since >= self._timeouts[name].at:
+            del self._timeouts[name]
+
+    def note_outlier(self, name: str, model: str, now: float) -> bool:
+        """Record that a request which failed on an instance for no known reason then succeeded without it."""
+        strikes = self._strike(name, model, now)
+        return strikes.count >= _MIN_STRIKES and strikes.suspend(now, _MIN_ERROR_SECONDS, _MAX_ERROR_SECONDS)
+
+    def note_mismatch(self, pair: tuple[str, str], model: str, now: float) -> bool:
+        """Record that a pair cannot hand off the KV of one model or adapter."""
+        return self._strike(pair, model, now).suspend(now, _MIN_ERROR_SECONDS, _MAX_ERROR_SECONDS)
+
+    def note_timeout(self, name: str, silent_since: float, peers: Iterable[str], now: float) -> bool:
+        """Record that a request timed out on an instance that could have been replaced by one of ``peers``.
+
+        The timeout is the request's if the engine was working meanwhile, or if it follows requests to all the peers.
+        """
+        if self._progressed_after.get(name, -math.inf) >= silent_since:
+            return False
+        strikes = self._timeouts.setdefault(name, _Strikes())
+        strikes.count, strikes.at = strikes.count + 1, max(strikes.at, silent_since)
+        is_outlier = strikes.count >= _MIN_STRIKES and any(peer not in self._timeouts for peer in peers)
+        return is_outlier and strikes.suspend(now, _MIN_TIMEOUT_SECONDS, _MAX_TIMEOUT_SECONDS)
+
+    def is_silent(self, name: str, now: float) -> bool:
+        """Return whether an instance is suspended for timeouts, so that it should be given a chance to show progress."""
+        return name in self._timeouts and now < self._timeouts[name].until
+
+    def find_suspended(self, model: str, now: float) -> set[Target]:
+        """Return the instances and pairs that requests for a model should avoid."""
+        tables = self._timeouts, self._errors.get(model, {})
+        return {target for table in tables for target, strikes in table.items() if now < strikes.until}
+
+    def expire(self, now: float) -> None:
+        """Forget old evidence, including all about instances and adapters that no longer exist."""
+        oldest = now - _RETENTION_SECONDS
+        self._progressed_after = {name: since for name, since in self._progressed_after.items() if since > oldest}
+        self._timeouts = {name: each for name, each in self._timeouts.items() if max(each.at, each.until) > oldest}
+        self._errors = {
+            model: recent
+            for model, table in self._errors.items()
+            if (recent := {target: each for target, each in table.items() if each.at > oldest})
+        }
+
+    def _strike(self, target: Target, model: str, now: float) -> _Strikes:
+        strikes = self._errors.setdefault(model, {}).setdefault(target, _Strikes())
+        strikes.count, strikes.at = strikes.count + 1, now
+        return strikes

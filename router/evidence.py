@@ -1,0 +1,63 @@
+"""Reports the failures, timeouts and successes of attempts to the registry, as :mod:`kvferry.router.blame` judges them."""
+
+from __future__ import annotations
+
+import logging
+
+from kvferry.clock import Clock
+from kvferry.errors import KvferryError, Stage
+from kvferry.logs import shown
+from kvferry.router.blame import Scope, find_scope
+from kvferry.router.instances import Pair
+from kvferry.router.registry import Registry
+from kvferry.router.scheduling.policy import Demand
+
+__all__ = ["Evidence"]
+
+log = logging.getLogger(__name__)
+
+
+class Evidence:
+    """The effects of requests on the standing of instances and pairs."""
+
+    def __init__(self, registry: Registry, clock: Clock) -> None:
+        self._registry = registry
+        self._ledger = registry.ledger
+        self._clock = clock
+
+    def report_failure(self, pair: Pair, error: KvferryError, model: str = "") -> None:
+        """Suspend what the error is evidence against. An error that names neither instance counts against the pair."""
+        scope, peer, now = find_scope(error), error.where.peer, self._clock.now()
+        if scope is Scope.MODEL:
+            if peer not in pair.key and self._ledger.note_mismatch(pair.key, model, now):
+                log.warning("pair is suspended for one model: %s", shown(pair=pair, model=model, error=error))
+        elif scope in (Scope.PAIR, Scope.INSTANCE):
+            if peer is not None and peer in pair.key:
+                log.warning("node is suspect: %s", shown(node=peer, error=error))
+                self._registry.instance_failed(peer, error, now)
+            else:
+                log.warning("pair is suspect: %s", shown(pair=pair, error=error))
+                self._registry.pair_failed(pair, error, now)
+
+    def report_success(self, pair: Pair, demand: Demand) -> None:
+        """Clear a pair that has produced output. Tokenizing does not count, because it works while the engine hangs."""
+        if demand.num_tokens or demand.prompt_tokens or demand.prompt_bytes:
+            self._ledger.note_success((*pair.key, pair.key), demand.model)
+            for name in pair.key:
+                self._registry.instance_succeeded(name, self._clock.now())
+
+    def report_outlier(self, name: str, error: KvferryError, model: str) -> None:
+        """Count an unexplained error against an instance, now that the request has succeeded without it."""
+        if self._ledger.note_outlier(name, model, self._clock.now()):
+            log.warning("node is suspended for one model: %s", shown(node=name, model=model, error=error))
+
+    def report_timeout(self, pair: Pair, demand: Demand, stage: Stage | None, silent_since: float) -> None:
+        """Count a timeout against the instances that the request was waiting for."""
+        # Where decode instances cannot prefill, a prefill starts only once the decode instance has allocated its blocks.
+        sides = (1,) if stage is not Stage.PREFILL else (0, 1) if demand.needs_handoff else (0,)
+        for side in sides:
+            name = pair.key[side]
+            peers = (each for each in self._registry.list_ready(demand.model, demand.engine, side) if each != name)
+            if self._ledger.note_timeout(name, silent_since, peers, self._clock.now()):
+                log.warning("node is suspended, because its requests time out: %s", shown(node=name))
+                self._registry.check_soon(name)

@@ -1,0 +1,180 @@
+"""Blame in simulated time: one client's input costs others nothing, and a fault is pinned on what has it."""
+
+import asyncio
+import contextlib
+from functools import partial
+from random import Random
+
+import pytest
+
+from kvferry.errors import DeadlineExceededError, InvalidRequestError, PeerUnavailableError
+from kvferry.router import blame
+from kvferry.router.backends.vllm.request import _Attempt
+from tests.sim.vllm_world import INVALID, simulate
+
+NAMES = ("p0", "p1", "d0", "d1")
+TIMEOUT_SECONDS = 6
+
+
+@contextlib.asynccontextmanager
+async def allowing_blame(world, *names, model="m"):
+    """Check throughout the block that requests for ``model`` avoid nothing but ``names``."""
+    blamed = set()
+
+    async def watch():
+        while True:
+            blamed.update(world.list_blamed(model))
+            await asyncio.sleep(0.1)
+
+    watching = asyncio.create_task(watch())
+    yield
+    watching.cancel()
+    assert blamed <= set(names), f"blamed the innocent: {blamed}"
+
+
+async def warm_up(world):
+    for _ in range(8):
+        await world.complete()
+
+
+async def misbehave(world, rng):
+    """Send a burst of invalid requests, of requests that cannot finish in time, or of requests whose client leaves."""
+
+    async def send_invalid():
+        with pytest.raises(PeerUnavailableError, match="HTTP 500"):
+            await world.complete(f"{INVALID}{rng.random()}", stream=rng.random() < 0.5)
+
+    async def send_slow():
+        with pytest.raises(DeadlineExceededError):
+            await world.complete("s", tokens=1000, stream=False, seconds=TIMEOUT_SECONDS)
+
+    async def leave():
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(rng.uniform(0, 1)):
+                await world.complete("l", stream=rng.random() < 0.5)
+
+    send = rng.choice((send_invalid, send_slow, leave))
+    await asyncio.gather(*(send() for _ in range(rng.randint(1, 4))))
+
+
+async def check_bad_client(seed, world):
+    rng = Random(seed)
+    await warm_up(world)
+    async with allowing_blame(world):
+        for _ in range(20):
+            await misbehave(world, rng)
+            await asyncio.sleep(rng.choice((0, 2)))
+            run = await world.complete()
+            assert (run.attempts, run.pair.is_aggregated) == (1, False), "another client paid"
+
+
+async def check_faulty_instance(seed, world):
+    rng = Random(seed)
+    engine, num_timeouts, num_retries = world.engines[NAMES[seed % 4]], 0, 0
+    await warm_up(world)
+    for each in world.engines.values():
+        each.requires_key = seed >= 8
+    await asyncio.sleep(rng.uniform(0, 3))
+    engine.fault, until = ("hung", "erring")[seed // 4 % 2], world.clock.now() + 30
+    async with allowing_blame(world, engine.name):
+        while world.clock.now() < until:
+            try:
+                num_retries += (await world.complete(str(rng.randrange(100)), seconds=TIMEOUT_SECONDS)).attempts - 1
+            except DeadlineExceededError:
+                num_timeouts += 1
+    assert num_timeouts <= 2, "a silent instance kept its traffic"
+    assert num_retries <= 6, "a failing instance kept its traffic"
+    engine.fault = None
+    await asyncio.sleep(40)
+    assert not world.list_blamed()
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_bad_client_costs_others_nothing(seed):
+    simulate(partial(check_bad_client, seed))
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_only_the_faulty_instance_is_avoided(seed):
+    simulate(partial(check_faulty_instance, seed))
+
+
+PLANTED = {
+    "every 500 is the instance's": (
+        blame,
+        "UnexplainedError",
+        type("Unused", (), {}),
+        check_bad_client,
+        "another client paid|innocent",
+    ),
+    "progress is no evidence": (blame.Ledger, "note_progress", lambda *_: None, check_bad_client, "blamed the innocent"),
+    "timeouts are nobody's": (blame.Ledger, "note_timeout", lambda *_: False, check_faulty_instance, "a silent instance"),
+    "success elsewhere is ignored": (blame.Ledger, "note_outlier", lambda *_: False, check_faulty_instance, "a failing instance"),
+    "transfers have no name": (_Attempt, "_name_transfer", lambda _: {"remote_request_id": ""}, check_bad_client, "leaked"),
+}
+
+
+@pytest.mark.parametrize("name", PLANTED)
+def test_the_simulation_finds_a_planted_bug(name, monkeypatch):
+    *patch, check, violation = PLANTED[name]
+    monkeypatch.setattr(*patch)
+    with pytest.raises(AssertionError, match=violation):  # noqa: PT012
+        for seed in range(16):
+            simulate(partial(check, seed))
+
+
+def test_a_decode_instance_that_waits_for_a_hung_prefill_is_not_hung():
+    async def scenario(world):
+        await warm_up(world)
+        for engine in world.engines.values():
+            engine.requires_key = True
+        await asyncio.sleep(3)
+        world.engines["p0"].fault = "hung"
+        async with allowing_blame(world, "p0"):
+            assert (await world.complete(seconds=30)).pair.key == ("d0", "d0")
+
+    simulate(scenario, prefill=("p0",), decode=("d0",))
+
+
+def test_a_broken_adapter_does_not_affect_the_base_model():
+    async def scenario(world):
+        world.engines["d0"].fault, world.engines["d0"].broken_model = "erring", "adapter"
+        async with allowing_blame(world):
+            while not world.list_blamed("adapter"):
+                await world.complete(model="adapter")
+        assert world.list_blamed("adapter") == {"d0"}
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("name", ["p0", "d0"])
+def test_requests_outlast_the_reload_of_their_adapter(name):
+    async def scenario(world):
+        await warm_up(world)
+        models = world.engines[name].models
+        async with allowing_blame(world):
+            models.remove("adapter")
+            asyncio.get_running_loop().call_later(10, models.append, "adapter")
+            waiting = asyncio.create_task(world.complete(model="adapter"))
+            assert (await world.complete()).ttft_seconds < 3
+            assert (await waiting).pair.is_aggregated == (name == "p0")
+        for engine in world.engines.values():
+            engine.models = ["m"]
+        async with asyncio.timeout(5):
+            with pytest.raises(InvalidRequestError, match="404"):
+                await world.complete(model="adapter")
+
+    simulate(scenario, prefill=("p0",), decode=("d0",))
+
+
+@pytest.mark.parametrize("num_earlier", [0, 1, 8], ids=["unknown connector", "serial", "concurrent"])
+def test_no_abort_point_strands_kv(num_earlier):
+    async def scenario(seconds, world):
+        for _ in range(num_earlier):
+            await world.complete()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await world.complete()
+
+    for step in range(1, 24):
+        simulate(partial(scenario, step * 0.05), prefill=("p0",), decode=("d0",))

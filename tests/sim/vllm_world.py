@@ -1,0 +1,168 @@
+"""The router's vLLM backend in simulated time, with default settings, over modelled engines."""
+
+import asyncio
+import contextlib
+import json
+import math
+from random import Random
+from types import SimpleNamespace
+
+import aiohttp
+
+from kvferry.config import RouterConfig
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.metrics import Metrics
+from kvferry.proto.codec.channels import Channels
+from kvferry.router.api.exchange import get_idle_seconds
+from kvferry.router.backends.vllm.backend import VllmBackend
+from kvferry.router.backends.vllm.request import Call, VllmRequest
+from kvferry.router.cluster import Cluster
+from tests.fakes.vllm import format_metrics
+from tests.sim.loop import SimClock, SimLoop
+
+STEP_SECONDS = 0.25
+INVALID = "!"
+"""Every engine responds to a prompt that starts with this with HTTP 500."""
+
+
+def format_event(prompt, number):
+    return f"data: {json.dumps({'text': f'{prompt} {number}'})}\n\n"
+
+
+class Engine:
+    """A vLLM server. A prompt takes one step per character, and prefills run one at a time.
+
+    ``fault`` is "dead", "hung" (the engine process only), "frozen" (the API server too), "failing" (HTTP 503),
+    "erring" (HTTP 500, for ``broken_model`` only if that is set) or None.
+    """
+
+    def __init__(self, name, kept):
+        self.name, self.kept = name, kept
+        self.fault, self.requires_key, self.has_metrics = None, False, True
+        self.port = self.steps = self.running = self.fetched = 0
+        self.models, self.broken_model = ["m", "adapter"], None
+        self.prefilling = asyncio.Lock()
+
+    async def wait(self, seconds=STEP_SECONDS, stopped_by=("hung", "frozen")):
+        await asyncio.sleep(seconds)
+        while self.fault in stopped_by:  # noqa: ASYNC110
+            await asyncio.sleep(STEP_SECONDS)
+        if self.fault == "dead":
+            raise aiohttp.ServerDisconnectedError
+
+    def find_status(self, body):
+        if body["model"] not in self.models:
+            return 404
+        is_broken = self.fault == "erring" and self.broken_model in (None, body["model"])
+        return 503 if self.fault == "failing" else 500 if is_broken or body["prompt"][0] == INVALID else 200
+
+    async def generate(self, body):
+        params, prompt = body.get("kv_transfer_params", {}), None
+        if params.get("do_remote_prefill"):
+            while "transfer_id" in params and params["transfer_id"] not in self.kept:
+                await self.wait()
+            prompt = self.kept.pop(params["remote_request_id"], None)
+            self.fetched += prompt is not None
+        if prompt is None:
+            async with self.prefilling:
+                for _ in (prompt := body["prompt"]):
+                    await self.wait()
+                    self.steps += 1
+        if params.get("do_remote_decode"):
+            name = params.get("transfer_id", f"{self.name}-{self.steps}")
+            self.kept[name] = prompt
+            await self.wait(STEP_SECONDS / 2)  # The response is on its way, and closing the connection no longer frees the KV.
+            address = {"remote_host": self.name, "remote_port": self.port, "remote_other_ranks": []}
+            yield json.dumps({"kv_transfer_params": {"do_remote_prefill": True, "remote_request_id": name, **address}}).encode()
+            return
+        for number in range(body["max_tokens"]):
+            await self.wait()
+            self.steps += 1
+            yield format_event(prompt, number).encode()
+
+
+class World:
+    """A router over engines. It stands in for the router's HTTP session."""
+
+    def __init__(self, prefill=("p0", "p1"), decode=("d0", "d1")):
+        self.kept, self.clock = {}, SimClock(asyncio.get_running_loop())
+        self.engines = {name: Engine(name, self.kept) for name in prefill + decode}
+        self.config = RouterConfig(prefill=prefill, decode=decode)
+        self.cluster = Cluster(EmbeddedDirectory(self.clock), Channels(self.clock, 60), self.clock, Metrics())
+        self.backend = VllmBackend(self.cluster, self.config, self)
+        self.backend.release = lambda params: self.kept.pop(params["remote_request_id"], None)
+        self.backend.fetch_report = lambda prefill, params: None
+        self.watching = asyncio.create_task(self.cluster.run(self.backend))
+
+    @contextlib.asynccontextmanager
+    async def request(self, method, url, data, headers, allow_redirects):
+        name, _, path = url.partition("/")
+        engine, body = self.engines[name], json.loads(data or "{}")
+        await engine.wait(0.001, stopped_by=("frozen",))
+        is_refused = engine.requires_key and path.startswith("v1") and "authorization" not in headers
+        status = 401 if is_refused else engine.find_status(body) if data else 200
+
+        async def read():
+            if data and status == 200:
+                return b"".join([part async for part in parts])
+            if path == "metrics" and engine.has_metrics:
+                return format_metrics(engine.steps).encode()
+            return json.dumps({"data": [{"id": each, "parent": each != "m"} for each in engine.models]}).encode()
+
+        kind = {"content-type": "text/event-stream" if body.get("stream") else "application/json"}
+        engine.running += "authorization" in headers
+        try:
+            async with contextlib.aclosing(engine.generate(body)) as parts:
+                content = SimpleNamespace(readany=lambda: anext(parts, b""))
+                yield SimpleNamespace(status=status, headers=kind, read=read, content=content, connection=None)
+        finally:
+            engine.running -= "authorization" in headers
+
+    async def complete(self, prompt="abc", tokens=3, stream=True, seconds=math.inf, model="m"):
+        """Run a request, checking that its output is correct and that it ends by its deadline."""
+        body = {"model": model, "prompt": prompt, "max_tokens": tokens, "stream": stream}
+        call, now = Call("/v1/completions", {"authorization": "key"}, body, 100), self.clock.now()
+        run = VllmRequest(prompt, call, self.backend, now, now + seconds, get_idle_seconds(self.config)).run
+        expected, received = "".join(format_event(prompt, number) for number in range(tokens)), ""
+        try:
+            async with contextlib.aclosing(run.pieces()) as pieces:
+                async for piece in pieces:
+                    received += piece.decode()
+                    assert expected.startswith(received)
+                    run._machine.check_invariants()
+        finally:
+            assert self.clock.now() <= now + seconds + 0.01
+        assert received == expected
+        return run
+
+    def list_blamed(self, model="m"):
+        """Return the instances and pairs that requests for a model avoid."""
+        registry, now = self.cluster.registry, self.clock.now()
+        cooling = [name for name, record in registry.records.items() if record.cooldown_until > now]
+        return {*cooling, *self.list_unready(), *registry.ledger.find_suspended(model, now)}
+
+    def list_unready(self):
+        self.cluster.registry.check_invariants()
+        return [name for name, record in self.cluster.registry.records.items() if not record.is_ready]
+
+
+def simulate(scenario, **shape):
+    """Run ``scenario`` in a new world, and check that it leaves nothing behind."""
+
+    async def main():
+        world = World(**shape)
+        await asyncio.sleep(1)
+        await scenario(world)
+        await asyncio.sleep(2)
+        assert not world.kept, "KV blocks leaked"
+        assert not any(engine.running for engine in world.engines.values())
+        assert not any(record.load for record in world.cluster.registry.records.values())
+        assert not world.cluster.stall_listeners
+        assert world.watching.cancel()
+
+    loop = SimLoop(Random(0))
+    try:
+        loop.run_until_complete(main())
+        assert not loop.errors + loop.unheard()
+    finally:
+        loop.afterlife(30.0)
