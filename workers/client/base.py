@@ -25,6 +25,7 @@ from kvferry.types import Role
 from kvferry.values import parse_name, parse_size
 from kvferry.workers.client.arrays import Array, record_events, require_writable
 from kvferry.workers.client.embedded import EmbeddedSidecar
+from kvferry.workers.client.forks import FORK_GUARD
 from kvferry.workers.client.handoff.cache import PagedCache
 from kvferry.workers.client.handoff.session import TransferSession
 from kvferry.workers.client.jobs import Job, Jobs
@@ -94,6 +95,7 @@ class BaseClient:
             local_rank = spec.tp_rank if spec and address is not None else 0
         if local_rank < 0:
             raise InvalidRequestError("local_rank must not be negative", field="local_rank")
+        FORK_GUARD.admit_client()
         self._spec = spec
         self._namespace = Namespace(namespace)
         self.weight_version = weight_version
@@ -206,14 +208,16 @@ class BaseClient:
             self._jobs.loop.call_soon_threadsafe(stack.close)
 
     def _close(self) -> Future[None]:
-        if self._closing is None:
+        if self._jobs.is_inherited:  # The resources are the parent's.
+            self._closing = Future()
+            self._closing.set_result(None)
+        elif self._closing is None:
             atexit.unregister(self._close_and_wait)
             self._closing = asyncio.run_coroutine_threadsafe(self._release(), self._jobs.loop)
         return self._closing
 
     def _close_and_wait(self) -> None:
-        if not self._jobs.is_inherited:
-            self._close().result()
+        self._close().result()
 
     async def _release(self) -> None:
         await self._jobs.close()
@@ -224,6 +228,7 @@ class BaseClient:
             await self._embedded.stop()
 
     async def _wait_for_sidecar(self) -> None:
+        FORK_GUARD.record_grpc_use()
         if self._embedded is not None:
             if self._starting is None:
                 self._starting = self._jobs.spawn(self._embedded.start())

@@ -43,6 +43,7 @@ class Job(Generic[T]):
 
     def result(self) -> T:
         """Block until the operation is done, and return its result or raise its error. An interrupt aborts it."""
+        self._jobs.require_same_process()
         try:
             return self.future.result()
         finally:
@@ -58,6 +59,7 @@ class Job(Generic[T]):
         return self._await_result().__await__()
 
     async def _await_result(self) -> T:
+        self._jobs.require_same_process()
         outcome = asyncio.wrap_future(self.future)
         try:
             await asyncio.wait([outcome])
@@ -110,9 +112,12 @@ class Jobs(Tasks):
     def get_timeout(self, timeout: float | None) -> float:
         return self._timeout if timeout is None else check_timeout(timeout)
 
-    def require_open(self) -> None:
+    def require_same_process(self) -> None:
         if self.is_inherited:
             raise InvalidRequestError("a client cannot be used after a fork", hint="Create one in a spawned process.")
+
+    def require_open(self) -> None:
+        self.require_same_process()
         if self._is_closed:
             raise InvalidRequestError("the client is closed")
 

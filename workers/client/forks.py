@@ -1,0 +1,78 @@
+"""Keeps the client's use of gRPC from harming forked children, such as the workers of a torch DataLoader.
+
+By default, gRPC restarts its threads in every forked child. There they fail the parent's calls and wake the poller of grpc.aio,
+which no longer exists, and that aborts the child. With those fork handlers off, a child runs no gRPC code, but cannot use gRPC.
+"""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from kvferry.errors import InvalidRequestError
+
+__all__ = ["FORK_GUARD", "ForkGuard"]
+
+log = logging.getLogger(__name__)
+
+_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
+_OFF = ("0", "f", "false", "n", "no")
+_GRPC_THREAD = b"event_engine"
+
+
+class ForkGuard:
+    """What the clients of a process, and of its ancestors, have done with gRPC."""
+
+    def __init__(self) -> None:
+        self._has_client = False
+        self._has_started_grpc = False
+        self._is_grpc_inherited = False
+        self._hazard = ""  # why gRPC's fork handlers may be on
+
+    def admit_client(self) -> None:
+        """Turn off gRPC's fork handlers. Raises InvalidRequestError in a child that has inherited a running gRPC."""
+        if self._is_grpc_inherited:
+            raise InvalidRequestError(
+                "cannot create a client in this forked process",
+                why="its parent had started gRPC, which does not survive a fork",
+                hint='Use the start method "spawn" or "forkserver", or fork before creating the first client.',
+            )
+        if self._has_client:
+            return
+        self._has_client = True
+        os.register_at_fork(before=self._prepare_fork, after_in_parent=self._warn, after_in_child=self._enter_child)
+        if _VARIABLE not in os.environ:
+            self._hazard = "gRPC was running before the first client was created" if _is_grpc_running() else ""
+            os.environ[_VARIABLE] = "0"
+            # gRPC reads its environment when it is imported, and acts on it when it first starts.
+            getattr(importlib.import_module("grpc._cython.cygrpc"), "reset_grpc_config_vars", lambda: None)()
+        elif os.environ[_VARIABLE].lower() not in _OFF:
+            self._hazard = f"{_VARIABLE} is on"
+
+    def record_grpc_use(self) -> None:
+        self._has_started_grpc = True
+
+    def _prepare_fork(self) -> None:
+        self._has_started_grpc = self._has_started_grpc or _is_grpc_running()
+
+    def _warn(self) -> None:
+        if self._hazard and self._has_started_grpc:
+            log.warning("forked processes may crash, because %s. Start this process with %s=0.", self._hazard, _VARIABLE)
+            self._hazard = ""
+
+    def _enter_child(self) -> None:
+        self._is_grpc_inherited, self._hazard = self._has_started_grpc, ""
+
+
+def _is_grpc_running() -> bool:
+    for thread in Path("/proc/self/task").glob("*/comm"):
+        with suppress(OSError):  # The thread has exited.
+            if thread.read_bytes().strip() == _GRPC_THREAD:
+                return True
+    return False
+
+
+FORK_GUARD = ForkGuard()
