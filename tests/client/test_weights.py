@@ -12,7 +12,7 @@ from kvferry.proto.codec import api
 from kvferry.workers.client import manifest
 from kvferry.workers.client.weights import _Stream
 from kvferry.workers.sidecar.holds import Hold
-from tests.client.conftest import random_kv, wait_until
+from tests.client.conftest import random_kv, run, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -63,6 +63,34 @@ def test_publisher_keeps_two_versions_and_grows(connect):
     wait_until(lambda: weights._stream is None)
     with pytest.raises(errors.InvalidRequestError, match="closed"):
         weights["step"]
+
+
+def test_open_weights_do_not_block_other_operations(connect):
+    trainer, relay, worker, state = connect(None), connect(None, timeout=30), connect(None), make_state(0)
+    first, second = (trainer.publish_weights(f"v{step}", make_state(step)) for step in (1, 2))
+    for _ in range(2):  # The pool must grow in the first round only.
+        with relay.open_weights(first) as weights:
+            worker.fetch_weights(relay.publish_weights("converted", weights), state)
+            assert_equal(state, make_state(1))
+            relay.fetch_weights(second, state)
+            assert_equal(state, make_state(2))
+            with relay.open_weights(second) as inner:
+                assert_equal(inner, make_state(2))
+            for step in 3, 4, 5:
+                relay.publish_weights("other", make_state(step))
+            assert_equal(weights, make_state(1))
+
+
+def test_open_weights_stay_intact_after_their_attachment_is_lost(connect):
+    client = connect(None, timeout=30)
+    client.publish_weights("large", make_state(0, 2400))
+    with client.open_weights(connect(None).publish_weights("v1", make_state(1))) as weights:
+        lost = client._weights.attachment
+        run(lost.channel.close())
+        wait_until(lambda: client._weights.attachment not in (None, lost))
+        for step in range(2, 10):
+            client.publish_weights("other", make_state(step))
+        assert_equal(weights, make_state(1))
 
 
 async def test_fetchers_relay_and_fall_back(connect, start_sidecar):

@@ -1,7 +1,8 @@
 """The Python client, which ``kvferry`` exports. docs/client.md is its manual.
 
 ``api`` has the public classes. They run the coroutines of ``store``, ``weights`` and ``handoff`` as ``jobs``, and each of those
-three uses one sidecar pool through a ``session``. torch is imported only if the caller asks for torch tensors.
+three uses one sidecar pool through a ``session``. ``aliasing`` checks destinations that share memory, and ``forks`` protects
+forked children. torch is imported only if the caller asks for torch tensors.
 """
 
 from kvferry.workers.client.api import AsyncClient, Client

@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from kvferry.errors import InvalidRequestError
+from kvferry.workers.client.aliasing import find_duplicates, require_equal_pages
 from kvferry.workers.client.arrays import Array, as_integers, copy_rows, is_array, record_events, require_writable, wait_for
 from kvferry.workers.client.spec import KVSpec, get_dtype_name
 from kvferry.workers.device.pages import DevicePages, Indices
@@ -69,6 +70,8 @@ class KVTensors:
 
     def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None:
         """Copy ``blocks`` to or from the ``slots`` of ``pool``, an integer array ``[blocks, layers, tensors, ...]``."""
+        if not to_pool and len(self._parts) > 1:
+            require_equal_pages(find_duplicates(self._parts.items()), lambda index: pool[(slots, *index)])
         wait_for(self.events)
         for index, part in self._parts.items():
             pages = pool[(slice(None), *index)]

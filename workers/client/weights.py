@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, Role
 from kvferry.workers.attachment import Attachment, request_pool
+from kvferry.workers.client.aliasing import require_no_conflicts, require_tied_head
 from kvferry.workers.client.arrays import Array, bind_thread, copy_bytes, count_threads, from_bytes, record_events, wait_for
 from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
 from kvferry.workers.client.session import Context, PoolSession
@@ -100,11 +101,22 @@ class Weights(Mapping[str, Array]):
         entry = self._entries[name]
         return self._read(entry, as_torch=entry.is_torch)
 
+    def check_tying(self, model: Any) -> None:
+        """Raise LayoutMismatchError if a torch module ties ``lm_head`` to its input embeddings, but these weights do not.
+
+        Call it before a loader such as ``load_weights``, which would silently drop one of the two tensors.
+        """
+        require_tied_head(model, self._entries, self._read_bytes)
+
     def _read(self, entry: Entry, *, as_torch: bool) -> Array:
-        return from_bytes(self._get_stream().read(entry.offset, entry.nbytes), entry.dtype, entry.shape, as_torch=as_torch)
+        return from_bytes(self._read_bytes(entry), entry.dtype, entry.shape, as_torch=as_torch)
+
+    def _read_bytes(self, entry: Entry) -> Bytes:
+        return self._get_stream().read(entry.offset, entry.nbytes)
 
     def _copy_to(self, state_dict: Mapping[str, Array], events: Sequence[Event]) -> None:
         require_same_tensors(self._entries, state_dict)
+        require_no_conflicts(state_dict, self._entries, self._read_bytes)
         _for_each_tensor(self._copy_tensor, state_dict, events)
 
     def _copy_tensor(self, name: str, tensor: Array) -> None:
@@ -130,7 +142,10 @@ class Weights(Mapping[str, Array]):
 
 
 class WeightsSession(PoolSession):
-    """The weights pool of one client. It runs one operation at a time, because each may have to replace the pool."""
+    """The weights pool of one client. It runs one operation at a time, because each may have to replace the pool.
+
+    Open weights do not hold up other operations. Their tensors keep a replaced pool mapped until they are closed.
+    """
 
     def __init__(self, context: Context) -> None:
         super().__init__(context, WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", "weights", "", 0, _LAYOUT, _FINGERPRINT))
@@ -138,7 +153,8 @@ class WeightsSession(PoolSession):
         self._control = ""
         self._min_blocks = 0
         self._published = ExitStack()  # holds the latest publication, so that only older ones are evicted
-        self._num_published_blocks = 0
+        self._published_handle: Handle | None = None
+        self._opened: dict[ExitStack, tuple[Handle, Attachment]] = {}
 
     async def open_pool(self, socket_dir: Path) -> Path:
         rank = self.context.local_rank
@@ -154,7 +170,7 @@ class WeightsSession(PoolSession):
         handle = Handle(version, secrets.token_hex(16), end, end + len(manifest), ())
         contents = {entry.offset: state_dict[name] for name, entry in entries.items() if entry.nbytes} | {end: manifest}
         async with self._lock:
-            attachment = await self._make_room(handle.num_blocks + max(handle.num_blocks, self._num_published_blocks))
+            attachment = await self._make_room(handle, 2 * handle.num_blocks)  # The next version will need room too.
             with ExitStack() as stack:
                 holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
                 for hold in holds:
@@ -164,28 +180,33 @@ class WeightsSession(PoolSession):
                 for hold in holds:
                     await hold.seal()
                 self._published.close()
-                self._published, self._num_published_blocks = stack.pop_all(), handle.num_blocks
+                self._published, self._published_handle = stack.pop_all(), handle
         return str(replace(handle, sources=(self._control,)))
 
     async def open(self, handle: Handle, stack: ExitStack) -> Weights:
         """Fetch the weights into the pool. The caller must close ``stack`` on the event loop, also after a failure."""
-        await self._lock.acquire()
-        stack.callback(self._lock.release)
-        attachment = await self._make_room(handle.num_blocks + self._num_published_blocks)
+        async with self._lock:
+            return await self._open(handle, stack)
+
+    async def fetch(self, handle: Handle, state_dict: Mapping[str, Array], events: Sequence[Event]) -> str:
+        async with self._lock:
+            with ExitStack() as stack:
+                weights = await self._open(handle, stack)
+                copying = asyncio.get_running_loop().run_in_executor(None, weights._copy_to, state_dict, events)
+                await settle([copying])  # Once the first tensor has changed, a deadline must not turn the update into a failure.
+                copying.result()
+                return weights.handle
+
+    async def _open(self, handle: Handle, stack: ExitStack) -> Weights:
+        attachment = await self._make_room(handle)
+        self._opened[stack] = handle, attachment
+        stack.callback(self._opened.pop, stack)
         holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
         await run_windowed(partial(self._fetch_segment, handle=handle, failures={}), holds)
         relayed = replace(handle, sources=tuple(dict.fromkeys((self._control, *handle.sources))))
         weights = Weights(relayed, _Stream(attachment.arena.array, [block for hold in holds for block in hold.blocks]))
         stack.callback(weights._close)
         return weights
-
-    async def fetch(self, handle: Handle, state_dict: Mapping[str, Array], events: Sequence[Event]) -> str:
-        with ExitStack() as stack:
-            weights = await self.open(handle, stack)
-            copying = asyncio.get_running_loop().run_in_executor(None, weights._copy_to, state_dict, events)
-            await settle([copying])  # Once the first tensor has changed, a deadline must not turn the update into a failure.
-            copying.result()
-            return weights.handle
 
     async def _fetch_segment(self, hold: Hold, handle: Handle, failures: dict[str, str]) -> None:
         for source in (each for each in handle.sources if each not in failures):
@@ -199,10 +220,17 @@ class WeightsSession(PoolSession):
         why = "; ".join(f"{source}: {failure}" for source, failure in failures.items())
         raise PeerUnavailableError(f"cannot fetch the weights {handle.version}", why=why, hint="Retry with the latest handle.")
 
-    async def _make_room(self, num_blocks: int) -> Attachment:
-        self._min_blocks = num_blocks
-        while (attachment := await self.use()).attached.layout.blocks < num_blocks:
+    async def _make_room(self, handle: Handle, min_blocks: int = 0) -> Attachment:
+        """Attach to a pool that fits ``handle`` beside the published and the open weights."""
+        held = (handle, self._published_handle, *(opened for opened, _ in self._opened.values()))
+        self._min_blocks = max(min_blocks, sum({each.nonce: each.num_blocks for each in held if each is not None}.values()))
+        attachment = await self.use()
+        # Open weights of a lost attachment have no holds, so only a larger pool, which is new memory, keeps them intact.
+        lost = (earlier.attached.layout.blocks + 1 for _, earlier in self._opened.values() if earlier is not attachment)
+        self._min_blocks = max([self._min_blocks, *lost])
+        while attachment.attached.layout.blocks < self._min_blocks:
             await self.close()  # The next attachment grows the pool.
+            attachment = await self.use()
         return attachment
 
 

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 
 from kvferry.types import BlockId
 from kvferry.workers.attachment import Attachment
+from kvferry.workers.client.aliasing import find_duplicates, require_equal_pages
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.copier import Copier, finish_copy
 from kvferry.workers.device.pages import DevicePages, Indices, PageCopy
@@ -26,6 +27,7 @@ class Staging:
         self.pool = StagingPool(self.layout.blocks)
         self._host = list(self.memory.reshape(len(pages), self.layout.blocks, -1))
         self._pages = pages
+        self._duplicates = find_duplicates(enumerate(pages))
         self._copier = copier
 
     async def lease(
@@ -43,4 +45,5 @@ class Staging:
         await finish_copy(self._copier.download(PageCopy(self._pages[chosen], blocks, self._host[chosen], slots), after))
 
     async def upload(self, blocks: Indices, slots: Sequence[int], after: Event) -> None:
+        require_equal_pages(self._duplicates, lambda index: self._host[index][list(slots)])
         await finish_copy(self._copier.upload(PageCopy(self._pages, blocks, self._host, slots), after))
