@@ -1,9 +1,14 @@
-"""Reuse the KV of a shared prefix between prompts to a transformers model. Older releases call ``cache`` ``past_key_values``."""
+"""Reuse the KV of a shared prefix between prompts to a transformers model."""
+
+import inspect
 
 import torch
 from transformers import DynamicCache, LlamaConfig, LlamaForCausalLM
 
 import kvferry
+
+# transformers is renaming this argument, and ignores a name that it does not know.
+CACHE_ARGUMENT = "cache" if "cache" in inspect.signature(LlamaForCausalLM.forward).parameters else "past_key_values"
 
 
 @torch.inference_mode()
@@ -13,7 +18,7 @@ def prefill(client: kvferry.Client, model: LlamaForCausalLM, tokens: list[int]) 
     num_cached, cache = stored.shape[2], DynamicCache()
     for layer, (keys, values) in enumerate(stored.transpose(2, 3)):  # transformers puts heads before tokens.
         cache.update(keys[None], values[None], layer)
-    logits = model(torch.tensor([tokens[num_cached:]]), cache=cache).logits[0, -1]
+    logits = model(torch.tensor([tokens[num_cached:]]), **{CACHE_ARGUMENT: cache}).logits[0, -1]
     client.put(tokens, [(layer.keys[0].transpose(0, 1), layer.values[0].transpose(0, 1)) for layer in cache.layers])
     print(f"{num_cached} of {len(tokens)} tokens were cached")
     return logits
