@@ -44,9 +44,9 @@ class Gate:
         self._metrics = metrics
         self._waiters: dict[Entry, asyncio.Future[Rejection | None]] = {}
         self._poll: asyncio.TimerHandle | None = None
-        self._open_files_rejections = metrics.counter("rejected_requests").labels("open_files")  # Its alert needs the 0.
 
     def configure(self, options: AdmissionOptions) -> None:
+        self._metrics.counter("rejected_requests").labels("open_files")  # Its alert needs a series that starts at 0.
         self.controller.limits = Limits(
             max_requests=options.max_requests,
             max_queue=options.max_queue,
@@ -63,7 +63,7 @@ class Gate:
         A request is read if it could displace a waiting one, because only its body may tell which tenant it belongs to.
         """
         if num_open >= self.max_open:
-            self._open_files_rejections.inc()
+            self._metrics.counter("rejected_requests").labels("open_files").inc()
             return create_limit_error("the router"), 1
         controller = self.controller
         if num_open < controller.max_running + controller.limits.max_queue + len(controller.waiting):
