@@ -13,7 +13,8 @@ from kvferry.config import RouterConfig
 from kvferry.errors import OverloadedError
 from kvferry.options import parse
 from kvferry.router.backends.vllm.request import Call, VllmRequest
-from tests.sim.test_vllm_backend import STEP_SECONDS, simulate  # noqa: F401
+from tests.sim.test_vllm_backend import simulate  # noqa: F401
+from tests.sim.vllm_world import STEP_SECONDS
 
 _ids = itertools.count()
 

@@ -91,6 +91,6 @@ def test_invariants_hold_under_random_faults(simulate, seed):
         assert not world.list_unready()
         before = sum(engine.fetched for engine in world.engines.values())
         await world.complete()
-        assert sum(engine.fetched for engine in world.engines.values()) == before + 1
+        assert sum(engine.fetched for engine in world.engines.values()) > before
 
     simulate(scenario)

@@ -70,6 +70,7 @@ class Monitor(ProxyMonitor):
         self._pending_since = math.inf  # Since when the engine has had work without showing progress.
         self._next_scrape = -math.inf
         self._can_pause, self._is_paused = True, False
+        self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
         self._progress: list[bytes] = []
 
     def close(self) -> None:
@@ -120,7 +121,9 @@ class Monitor(ProxyMonitor):
         if self._can_pause or next_scrape == -math.inf:
             await self._check_paused()
         is_silent = self._cluster.registry.ledger.is_silent(self.client.name, now())
-        if (is_silent or now() - self._pending_since >= self._stall_seconds / 2) and not self._is_paused:
+        is_overdue = is_silent or now() - self._pending_since >= self._stall_seconds / 2
+        is_frozen, self._is_frozen = self._is_frozen, False
+        if is_overdue and not (self._is_paused or is_frozen):
             await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
@@ -139,6 +142,7 @@ class Monitor(ProxyMonitor):
                     self._read_metrics((await self.client.fetch("/metrics"))[1])
                     self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
         except TimeoutError:
+            self._is_frozen = True
             error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
             if now() - self._pending_since >= self._stall_seconds:
                 self._cluster.report_stall(self.client.name, error)
