@@ -57,9 +57,13 @@ Status ShmTarget::serve(const char*& reason) {
             malformed_ = true;
         }
     }
-    if (!malformed_) return status;
-    reason = "the initiator violated the ring protocol";
-    return Status::malformed;
+    if (malformed_) {
+        reason = "the initiator violated the ring protocol";
+        return Status::malformed;
+    }
+    if (!stopping_ || status == Status::ok) return status;
+    reason = "the link was dropped";
+    return Status::cancelled;
 }
 
 void ShmTarget::stop() {
