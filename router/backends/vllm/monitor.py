@@ -78,10 +78,15 @@ class Monitor(ProxyMonitor):
             self.mirror.close()
             self.mirror = None
 
-    def note_request(self, request: object) -> None:
-        """Expect progress until :meth:`note_done`. A decode request counts only once it no longer waits for its prefill."""
+    def note_request(self, source: str | None = None, *, request: object = None) -> None:
+        """Expect progress on a request until :meth:`note_done`. Its KV comes from the prefill instance ``source``.
+
+        A decode request counts only once it no longer waits for its prefill.
+        """
         self._pending_since = min(self._pending_since, self._cluster.clock.now())
         self._requests.add(request)
+        if source is not None:
+            self.handoffs.note_start(source)
 
     def note_done(self, request: object) -> None:
         self._requests.discard(request)

@@ -76,7 +76,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         predicted, delay = self._plan_concurrent_dispatch()
         claim = self._held = predicted or self._name_transfer()
         self._is_prefilling = True
-        self._monitors[self._prefill].note_request(self)
+        self._monitors[self._prefill].note_request(request=self)
         sending = asyncio.create_task(self._send_prefill(claim))
         try:
             async with self._report_crash(Part.PREFILL):
@@ -104,8 +104,6 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def decode(self) -> None:
         await self.reserve()  # An aggregated attempt starts here.
-        if self._params:
-            self._monitors[self._decode].handoffs.note_start(self._prefill)
         if not self._is_prefilling:
             self._start_decode_clock()
         async with self._report_crash(Part.DECODE):
@@ -125,7 +123,7 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     def _start_decode_clock(self) -> None:
         self._decoding_since = self._backend.cluster.clock.now()
-        self._monitors[self._decode].note_request(self)
+        self._monitors[self._decode].note_request(self._prefill if self._params else None, request=self)
 
     def _name_transfer(self) -> dict[str, Any] | None:
         """Return parameters that can release the prompt's KV even if the prefill response is lost, or None if none are known."""
