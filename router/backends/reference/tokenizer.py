@@ -7,6 +7,7 @@ import logging
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from jinja2 import TemplateError
 from tokenizers import Tokenizer
@@ -27,12 +28,9 @@ class ModelText:
     """A model's tokenizer and chat template. Thread-safe; call the slow ``*_prompt`` methods off the event loop."""
 
     def __init__(self, tokenizer: Tokenizer, template: ChatTemplate | None) -> None:
-        self._fast = tokenizer
+        self._fast = _prepare(tokenizer)
         self._template = template
-        # tokenizer.json may enable truncation and padding, which would silently change prompts.
-        self._fast.no_truncation()
-        self._fast.no_padding()
-        vocabulary = tokenizer.get_vocab(with_added_tokens=True)
+        vocabulary = self._fast.get_vocab(with_added_tokens=True)
         self.tokens: int = len(vocabulary)
         self._longest_token = max(map(len, vocabulary), default=1)
 
@@ -89,6 +87,16 @@ class ModelText:
         return ids
 
 
+def _prepare(tokenizer: Any) -> Any:
+    """Return the object that encodes and decodes, without the truncation and padding that would silently change prompts."""
+    if hasattr(tokenizer, "compile"):  # tokenizers 1.0 and newer
+        tokenizer.truncation = tokenizer.padding = None
+        return tokenizer.compile()
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    return tokenizer
+
+
 def _raw_bytes(token: str) -> bytes | None:
     """Return the bytes of a vocabulary entry in byte-level BPE or byte-fallback (<0xE4>) notation."""
     fallback = re.fullmatch(r"<0x([0-9A-F]{2})>", token)
@@ -116,12 +124,12 @@ def load(model_dir: Path) -> ModelText:
             raise ModelFilesError(f"there is no model directory {model_dir}", hint=hint)
     except OSError as error:
         raise ModelFilesError(f"the model directory {model_dir} cannot be read", why=str(error), hint=hint) from error
+    template = find_template(model_dir)
     try:
-        tokenizer = Tokenizer.from_str((model_dir / "tokenizer.json").read_text("utf-8-sig"))
+        return ModelText(Tokenizer.from_str((model_dir / "tokenizer.json").read_text("utf-8-sig")), template)
     except Exception as error:  # the library raises bare Exceptions for whatever is wrong with the file
         hint = "Routers need the model's tokenizer.json."
         raise ModelFilesError(f"the tokenizer in {model_dir} cannot be loaded", why=str(error), hint=hint) from error
-    return ModelText(tokenizer, find_template(model_dir))
 
 
 class Tokenizers:
