@@ -1,12 +1,15 @@
 # The build targets are router, daemon, vllm, sglang and worker. docker/build.sh builds them from the repository root.
 # BASE can be any Debian or Ubuntu image that provides Python 3.11 or newer as python3.
-ARG BASE=debian:bookworm-slim
-ARG VLLM_IMAGE=vllm/vllm-openai:v0.32.0
-ARG SGLANG_IMAGE=lmsysorg/sglang:v1.0.1
+ARG BASE=docker.io/library/debian:bookworm-slim
+ARG VLLM_IMAGE=docker.io/vllm/vllm-openai:v0.35.0
+ARG SGLANG_IMAGE=docker.io/lmsysorg/sglang:v1.0.1
+# These two build the wheel for the engine images.
+ARG WHEEL_BASE=docker.io/library/python:3.12-slim-bookworm
+ARG MICROMAMBA_IMAGE=docker.io/mambaorg/micromamba:2
 
 FROM scratch AS source
 COPY pyproject.toml setup.py constraints.txt README.md LICENSE /
-COPY scripts/build-wheel /scripts/
+COPY scripts/build-wheel scripts/install-tool /scripts/
 COPY kvferry /kvferry
 COPY proto /proto
 COPY kvstore /kvstore
@@ -23,7 +26,7 @@ RUN groupadd --gid 10001 kvferry \
  && useradd --uid 10001 --gid 10001 --home-dir /var/lib/kvferry --create-home --shell /usr/sbin/nologin kvferry \
  && install --directory --owner kvferry --group kvferry --mode 0750 /run/kvferry /var/lib/kvferry/models
 COPY docker/healthcheck.py /usr/local/lib/kvferry/healthcheck.py
-ENV PATH=/opt/kvferry/bin:/usr/local/bin:/usr/bin:/bin \
+ENV PATH=/opt/kvferry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
     HF_HOME=/var/lib/kvferry/models
@@ -51,11 +54,14 @@ ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN /opt/kvferry/bin/pip install --no-cache-dir --no-deps ${TORCH_INDEX:+--index-url "${TORCH_INDEX}"} "$(grep '^torch==' constraints.txt)"
 RUN /opt/kvferry/bin/pip install --no-cache-dir --constraint constraints.txt "$(ls /dist/kvferry-*.whl)[worker,otel]"
 
-# The wheel for engine images. It needs Python 3.12 or newer and glibc 2.35 (Ubuntu 22.04) or newer.
-FROM python:3.12-slim-bookworm AS build-wheel
+FROM ${MICROMAMBA_IMAGE} AS micromamba
+
+# The wheel for engine images. It needs Python 3.12 or newer and glibc 2.28 or newer.
+FROM ${WHEEL_BASE} AS build-wheel
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends g++ libibverbs-dev libxxhash-dev \
+ && apt-get install --yes --no-install-recommends libibverbs-dev libxxhash-dev \
  && rm -rf /var/lib/apt/lists/*
+COPY --from=micromamba /bin/micromamba /usr/local/bin/
 COPY --from=source / /src/
 RUN /src/scripts/build-wheel python3 /dist
 

@@ -3,15 +3,15 @@
 #
 #   docker/build.sh [BUILD OPTION...]
 #   REGISTRY=registry.example.com/llm TAG=1 TARGETS='router daemon vllm' docker/build.sh
-#   docker/build.sh --build-arg BASE=ubuntu:24.04
+#   docker/build.sh --build-arg BASE=docker.io/library/ubuntu:24.04
 #   docker/build.sh --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu128
 #
 # TAG sets the image tag (default: latest). TARGETS selects the images (default: router daemon worker).
-# With REGISTRY, the images are named REGISTRY/kvferry-TARGET and pushed.
+# With REGISTRY, the images are named REGISTRY/kvferry-TARGET and pushed. BUILDER=buildah selects Buildah even if Docker is running.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-if docker info >/dev/null 2>&1; then
+if [[ ${BUILDER:-} != buildah ]] && docker info >/dev/null 2>&1; then
   build=(docker build)
 elif command -v buildah >/dev/null; then
   # The default OCI format would drop the HEALTHCHECK instructions.

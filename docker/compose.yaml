@@ -24,7 +24,7 @@ x-build: &build
   context: ..
   dockerfile: docker/Dockerfile
   args: &args
-    BASE: ${BASE:-debian:bookworm-slim}
+    BASE: ${BASE:-docker.io/library/debian:bookworm-slim}
 
 x-member: &member
   KVFERRY_MTLS_DIR: /mtls
@@ -64,7 +64,7 @@ services:
 
   redis:
     <<: *service
-    image: redis:7-alpine
+    image: docker.io/library/redis:7-alpine
     # Clients authenticate by certificate. There is no persistence, because daemons register again after a restart.
     command: >-
       redis-server --save "" --protected-mode no --port 0 --tls-port 6379

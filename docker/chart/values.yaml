@@ -102,7 +102,7 @@ rdma:
   protection: "" # region for NICs without memory windows
 
 redis:
-  image: redis:7.4-alpine
+  image: docker.io/library/redis:7.4-alpine
   resources:
     requests: {cpu: 250m, memory: 256Mi}
   pod: {}

@@ -32,7 +32,8 @@ def _change_root(root, mounts):
     for path, (source, _) in sorted(mounts.items()):
         target = Path(root + path)
         if not target.exists():
-            target.mkdir(parents=True, exist_ok=True)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.touch() if Path(source).is_file() else target.mkdir(exist_ok=True)
         _call("mount", source.encode(), bytes(target), None, _MS_BIND | _MS_REC, None)
     for path, (_, is_read_only) in mounts.items():
         if is_read_only:

@@ -1,7 +1,7 @@
 """A stand-in for a container runtime, which needs root.
 
 A container has its own root directory, user and capabilities, and a network namespace on an isolated bridge.
-In place of an image, it sees the host's system directories, this checkout and the test environments, all read-only.
+Unless its image was built, it sees the host's system directories, this checkout and the test environments, all read-only.
 """
 
 import contextlib
@@ -61,6 +61,7 @@ class Runtime:
 
     def __init__(self, folder, stack):
         self.folder, self.stack, self.containers = folder, stack, []
+        self.images = {}  # by Dockerfile target
         self._numbers = itertools.count()
         self._networks = {}
         (folder / "hosts").write_text("127.0.0.1 localhost\n")
@@ -92,11 +93,11 @@ class Runtime:
 
     def create_container(self, name, *, target, address, env, mounts, uid, gid, is_read_only, capabilities=()):
         """Prepare a container of the Dockerfile's ``target``. ``mounts`` maps each path to (source, is_read_only)."""
-        python = Path(ENGINE_PYTHONS.get(target, sys.executable))
-        python = python.parent.resolve() / python.name  # The environment may be a link out of the checkout.
-        shared = (*_SYSTEM_DIRECTORIES, ROOT, sys.base_prefix, python.parents[1])
-        table = {path: (path, True) for path in shared if Path(path).exists()}
-        table |= {"/dev": ("/dev", False), "/proc": ("/proc", False), "/image": (self._create_image(python), True)}
+        if image := self.images.get(target):
+            table, variables = {"/": (image.root, True), "/sys": ("/sys", True)}, image.variables
+        else:
+            table, variables = self._mount_host(target), {"PATH": "/image:/usr/bin:/bin", "PYTHONPATH": str(ROOT)}
+        table |= {"/dev": ("/dev", False), "/proc": ("/proc", False)}
         table |= {f"/etc/{file}": (self.folder / file, True) for file in ("hosts", "resolv.conf")}
         table["/dev/shm"] = (self.create_directory(0o1777), False)
         if not is_read_only:
@@ -105,7 +106,7 @@ class Runtime:
             "root": str(self.create_directory()),
             "network": str(self._networks[address]),
             "mounts": {str(path): (str(source), flag) for path, (source, flag) in (table | mounts).items()},
-            "env": {"PATH": "/image:/usr/bin:/bin", "PYTHONPATH": str(ROOT), "HOME": "/var/lib/kvferry"} | env,
+            "env": variables | {"HOME": "/var/lib/kvferry"} | env,
         }
         return Container(self, name, spec | {"uid": uid, "gid": gid, "capabilities": list(capabilities)})
 
@@ -117,6 +118,13 @@ class Runtime:
                 assert container.may_exit or container.process.poll() is None, container.log.read_text()[-8000:]
             assert time.monotonic() < deadline, "\n".join([what, *(each.log.read_text()[-1500:] for each in self.containers)])
             time.sleep(interval)
+
+    def _mount_host(self, target):
+        """Return the mounts that stand in for an image."""
+        python = Path(ENGINE_PYTHONS.get(target, sys.executable))
+        python = python.parent.resolve() / python.name  # The environment may be a link out of the checkout.
+        shared = (*_SYSTEM_DIRECTORIES, ROOT, sys.base_prefix, python.parents[1])
+        return {path: (path, True) for path in shared if Path(path).exists()} | {"/image": (self._create_image(python), True)}
 
     def _create_image(self, python):
         image = self.create_directory()
