@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import runpy
+import shlex
 import subprocess
 import sys
 import sysconfig
@@ -44,7 +45,7 @@ STABLE_ABI = sys.version_info >= (3, 12) and not sysconfig.get_config_var("Py_GI
 
 
 def has_header(name: str) -> bool:
-    compiler = os.environ.get("CXX", "c++").split()
+    compiler = shlex.split(os.environ.get("CXX", "c++"))
     try:
         probe = subprocess.run(
             [*compiler, "-x", "c++", "-E", "-"], input=f"#include <{name}>\n", text=True, capture_output=True, check=False

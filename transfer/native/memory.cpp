@@ -9,16 +9,20 @@
 
 #include "copying.hpp"
 
+// The wheel is built with headers that predate Linux 5.14, but usually runs on a newer kernel. An older one returns EINVAL.
+#ifndef MADV_POPULATE_READ
+#define MADV_POPULATE_READ 22
+#define MADV_POPULATE_WRITE 23
+#endif
+
 namespace kvferry {
 
 uint32_t Regions::add(uint8_t* base, uint64_t size, bool remote_read) {
-#ifdef MADV_POPULATE_WRITE
     // Prefault on a best-effort basis. With scattered 4 KiB pages, faults during a transfer cost as much as the copies.
     uint64_t page = static_cast<uint64_t>(sysconf(_SC_PAGESIZE));
     uint64_t first = (reinterpret_cast<uint64_t>(base) + page - 1) / page * page,
              last = (reinterpret_cast<uint64_t>(base) + size) / page * page;
     if (first < last) madvise(reinterpret_cast<void*>(first), last - first, MADV_POPULATE_WRITE);
-#endif
     return insert(base, size, remote_read);
 }
 
@@ -73,9 +77,7 @@ PeerMemory::PeerMemory(Source source, int fd, pid_t pid, uint64_t address, uint6
     if (at == MAP_FAILED) throw_errno("mmap");
     base_ = static_cast<uint8_t*>(at);
     madvise(base_, mapped_, MADV_HUGEPAGE);  // Best effort: most kernels disable this for shared memory.
-#ifdef MADV_POPULATE_READ
     madvise(base_, mapped_, MADV_POPULATE_READ);  // Best effort: keeps page faults out of the first transfers.
-#endif
 }
 
 PeerMemory::~PeerMemory() {
