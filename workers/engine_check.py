@@ -125,6 +125,6 @@ def _list_assignments(module: ModuleType | None) -> dict[str, set[str]]:
             assignments.setdefault(definition.name, set()).update(
                 node.attr
                 for node in ast.walk(definition)
-                if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and ast.unparse(node.value) == "self"
+                if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and getattr(node.value, "id", "") == "self"
             )
     return assignments

@@ -1,1 +1,4 @@
-"""kvferry's backends for SGLang: ``pd`` for prefill/decode hand-offs, which ``plugin`` registers, and ``hicache`` for storage."""
+"""kvferry's backends for SGLang: ``pd`` for prefill/decode hand-offs, which ``plugin`` registers, and ``hicache`` for storage.
+
+Both use ``identity`` for the weights and ``inputs`` for a request's adapter. Only ``compat`` imports or patches SGLang.
+"""

@@ -1,7 +1,7 @@
 """SGLang's HiCache storage backend on the kvferry store.
 
-SGLang's page keys hash only the tokens and the cache salt. The client adds the fingerprint, which here includes the rank and the
-page format, and the weight version. Any failure is a cache miss.
+SGLang's page keys hash the tokens, the cache salt and the extra key, in which ``inputs`` puts the adapter's digest. The client
+adds the fingerprint, which here includes the rank and the page format, and the weight version. Any failure is a cache miss.
 """
 
 from __future__ import annotations
@@ -11,11 +11,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NoReturn
 
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
-from sglang.srt.runtime_context import get_parallel
-
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.workers.client import Client, KVSpec
+from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel
 from kvferry.workers.sglang.host_pool import view_host_pool
 from kvferry.workers.sglang.identity import get_identity
 from kvferry.workers.sglang.settings import get_socket_dir

@@ -8,20 +8,18 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, wraps
+from functools import cache
 from pathlib import Path
-from typing import Any
-
-from sglang.srt.configs.model_config import ModelConfig
-from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
-from sglang.srt.runtime_context import get_model, get_server_args, get_serving
 
 from kvferry.errors import ModelFilesError
 from kvferry.workers import hub
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
+from kvferry.workers.sglang.compat import runtime
+from kvferry.workers.sglang.compat.runtime import get_model, get_serving
+from kvferry.workers.sglang.inputs import label_request
+from kvferry.workers.sglang.weight_status import WeightStatus
 
 __all__ = ["Identity", "get_identity"]
 
@@ -30,7 +28,7 @@ _FILE_FORMATS = ("auto", "fastsafetensors", "runai_streamer", "safetensors")
 
 
 class Identity:
-    """The identity of this process. Its attributes may be read from any thread.
+    """The identity of this process. Creating it starts to label requests. Its attributes may be read from any thread.
 
     Attributes:
         fingerprint: The same on every rank, and independent of the page size.
@@ -41,16 +39,16 @@ class Identity:
     """
 
     def __init__(self) -> None:
-        model, config = get_model(), ModelConfig.from_server_args(get_server_args())
+        model, dtype = get_model(), runtime.read_model_dtype()
         self.model_dir = Path(model.model_path)
         if not self.model_dir.is_dir():
             self.model_dir = hub.cached(model.model_path, model.revision, ("config.json",)) or self.model_dir
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
-        base = hash_checkpoint(settings, config.dtype, [])
+        base = hash_checkpoint(settings, dtype, [])
         self._stale_version: str | None = _DEFAULT_VERSION  # a version that does not describe the current weights
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):
-                base, self._stale_version = hash_checkpoint(settings, config.dtype, weight_files(self.model_dir)), None
+                base, self._stale_version = hash_checkpoint(settings, dtype, weight_files(self.model_dir)), None
         scales = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16] if (path := model.quantization_param_path) else None
         quantization = ", ".join(filter(None, (base.quantization, model.quantization, scales)))
         self.fingerprint = replace(
@@ -58,8 +56,10 @@ class Identity:
         )
         self.num_updates = 0
         self._in_session = False
-        for name in ("update_weights_from_disk", "update_weights_from_ipc", "begin_weight_update", "end_weight_update"):
-            setattr(WeightUpdater, name, self._observe(name, getattr(WeightUpdater, name)))
+        self._status = WeightStatus(get_serving().host, get_serving().port)
+        self._publish()
+        runtime.observe_weight_updates(self._begin_update, self._end_session)
+        runtime.observe_requests(label_request)
 
     @property
     def weight_version(self) -> str | None:
@@ -67,16 +67,17 @@ class Identity:
         version = str(get_serving().weight_version)
         return None if self._in_session or version == self._stale_version else version
 
-    def _observe(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(method)
-        def observed(*args: Any, **kwargs: Any) -> Any:
-            self._in_session = name == "begin_weight_update"
-            if name != "end_weight_update":
-                self._stale_version = str(get_serving().weight_version)
-                self.num_updates += 1
-            return method(*args, **kwargs)
+    def _begin_update(self, *, opens_session: bool) -> None:
+        self._in_session, self._stale_version = opens_session, str(get_serving().weight_version)
+        self.num_updates += 1
+        self._publish()
 
-        return observed
+    def _end_session(self) -> None:
+        self._in_session = False
+        self._publish()
+
+    def _publish(self) -> None:
+        self._status.publish(self._stale_version, in_session=self._in_session)
 
 
 @cache

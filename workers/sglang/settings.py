@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 
-from sglang.srt.runtime_context import get_parallel
-
 from kvferry.config import DEFAULT_SOCKET_DIR
+from kvferry.workers.sglang.compat.runtime import get_parallel
 
 __all__ = ["get_local_rank", "get_socket_dir"]
 

@@ -8,11 +8,11 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
-from sglang.srt.runtime_context import get_parallel
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.workers.client import Client, Weights
-from kvferry.workers.sglang.plugin import BACKEND, require_supported_sglang
+from kvferry.workers.sglang.compat.runtime import get_parallel
+from kvferry.workers.sglang.plugin import BACKEND
 from kvferry.workers.sglang.settings import get_local_rank, get_socket_dir
 
 __all__ = ["fetch_weights"]
@@ -36,10 +36,9 @@ class _NamedTensors:
 
 def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     """Return the tensors of ``payload["handle"]`` for SGLang to load. If any tensor-parallel rank fails, all of them raise."""
-    require_supported_sglang()
     share_failure = get_parallel().tp_group.all_gather_object
     try:
-        tensors = _open(context.state, payload)
+        tensors = _open(context, payload)
     except Exception as error:
         share_failure(str(error) or repr(error))
         raise
@@ -48,13 +47,18 @@ def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     return tensors
 
 
-def _open(state: dict[str, Any], payload: Mapping[str, Any]) -> _NamedTensors:
+def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     """Hold the weights until SGLang drops the result, or at most until the next update."""
+    state = context.state
     if BACKEND not in state:  # The client stays attached between updates, because mapping the pool is slow.
         state[BACKEND] = Client(address=get_socket_dir(), local_rank=get_local_rank(), timeout=_DEFAULT_SECONDS), ExitStack()
     client, previous = state[BACKEND]
     previous.close()
     state[BACKEND] = client, (stack := ExitStack())
-    tensors = _NamedTensors(stack.enter_context(client.open_weights(payload.get("handle"), timeout=payload.get("timeout"))))
+    weights = stack.enter_context(client.open_weights(payload.get("handle"), timeout=payload.get("timeout")))
+    tensors = _NamedTensors(weights)
     weakref.finalize(tensors, stack.close)
+    for role, runner in context.runners:
+        if role == "target":  # A draft model borrows the target's head.
+            weights.check_tying(runner.model)
     return tensors

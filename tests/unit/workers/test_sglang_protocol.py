@@ -1,9 +1,8 @@
 from itertools import product
-from types import SimpleNamespace
 
 import pytest
 
-from kvferry.errors import ConfigError, FingerprintMismatchError, LayoutMismatchError, ProtocolError
+from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError
 from kvferry.transfer.ranks import source_ranks
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.sglang import plugin
@@ -42,23 +41,27 @@ def test_metadata_needs_equal_identified_weights():
             unpack_metadata(pack_metadata(theirs, b""), ours, 0)
 
 
-def test_untested_sglang_needs_the_override(monkeypatch, caplog):
-    monkeypatch.setattr(plugin, "version", lambda _: "1.1.0")
-    with pytest.raises(ConfigError, match=r"not 1\.1\.0"):
-        plugin.require_supported_sglang.__wrapped__()
-    monkeypatch.setenv("KVFERRY_ALLOW_UNTESTED_ENGINE", "1")
-    plugin.require_supported_sglang.__wrapped__()
-    assert "not 1.1.0" in caplog.text
+def test_metadata_needs_equal_inputs():
+    ours = {"adapter": "a", "tokens": "t"}
+    for theirs in ours, {"adapter": "a", "unknown": "u"}:
+        assert unpack_metadata(pack_metadata("1", b"x", theirs), "1", 1, ours) == b"x"
+    for name, subject in {"adapter": "LoRA adapters", "tokens": "token IDs"}.items():
+        with pytest.raises(FingerprintMismatchError, match=f"different {subject}"):
+            unpack_metadata(pack_metadata("1", b"", ours | {name: ""}), "1", 0, ours)
+    for raw in b"", b"[]", b'["1", 2]', b"\xff":
+        with pytest.raises(ProtocolError):
+            unpack_metadata(raw, "1", 0, ours)
+
+
+def test_messages_of_the_previous_release_are_unchanged():
+    note = Note.decode(b'{"prefill_tp_size": 2, "decode_tp_size": 1, "prefix_tokens": 32}', 2, 16)
+    assert not note.compares_inputs
+    assert pack_metadata("1", b"x") == b'"1"\nx'
+    assert unpack_metadata(b'"1"\nx', "1", 1, {"adapter": "a"}) == b"x"
 
 
 @pytest.mark.parametrize("token", [-1, 260])
 def test_tokens_outside_the_vocabulary_are_refused(token):
-    arguments = SimpleNamespace(disaggregation_transfer_backend="kvferry")
-    manager = SimpleNamespace(server_args=arguments, model_config=SimpleNamespace(vocab_size=260))
     with pytest.raises(ValueError, match=f"token ID {token} is outside"):
-        plugin._check_token_ids(manager, None, [1, token, 2], token_type_ids=None)
-    for valid in [0, 259], [], None:
-        plugin._check_token_ids(manager, None, valid)
-    plugin._check_token_ids(manager, None, [token], is_multimodal=True)
-    arguments.disaggregation_transfer_backend = "mooncake"
-    plugin._check_token_ids(manager, None, [token])
+        plugin._check_token_ids([1, token, 2], 260)
+    plugin._check_token_ids([0, 259], 260)

@@ -7,13 +7,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-from sglang.srt.disaggregation.base.conn import BaseKVReceiver, KVPoll
-from sglang.srt.runtime_context import get_serving
-
 from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import IncomingHandoff
 from kvferry.workers.device.pages import Indices
+from kvferry.workers.sglang.compat.disaggregation import BaseKVReceiver, KVPoll
+from kvferry.workers.sglang.compat.runtime import get_serving
 from kvferry.workers.sglang.pd import bootstrap
 from kvferry.workers.sglang.pd.bootstrap import PrefillInfo
 from kvferry.workers.sglang.pd.protocol import Note, Routes, unpack_metadata
@@ -53,9 +52,8 @@ class DecodeManager(Manager):
         """Have the prefill instance compute a request again that ``/pause_generation`` retracted."""
         if self.spec.tp_rank == 0 and isinstance(receiver, Receiver) and receiver.conclude_state is None:
             address, key = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}", get_serving().api_key
-            receiver.calls.append(
-                self._recomputes.submit(bootstrap.call, "POST", address, "/generate", payload, self.timeout, key)
-            )
+            body = receiver.inputs.complete(payload)
+            receiver.calls.append(self._recomputes.submit(bootstrap.call, "POST", address, "/generate", body, self.timeout, key))
 
     def _ensure_prefill_recompute_executor(self) -> ThreadPoolExecutor:
         """Return the threads on which SGLang looks up DP ranks."""
@@ -96,7 +94,7 @@ class Receiver(Transfer, BaseKVReceiver):
             return
         manager, spec, self._aux_index = self.kv_mgr, self.kv_mgr.spec, aux_index
         routes = Routes(spec.heads, len(self._ranks), spec.tp_size)
-        note = Note(len(self._ranks), spec.tp_size, int(decode_prefix_len or 0)).encode()
+        note = Note(len(self._ranks), spec.tp_size, int(decode_prefix_len or 0), compares_inputs=True).encode()
         sources = [self._ranks[rank] for rank in routes.list_sources(spec.tp_rank)]
         try:
             pages = kv_indices if len(kv_indices) else PADDING_PAGE
@@ -114,8 +112,8 @@ class Receiver(Transfer, BaseKVReceiver):
                 call.result()
             return int(KVPoll.WaitingForInput if self._ranks else KVPoll.Bootstrapping)
         self._incoming.result()
-        rows = self.kv_mgr.view_aux(self._aux_index)
-        aux = io.BytesIO(unpack_metadata(self._incoming.metadata, self.kv_mgr.identity.weight_version, sum(map(len, rows))))
+        rows, version = self.kv_mgr.view_aux(self._aux_index), self.kv_mgr.identity.weight_version
+        aux = io.BytesIO(unpack_metadata(self._incoming.metadata, version, sum(map(len, rows)), self.inputs.digests))
         for row in rows:
             aux.readinto(row)
         return int(KVPoll.Success)

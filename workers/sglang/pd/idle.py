@@ -10,9 +10,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import zmq
-from sglang.srt.runtime_context import get_disagg, get_parallel
 
 from kvferry.workers.client.jobs import Job
+from kvferry.workers.sglang.compat.disaggregation import get_disagg, run_when_idle
+from kvferry.workers.sglang.compat.runtime import get_parallel
 
 __all__ = ["IdleWaiter", "count_requests"]
 
@@ -38,9 +39,8 @@ class IdleWaiter:
         for source, events in [(self._wakeup, zmq.POLLIN), *inputs]:
             self._poller.register(source, events)
         self._sees_all_work = bool(inputs) and get_parallel().tp_size == 1 and not scheduler.enable_hierarchical_cache
-        self._on_idle = scheduler.on_idle
         if get_disagg().disaggregation_decode_polling_interval <= 1:  # Otherwise each skipped poll would add a sleep.
-            scheduler.on_idle = self._wait
+            run_when_idle(scheduler, self._wait)
 
     def watch(self, job: J) -> J:
         """Allow sleeping until ``job`` is done."""
@@ -54,7 +54,6 @@ class IdleWaiter:
         return job
 
     def _wait(self) -> None:
-        self._on_idle()
         if self._pending:
             only_waits = self._sees_all_work and len(self._pending) >= count_requests(self._scheduler)
             self._poller.poll(_LONG_MILLISECONDS if only_waits else _SHORT_MILLISECONDS)

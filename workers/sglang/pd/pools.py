@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from sglang.srt.environ import envs
-from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
-from sglang.srt.runtime_context import get_disagg, get_parallel
-
 from kvferry.errors import ConfigError
+from kvferry.workers.sglang.compat.disaggregation import MHATokenToKVPool, MLATokenToKVPool, envs, get_disagg
+from kvferry.workers.sglang.compat.runtime import get_parallel
 
 __all__ = ["view_layers"]
 

@@ -8,16 +8,13 @@ import time
 from concurrent.futures import Future
 from typing import Any
 
-from sglang.srt.disaggregation.base.conn import BaseKVSender, KVPoll, KVTransferMetric
-from sglang.srt.environ import envs
-from sglang.srt.runtime_context import get_disagg, get_parallel, get_serving
-from sglang.srt.utils.network import NetworkAddress
-
 from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import OutgoingHandoff
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Indices
+from kvferry.workers.sglang.compat.disaggregation import BaseKVSender, KVPoll, KVTransferMetric, NetworkAddress, envs, get_disagg
+from kvferry.workers.sglang.compat.runtime import get_parallel, get_serving
 from kvferry.workers.sglang.pd import bootstrap
 from kvferry.workers.sglang.pd.protocol import Note, Routes, pack_metadata
 from kvferry.workers.sglang.pd.rank import PADDING_PAGE, Manager, Transfer
@@ -138,7 +135,9 @@ class Sender(Transfer, BaseKVSender):
             return
         metadata = b""
         if self._is_written:
-            metadata = pack_metadata(self.kv_mgr.identity.weight_version, b"".join(self.kv_mgr.view_aux(self._aux_index)))
+            digests = self.inputs.digests if self._note and self._note.compares_inputs else None
+            aux = b"".join(self.kv_mgr.view_aux(self._aux_index))
+            metadata = pack_metadata(self.kv_mgr.identity.weight_version, aux, digests)
         try:
             self._outgoing.write(kv_indices if len(kv_indices) else PADDING_PAGE, metadata=metadata, after=event)
         except KvferryError as error:

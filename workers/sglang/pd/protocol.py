@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 
 from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError
 
-__all__ = ["Note", "Routes", "pack_metadata", "unpack_metadata"]
+__all__ = ["NAME_THE_WEIGHTS", "Note", "Routes", "pack_metadata", "unpack_metadata"]
+
+NAME_THE_WEIGHTS = "Pass the same new weight_version with each weight update, and --weight-version without safetensors files."
+
+# By digest name. The router recognizes these subjects.
+_EXPLANATIONS = {
+    "adapter": ("LoRA adapters", "Load the same adapter under this name on all instances."),
+    "tokens": ("token IDs", "Chat templates may insert the date: give all instances the same time zone and template."),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,11 +26,13 @@ class Note:
     Attributes:
         prefill_tp_size: The size that the decode side assumes. It is outdated if the prefill instance has restarted.
         prefix_tokens: Length of the prefix that the decode side has cached.
+        compares_inputs: Whether the metadata may include digests of the request's inputs, which older releases would refuse.
     """
 
     prefill_tp_size: int
     decode_tp_size: int
     prefix_tokens: int
+    compares_inputs: bool = False
 
     def encode(self) -> bytes:
         return json.dumps(asdict(self)).encode()
@@ -31,8 +42,8 @@ class Note:
         """Parse a note and compare it with the prefill side's settings. Raises ProtocolError or LayoutMismatchError."""
         try:
             values = json.loads(raw)
-            note = Note(*(values[field.name] for field in fields(Note)))
-        except (ValueError, KeyError, TypeError):
+            note = Note(**{field.name: values[field.name] for field in fields(Note) if field.name in values})
+        except (ValueError, TypeError):
             raise ProtocolError("the receiver is not a compatible SGLang decode instance") from None
         if note.prefill_tp_size != tp_size:
             raise LayoutMismatchError(
@@ -67,19 +78,36 @@ class Routes:
         return [rank for rank in range(decode_rank, self.prefill_tp_size, self.decode_tp_size) if not self.count_receivers(rank)]
 
 
-def pack_metadata(weight_version: str | None, aux: bytes) -> bytes:
-    return json.dumps(weight_version).encode() + b"\n" + aux
+def pack_metadata(weight_version: str | None, aux: bytes, digests: Mapping[str, str] | None = None) -> bytes:
+    """Return what follows the last pages. Pass ``digests`` only to a decode side whose note has ``compares_inputs``."""
+    return json.dumps(weight_version if digests is None else [weight_version, digests]).encode() + b"\n" + aux
 
 
-def unpack_metadata(raw: bytes, weight_version: str | None, num_aux_bytes: int) -> bytes:
-    """Return the rows of the metadata buffers. Raises FingerprintMismatchError unless both sides have the same known weights."""
-    theirs, _, aux = raw.partition(b"\n")
+def unpack_metadata(
+    raw: bytes, weight_version: str | None, num_aux_bytes: int, digests: Mapping[str, str] | None = None
+) -> bytes:
+    """Return the rows of the metadata buffers.
+
+    Raises:
+        FingerprintMismatchError: The weights differ or are unidentified, or a digest that both sides have differs.
+        ProtocolError: The metadata is malformed.
+    """
+    header, _, aux = raw.partition(b"\n")
     if len(aux) != num_aux_bytes:
         raise ProtocolError(f"the prefill instance sent {len(aux)} bytes of metadata instead of {num_aux_bytes}")
-    if weight_version is None or theirs != json.dumps(weight_version).encode():
+    try:
+        parsed = json.loads(header)
+        their_version, their_digests = parsed if isinstance(parsed, list) else (parsed, {})
+        differing = [name for name, ours in (digests or {}).items() if their_digests.get(name, ours) != ours]
+    except (ValueError, AttributeError):
+        raise ProtocolError("the sender is not a compatible SGLang prefill instance") from None
+    if weight_version is None or their_version != weight_version:
         raise FingerprintMismatchError(
             "the weights of the instances differ or are unidentified",
-            why=f"weight_version: prefill has {theirs.decode(errors='replace')}, decode has {json.dumps(weight_version)}",
-            hint="Pass the same new weight_version with each weight update, and --weight-version without safetensors files.",
+            why=f"weight_version: prefill has {json.dumps(their_version)}, decode has {json.dumps(weight_version)}",
+            hint=NAME_THE_WEIGHTS,
         )
+    if differing:
+        subject, hint = _EXPLANATIONS[differing[0]]
+        raise FingerprintMismatchError(f"the instances have different {subject}", hint=hint)
     return aux

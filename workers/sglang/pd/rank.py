@@ -8,17 +8,21 @@ import os
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, ClassVar, NoReturn
 
-from sglang.srt.disaggregation.base.conn import BaseKVManager, KVPoll
-from sglang.srt.disaggregation.common.conn import KVTransferError
-from sglang.srt.disaggregation.utils import ABORT_REASON_REQUEST
-from sglang.srt.environ import envs
-from sglang.srt.runtime_context import get_parallel, get_serving
-
 from kvferry.errors import KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import Client, Engine, KVSpec
 from kvferry.workers.client.jobs import Job
+from kvferry.workers.sglang.compat.disaggregation import (
+    ABORT_REASON_REQUEST,
+    BaseKVManager,
+    KVPoll,
+    KVTransferError,
+    envs,
+    observe_transfers,
+)
+from kvferry.workers.sglang.compat.runtime import get_parallel, get_serving
 from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.inputs import Inputs, describe_inputs
 from kvferry.workers.sglang.pd.idle import IdleWaiter, count_requests
 from kvferry.workers.sglang.pd.pools import view_layers
 from kvferry.workers.sglang.settings import get_local_rank, get_socket_dir
@@ -70,6 +74,7 @@ class Manager(BaseKVManager):
         client = Client(self.spec, socket_dir, local_rank=get_local_rank())
         self.cache = client.register(layers, staging_bytes=staging_bytes, engine=engine, timeout=_ATTACH_SECONDS)
         self.watch = IdleWaiter(scheduler).watch
+        observe_transfers(queue, self.role, _bind_request)
         self._start()
 
     def register_to_bootstrap(self) -> None:
@@ -90,6 +95,8 @@ class Transfer:
     Peers write only to staging slots, so the request's pages are free to reuse once the local job is done. Every way of failing
     waits for that, which takes at most one device copy.
     """
+
+    inputs: Inputs  # The manager sets it as soon as SGLang has created the transfer.
 
     def __init__(self, bootstrap_room: int) -> None:
         self.bootstrap_room = bootstrap_room
@@ -137,3 +144,8 @@ class Transfer:
 
     def _release_peers(self) -> None:
         raise NotImplementedError
+
+
+def _bind_request(transfer: object, request: Any) -> None:
+    if isinstance(transfer, Transfer):  # Health checks and warm-up requests get SGLang's fake transfer.
+        transfer.inputs = describe_inputs(request)

@@ -1,0 +1,59 @@
+"""SGLang's interface for transfer backends, and the patches that hand-offs need in a scheduler."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from sglang.srt.disaggregation.base.conn import BaseKVManager, BaseKVReceiver, BaseKVSender, KVArgs, KVPoll, KVTransferMetric
+from sglang.srt.disaggregation.common.conn import CommonKVBootstrapServer, KVTransferError
+from sglang.srt.disaggregation.utils import ABORT_REASON_REQUEST
+from sglang.srt.environ import envs
+from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
+from sglang.srt.runtime_context import get_disagg
+from sglang.srt.utils.network import NetworkAddress
+
+from kvferry.types import Role
+
+__all__ = [
+    "ABORT_REASON_REQUEST",
+    "BaseKVManager",
+    "BaseKVReceiver",
+    "BaseKVSender",
+    "CommonKVBootstrapServer",
+    "KVArgs",
+    "KVPoll",
+    "KVTransferError",
+    "KVTransferMetric",
+    "MHATokenToKVPool",
+    "MLATokenToKVPool",
+    "NetworkAddress",
+    "envs",
+    "get_disagg",
+    "observe_transfers",
+    "run_when_idle",
+]
+
+
+def observe_transfers(queue: Any, role: Role, callback: Callable[[object, Any], None]) -> None:
+    """Call ``callback(transfer, request)`` for each sender or receiver that ``queue`` creates. SGLang gives them no request."""
+    name = "create_sender" if role.prefills else "_create_receiver_and_enqueue"
+    create = getattr(queue, name)
+
+    def observed(req: Any, *args: Any, **kwargs: Any) -> Any:
+        created = create(req, *args, **kwargs)
+        callback(req.disagg_kv_sender if role.prefills else created.kv_receiver, req)
+        return created
+
+    setattr(queue, name, observed)
+
+
+def run_when_idle(scheduler: Any, callback: Callable[[], None]) -> None:
+    """Call ``callback`` after each iteration in which the scheduler has no batch to run."""
+    on_idle = scheduler.on_idle
+
+    def extended() -> None:
+        on_idle()
+        callback()
+
+    scheduler.on_idle = extended

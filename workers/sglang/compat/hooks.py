@@ -1,0 +1,93 @@
+"""The plugin's hooks. SGLang applies them in every process once all plugins are loaded, and only logs those that fail."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from enum import Enum
+from typing import Any
+
+from sglang.srt.disaggregation.utils import TransferBackend
+from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+from sglang.srt.server_args import add_disagg_transfer_backend_choices
+
+__all__ = [
+    "add_model_info",
+    "add_transfer_backend",
+    "add_weight_handler",
+    "get_creating_queue",
+    "set_disconnect_interval",
+    "validate_token_ids",
+]
+
+_PACKAGE = "sglang.srt.disaggregation"
+_TOKENIZER = "sglang.srt.managers.tokenizer_manager.TokenizerManager"
+_creating_queue: ContextVar[Any] = ContextVar("creating_queue")
+
+
+def add_transfer_backend(backend: str, get_class: Callable[[str], Any]) -> None:
+    """Add a choice of ``--disaggregation-transfer-backend``. ``get_class`` gets a value of SGLang's ``KVClassType``."""
+
+    def get_kv_class(original: Callable[..., Any], transfer_backend: Enum, class_type: Enum) -> Any:
+        return get_class(class_type.value) if transfer_backend.value == backend else original(transfer_backend, class_type)
+
+    def remember(queue: Any) -> None:
+        _creating_queue.set(queue)
+
+    members = {each.name: each.value for each in TransferBackend} | {backend.upper(): backend}
+    create_enum: Any = Enum
+    extended = create_enum("TransferBackend", members, module=TransferBackend.__module__)
+    HookRegistry.register(f"{_PACKAGE}.utils.TransferBackend", extended, HookType.REPLACE)
+    HookRegistry.register(f"{_PACKAGE}.utils.get_kv_class", get_kv_class, HookType.AROUND)
+    for queue in ("prefill.PrefillBootstrapQueue", "decode.DecodePreallocQueue"):
+        HookRegistry.register(f"{_PACKAGE}.{queue}._init_kv_manager", remember, HookType.BEFORE)
+    add_disagg_transfer_backend_choices([backend])
+
+
+def get_creating_queue() -> Any:
+    """Return the queue that is creating a manager. It has the tensors and the scheduler; a manager gets only raw pointers."""
+    return _creating_queue.get()
+
+
+def add_weight_handler(name: str, handler: Callable[..., Any]) -> None:
+    """Add a handler of ``/plugin_weight_update``."""
+    target = "sglang.srt.platforms.interface.SRTPlatform.get_weight_update_handlers"
+    HookRegistry.register(target, lambda handlers, _: handlers | {name: handler}, HookType.AFTER)
+
+
+def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]) -> None:
+    """With ``backend``, call ``check(input_ids, vocab_size)`` for each prompt without media, whose placeholders have any ID."""
+
+    def validate(manager: Any, _: object, input_ids: Sequence[int] | None, *, is_multimodal: bool = False, **__: object) -> None:
+        if _uses(manager.server_args, backend) and input_ids and not is_multimodal:
+            check(input_ids, manager.model_config.vocab_size)
+
+    HookRegistry.register(f"{_TOKENIZER}._validate_one_request", validate, HookType.BEFORE)
+
+
+def set_disconnect_interval(backend: str, seconds: float) -> None:
+    """With ``backend``, check every ``seconds`` whether a request's client has left, unless the operator has set an interval."""
+
+    def configure(_: None, manager: Any, *__: object, **___: object) -> None:
+        from sglang.srt.managers import tokenizer_manager
+
+        if _uses(manager.server_args, backend) and "SGLANG_REQUEST_STATE_WAIT_TIMEOUT" not in os.environ:
+            tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = seconds
+
+    HookRegistry.register(f"{_TOKENIZER}.__init__", configure, HookType.AFTER)
+
+
+def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> None:
+    """With ``backend``, add fields to each ``/model_info`` response. ``describe`` gets the current serving settings."""
+
+    def extend(fields: dict[str, Any], model_config: object, server_args: Any) -> dict[str, Any]:  # noqa: ARG001
+        from sglang.srt.runtime_context import get_serving
+
+        return fields | describe(get_serving()) if _uses(server_args, backend) else fields
+
+    HookRegistry.register("sglang.srt.entrypoints.server_utils.build_model_info_fields", extend, HookType.AFTER)
+
+
+def _uses(server_args: Any, backend: str) -> bool:
+    return bool(server_args.disaggregation_transfer_backend == backend)

@@ -1,0 +1,165 @@
+"""The names in SGLang that each feature uses, and the start-up check for them."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib.metadata import PackageNotFoundError, version
+
+from kvferry.workers.engine_check import Need, check_engine
+
+__all__ = ["HANDOFFS", "PLUGIN", "RUNTIME", "STORAGE", "TESTED", "WEIGHT_FETCHES", "require"]
+
+TESTED = ("1.0",)
+
+_SCHEDULER = "managers.scheduler:Scheduler."
+_REQUEST = "managers.req:Req."
+_TOKENIZER = "managers.tokenizer_manager:"
+_PARALLEL = "arg_groups.fields.parallel:Parallel."
+_DISAGGREGATION = "arg_groups.fields.disagg:Disagg."
+_PREFILL_QUEUE = "disaggregation.prefill:PrefillBootstrapQueue."
+_DECODE_QUEUE = "disaggregation.decode:DecodePreallocQueue."
+_POOLS = "mem_cache.memory_pool:"
+
+
+def _list_needs(purpose: str, names_by_prefix: dict[str, str]) -> tuple[Need, ...]:
+    return tuple(
+        Need(f"sglang.srt.{prefix}{name}", purpose) for prefix, names in names_by_prefix.items() for name in names.split()
+    )
+
+
+PLUGIN = _list_needs(
+    "to add the transfer backend",
+    {
+        "plugins.hook_registry:": "HookRegistry.register HookType.BEFORE HookType.AFTER HookType.AROUND HookType.REPLACE",
+        "disaggregation.utils:": "TransferBackend get_kv_class(transfer_backend,class_type)",
+        "server_args:": "add_disagg_transfer_backend_choices",
+    },
+)
+
+RUNTIME = (
+    *_list_needs(
+        "to identify the model",
+        {
+            "runtime_context:": "get_model get_parallel get_server_args get_serving",
+            "configs.model_config:ModelConfig.": "from_server_args dtype",
+            "arg_groups.fields.model:Model.": "model_path revision json_model_override_args load_format "
+            "quantization quantization_param_path kv_cache_dtype",
+            "arg_groups.fields.serving:Serving.": "weight_version host port",
+        },
+    ),
+    *_list_needs("to locate a rank", {_PARALLEL: "tp_size tp_rank pp_size pp_rank dp_rank attn_dp_size nnodes"}),
+    *_list_needs(
+        "to notice weight updates",
+        {
+            "model_executor.model_runner_components.weight_updater:WeightUpdater.": "update_weights_from_disk "
+            "update_weights_from_ipc begin_weight_update end_weight_update"
+        },
+    ),
+    *_list_needs(
+        "to keep the KV of different adapters and embeddings apart",
+        {
+            _SCHEDULER: "_add_request_to_queue(req) _record_kv_event_lora_name(req,lora_name) tp_worker",
+            _REQUEST: "extra_key lora_id input_embeds positional_embed_overrides",
+            "model_executor.model_runner:ModelRunner.": "lora_manager",
+            "lora.lora_manager:LoRAManager.": "loras lora_refs target_modules",
+            "lora.lora_registry:LoRARef.": "lora_name",
+            "lora.lora:": "LoRALayer.weights LoRAAdapter.layers LoRAAdapter.scaling "
+            "LoRAAdapter.embedding_layers LoRAAdapter.added_tokens_embeddings",
+        },
+    ),
+)
+
+HANDOFFS = (
+    *PLUGIN,
+    *RUNTIME,
+    *_list_needs(
+        "to run hand-offs",
+        {
+            "disaggregation.base.conn:": "BaseKVManager BaseKVReceiver.send_metadata(decode_prefix_len) "
+            "BaseKVSender.pop_decode_prefix_len KVTransferMetric(transfer_total_bytes)",
+            "disaggregation.base.conn:KVPoll.": "Bootstrapping WaitingForInput Transferring Success Failed",
+            "disaggregation.base.conn:KVArgs.": "page_size kv_cache_dtype_str aux_data_ptrs aux_item_lens",
+            "disaggregation.common.conn:": "CommonKVBootstrapServer KVTransferError",
+            "disaggregation.utils:": "ABORT_REASON_REQUEST",
+            "runtime_context:": "get_disagg",
+            "utils.network:NetworkAddress.": "parse to_host_port_str",
+            "environ:envs.SGLANG_DISAGGREGATION_": "BOOTSTRAP_TIMEOUT WAITING_TIMEOUT FORCE_QUERY_PREFILL_DP_RANK",
+            "configs.model_config:ModelConfig.": "context_len get_total_num_kv_heads",
+            "arg_groups.fields.serving:Serving.": "api_key served_model_name",
+            _DISAGGREGATION: "disaggregation_transfer_backend disaggregation_bootstrap_port",
+            _PARALLEL: "dp_size attn_dp_rank attn_tp_size attn_tp_rank attn_cp_size attn_cp_rank "
+            "load_balance_method dist_init_addr world_group",
+            _SCHEDULER: "disaggregation_mode model_config request_lists",
+            _PREFILL_QUEUE: "_init_kv_manager scheduler is_mla_backend",
+            _DECODE_QUEUE: "_init_kv_manager scheduler is_mla_backend",
+        },
+    ),
+    *_list_needs(
+        "to find all of a request's KV",
+        {
+            "disaggregation.base.conn:KVArgs.": "kv_data_ptrs kv_item_lens state_types",
+            "environ:envs.": "SGLANG_RUST_SERVER",
+            _POOLS: "KVCache.size KVCache.page_size MLATokenToKVPool.kv_buffer",
+            f"{_POOLS}MHATokenToKVPool.": "k_buffer v_buffer kv_cache_layout",
+            _PREFILL_QUEUE: "token_to_kv_pool draft_token_to_kv_pool metadata_buffers",
+            _DECODE_QUEUE: "token_to_kv_pool draft_token_to_kv_pool metadata_buffers",
+            _PARALLEL: "attn_dcp_size",
+            _SCHEDULER: "enable_hisparse enable_unified_memory",
+            _DISAGGREGATION: "enable_pd_role_switch disaggregation_enable_kv_checksum disaggregation_decode_allocation_policy",
+        },
+    ),
+    *_list_needs(
+        "to compare the inputs of both sides",
+        {
+            _PREFILL_QUEUE: "create_sender(req)",
+            _DECODE_QUEUE: "_create_receiver_and_enqueue(req)",
+            "disaggregation.decode:": "DecodeRequest.kv_receiver",
+            _REQUEST: "disagg_kv_sender origin_input_ids output_ids multimodal_inputs",
+        },
+    ),
+    *_list_needs(
+        "to sleep while hand-offs are pending",
+        {_SCHEDULER: "on_idle idle_sleeper enable_hierarchical_cache", _DISAGGREGATION: "disaggregation_decode_polling_interval"},
+    ),
+    *_list_needs("to refuse unknown token IDs", {_TOKENIZER: "TokenizerManager._validate_one_request(input_ids,is_multimodal)"}),
+    *_list_needs("to free KV when a client leaves", {_TOKENIZER: "_REQUEST_STATE_WAIT_TIMEOUT TokenizerManager.server_args"}),
+    *_list_needs("to report unidentified weights", {"entrypoints.server_utils:": "build_model_info_fields"}),
+)
+
+STORAGE = (
+    *RUNTIME,
+    *_list_needs(
+        "to store HiCache's pages",
+        {
+            "mem_cache.hicache_storage:HiCacheStorage.": "register_mem_pool_host register_mem_host_pool_v2 "
+            "batch_exists batch_get_v1 batch_set_v1",
+            "mem_cache.hicache_storage:HiCacheStorageConfig.": "extra_config dcp_size "
+            "tp_rank tp_size pp_rank pp_size attn_cp_rank attn_cp_size",
+            "mem_cache.pool_host.base:HostKVCache.": "size page_size layout dtype storage_format_tag start_layer clear",
+            "mem_cache.pool_host.mha:MHATokenToKVPoolHost.": "kv_buffer layer_num get_page_buffer_meta",
+        },
+    ),
+)
+
+WEIGHT_FETCHES = (
+    *RUNTIME,
+    *_list_needs(
+        "to load published weights",
+        {
+            "platforms.interface:": "SRTPlatform.get_weight_update_handlers",
+            "managers.scheduler_components.weight_updater:PluginWeightUpdateContext.": "state runners",
+            "model_executor.model_runner:ModelRunner.": "model",
+            _PARALLEL: "tp_group",
+        },
+    ),
+)
+
+
+@cache
+def require(needs: tuple[Need, ...]) -> None:
+    """Check the installed SGLang once for each list of ``needs``. Raises ConfigError if kvferry cannot run in it."""
+    try:
+        installed = version("sglang")
+    except PackageNotFoundError:  # SGLang is not installed as a package, so it has no release to check.
+        return
+    check_engine("SGLang", installed, TESTED, needs)

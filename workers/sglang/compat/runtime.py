@@ -1,0 +1,55 @@
+"""A scheduler process's settings, and notifications of its weight updates and requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+from sglang.srt.configs.model_config import ModelConfig
+from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
+from sglang.srt.runtime_context import get_model, get_parallel, get_server_args, get_serving
+
+__all__ = ["get_model", "get_parallel", "get_serving", "observe_requests", "observe_weight_updates", "read_model_dtype"]
+
+
+def read_model_dtype() -> Any:
+    return ModelConfig.from_server_args(get_server_args()).dtype
+
+
+def observe_weight_updates(on_begin: Callable[..., None], on_session_end: Callable[[], None]) -> None:
+    """Call ``on_begin(opens_session=...)`` before weights change. The updates in a session are not reported one by one."""
+    callbacks: dict[str, Callable[[], None]] = {
+        "update_weights_from_disk": partial(on_begin, opens_session=False),
+        "update_weights_from_ipc": partial(on_begin, opens_session=False),
+        "begin_weight_update": partial(on_begin, opens_session=True),
+        "end_weight_update": on_session_end,
+    }
+    for name, callback in callbacks.items():
+        setattr(WeightUpdater, name, _precede(getattr(WeightUpdater, name), callback))
+
+
+def observe_requests(callback: Callable[[Any, Any], None]) -> None:
+    """Call ``callback(request, lora_manager)`` before a request is queued. It may change the request's ``extra_key``."""
+    enqueue = Scheduler._add_request_to_queue
+
+    @wraps(enqueue)
+    def observed(scheduler: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
+        if req.lora_id is None:
+            callback(req, None)
+        else:
+            callback(req, scheduler.tp_worker.model_runner.lora_manager)
+            scheduler._record_kv_event_lora_name(req, lora_name=None)  # KV events find the adapter's name by extra_key.
+        return enqueue(scheduler, req, *args, **kwargs)
+
+    Scheduler._add_request_to_queue = observed
+
+
+def _precede(method: Callable[..., Any], callback: Callable[[], None]) -> Callable[..., Any]:
+    @wraps(method)
+    def observed(*args: Any, **kwargs: Any) -> Any:
+        callback()
+        return method(*args, **kwargs)
+
+    return observed

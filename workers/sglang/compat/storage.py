@@ -1,0 +1,10 @@
+"""SGLang's interface for HiCache backends. Importing it runs the start-up check, because no plugin hook precedes that."""
+
+from kvferry.workers.sglang.compat import needs
+
+needs.require(needs.STORAGE)
+
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage  # noqa: E402
+from sglang.srt.runtime_context import get_parallel  # noqa: E402
+
+__all__ = ["HiCacheStorage", "get_parallel"]

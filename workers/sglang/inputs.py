@@ -1,0 +1,99 @@
+"""Identifies what determines a request's KV besides the weights: its tokens, its LoRA adapter and its embeddings.
+
+SGLang separates cached prefixes by a request's ``extra_key``, to which it appends the adapter's ID. That ID is random or derived
+from the adapter's name and path, so it cannot key KV that leaves the process. A digest of the loaded tensors replaces it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import uuid
+from array import array
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import xxhash
+
+__all__ = ["Inputs", "describe_inputs", "label_request"]
+
+_LABEL = "<kvferry>"  # Block keys hash this text.
+_ESCAPED_LABEL = "<kvferry>:"
+
+
+@dataclass(frozen=True, slots=True)
+class _Adapter:
+    name: str
+    digest: str
+
+
+_digests: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # by SGLang's LoRAAdapter
+
+
+@dataclass(frozen=True, slots=True)
+class Inputs:
+    """The inputs of one hand-off. ``digests`` must be equal on both sides."""
+
+    digests: Mapping[str, str]
+    adapter: _Adapter | None
+
+    def complete(self, payload: Mapping[str, Any]) -> dict[str, Any]:
+        """Add the adapter to the ``/generate`` body with which SGLang has a retracted request prefilled again.
+
+        SGLang's body omits it, yet has the adapter's ``extra_key``. Requests with other inputs than tokens are aborted instead.
+        """
+        if self.adapter is None:
+            return dict(payload)
+        extra_key = (payload.get("extra_key") or "").replace(_LABEL + self.adapter.digest, "")
+        return {**payload, "lora_path": self.adapter.name, "extra_key": extra_key or None}
+
+
+def label_request(request: Any, lora_manager: Any) -> None:
+    """Make ``request.extra_key`` identify the adapter's content, before the request's first cache lookup.
+
+    A request with embeddings gets a key of its own. SGLang does not cache its prefix, but a decode instance would still look it
+    up, and offload its KV to the store under the token IDs.
+    """
+    if hasattr(request, "kvferry_adapter"):  # SGLang queues a request again after a retraction.
+        return
+    request.kvferry_adapter, label = None, ""
+    key = (request.extra_key or "").replace(_LABEL, _ESCAPED_LABEL)  # A client must not write into an adapter's prefixes.
+    if request.lora_id is not None:
+        key, label = key.replace(request.lora_id, ""), uuid.uuid4().hex
+        if (loaded := lora_manager.loras.get(request.lora_id)) is not None:
+            if loaded not in _digests:
+                _digests[loaded] = _hash_adapter(loaded, lora_manager.target_modules)
+            label = _digests[loaded]
+            request.kvferry_adapter = _Adapter(lora_manager.lora_refs[request.lora_id].lora_name, label)
+    if request.input_embeds is not None or request.positional_embed_overrides is not None:
+        label = uuid.uuid4().hex
+    if key or label:
+        request.extra_key = key + (_LABEL + label if label else "")
+
+
+def describe_inputs(request: Any) -> Inputs:
+    """Return the inputs of the KV that a labelled request hands off. After a retraction, that includes the output so far."""
+    adapter = request.kvferry_adapter
+    digests = {"adapter": adapter.digest if adapter else ""}
+    if request.multimodal_inputs is None:  # The IDs of media placeholders can depend on the instance.
+        tokens = array("q", request.origin_input_ids) + array("q", request.output_ids[:-1])
+        digests["tokens"] = xxhash.xxh3_128_hexdigest(tokens)
+    return Inputs(digests, adapter)
+
+
+def _hash_adapter(adapter: Any, target_modules: Iterable[str]) -> str:
+    """Return a digest of the tensors that SGLang will copy to the device, and of the settings with which it applies them.
+
+    Each tensor is replaced by a copy, because it may map a file that is overwritten before SGLang reads it.
+    """
+    groups = [*(layer.weights for layer in adapter.layers), adapter.embedding_layers, adapter.added_tokens_embeddings]
+    applied = sorted(module for module in target_modules if any(module in name for group in groups for name in group))
+    state = hashlib.sha256(repr((float(adapter.scaling), applied)).encode())
+    for group in groups:
+        for name in sorted(group):
+            tensor = group[name] = group[name].detach().clone(memory_format=torch.contiguous_format)
+            state.update(repr((name, str(tensor.dtype), tuple(tensor.shape))).encode())
+            state.update(tensor.view(-1).view(torch.uint8).numpy().data)
+    return state.hexdigest()[:32]

@@ -1,0 +1,47 @@
+"""Tells SGLang's HTTP process whether its schedulers can identify their weights, without waiting for a busy scheduler.
+
+A scheduler binds an abstract Unix socket whose name includes the weight version that must not be trusted. Nothing is sent on it,
+and the kernel removes the name when the scheduler exits.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+from contextlib import suppress
+
+from kvferry.workers.sglang.pd.protocol import NAME_THE_WEIGHTS
+
+__all__ = ["WeightStatus"]
+
+
+class WeightStatus:
+    """The status of the server that listens on ``host`` and ``port``."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self._server = host, port
+        self._flag: socket.socket | None = None
+
+    def publish(self, stale_version: str | None, *, in_session: bool) -> None:
+        """Declare that ``stale_version`` does not describe the weights. During an update session, no version does."""
+        if self._flag is not None:
+            self._flag.close()
+        if in_session or stale_version is not None:
+            self._flag = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            with suppress(OSError):  # Another rank of this server has bound the name.
+                self._flag.bind(self._get_address(None if in_session else stale_version))
+
+    def explain(self, version: str) -> str | None:
+        """Return why the weights are unidentified under the current ``version``, or None if they are identified."""
+        if self._is_bound(None):
+            return "a weight update has begun and not ended"
+        if self._is_bound(version):
+            return f"the weight_version {version!r} does not identify the loaded weights. {NAME_THE_WEIGHTS}"
+        return None
+
+    def _is_bound(self, version: str | None) -> bool:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            return probe.connect_ex(self._get_address(version)) == 0
+
+    def _get_address(self, version: str | None) -> str:
+        return f"\0kvferry-unidentified-{hashlib.sha256(repr((self._server, version)).encode()).hexdigest()}"
