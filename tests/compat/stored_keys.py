@@ -78,6 +78,7 @@ def fake_sglang():
     for module, names in {
         "runtime_context": {name: mock.Mock() for name in ("get_model", "get_parallel", "get_server_args", "get_serving")},
         "configs.model_config": {"ModelConfig": model_config},
+        "managers.scheduler": {"Scheduler": mock.Mock()},
         "mem_cache.hicache_storage": {"HiCacheStorage": HiCacheStorage},
         "model_executor.model_runner_components.weight_updater": {"WeightUpdater": mock.Mock()},
     }.items():
