@@ -331,6 +331,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "NOTHING": "kvferry.workers.vllm.store_planner:EMPTY_STORE_PLAN",
     },
     "kvferry.workers.vllm.prompt_store": {"PromptStore": "kvferry.workers.vllm.store_client:StoreClient"},
+    "kvferry.workers.vllm.requests": {"truncate_prompt": "kvferry.workers.vllm.compat.requests:truncate_prompt"},
     "kvferry.workers.vllm.sharing": {
         "Asked": "kvferry.workers.vllm.split_scheduler:SplitQuery",
         "Shares": "kvferry.workers.vllm.split_scheduler:SplitPoints",

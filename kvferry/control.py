@@ -35,6 +35,7 @@ __all__ = [
     "OpenPool",
     "OpenRank",
     "OpenedPool",
+    "Piece",
     "PinPrompt",
     "PoolPurpose",
     "PrefillOutput",
@@ -416,6 +417,22 @@ class Segment:
 
 
 @dataclass(frozen=True, slots=True)
+class Piece:
+    """Some shards of one part of a layer's pages, in ``num_units`` kernel blocks of a prompt that are ``unit_step`` apart.
+
+    With ``num_shards`` 0, each sender contributes all the shards that it has. See :mod:`kvferry.workers.vllm.packing`.
+    """
+
+    layer: int
+    part: int
+    first_shard: int
+    num_shards: int
+    first_unit: int
+    unit_step: int
+    num_units: int
+
+
+@dataclass(frozen=True, slots=True)
 class HandOver:
     """A decode engine's request to a prefill engine to send a prompt's KV.
 
@@ -430,6 +447,8 @@ class HandOver:
         is_redundant: Another rank sends the same KV, so this one only releases its copy.
         num_missing: Number of trailing blocks to send from each KV cache group. If empty, the grant implies them.
         segment: Set if the decode engine receives through a staging pool.
+        pieces: What to pack into the grant's blocks, if they are not the prompt's own. The segment then has no blocks, so that
+            a peer that does not know this field refuses it.
     """
 
     request: RequestId
@@ -444,6 +463,7 @@ class HandOver:
     is_redundant: bool = False
     num_missing: tuple[int, ...] = ()
     segment: Segment | None = None
+    pieces: tuple[Piece, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

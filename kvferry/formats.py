@@ -21,6 +21,11 @@ _LAYERS = re.compile(r", layers \d+ to \d+ of \d+")
 _UNPACKED = ", vLLM's, plain, "
 _UNKNOWN_BACKEND = ", --attention-backend "
 _NEEDS_WHOLE_BLOCKS = (_UNKNOWN_BACKEND, ", layers in ", ", opaque pages ")
+_HINTS = {
+    "--decode-context-parallel-size": "Set --cp-kv-cache-interleave-size to the block size, or use equal sizes on both sides.",
+    "reshard": 'Set "reshard" in kv_connector_extra_config and --block-size alike on both sides.',
+    "--tensor-parallel-size": 'Use the same size on both sides, or set "reshard": true in both kv_connector_extra_config.',
+}
 
 
 def find_handoff_differences(ours: Fingerprint, theirs: Fingerprint) -> list[FieldDifference]:
@@ -36,7 +41,9 @@ def suggest_fix(found: list[FieldDifference], default: str) -> str:
     """Return a hint for the non-empty result of :func:`find_handoff_differences`."""
     if found[0].field == _BLOCK_SIZE_FLAG:
         return f"Use the same {_BLOCK_SIZE_FLAG} on both sides, because this KV format can be copied only in whole blocks."
-    return default
+    differing = {clause for each in found for clause in set(each.ours.split(", ")) ^ set(each.theirs.split(", "))}
+    hints = [hint for start, hint in _HINTS.items() if any(clause.startswith(start) for clause in differing)]
+    return hints[0] if hints else default
 
 
 def with_token_order(layout: Layout, fingerprint: Fingerprint) -> Layout:

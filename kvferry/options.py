@@ -54,7 +54,7 @@ __all__ = [
 ENV_PREFIX = "KVFERRY_"
 
 PROCESS_VARIABLES = {
-    "KVFERRY_ALLOW_UNTESTED_ENGINE": "If true, a connector warns about an untested engine version instead of refusing it.",
+    "KVFERRY_ALLOW_UNTESTED_ENGINE": "If true, a connector tries an engine release that is older than the tested ones.",
     "KVFERRY_NATIVE": "Use the native core if it was built (on or auto, the default), or force the pure-Python fallback (off).",
     "KVFERRY_REQUIRE_CORE": "If true, fail instead of falling back to Python when the native core cannot be built or loaded.",
     "KVFERRY_STAGING_BYTES": "Host memory through which each SGLang rank sends or receives KV. The default is 1GiB.",

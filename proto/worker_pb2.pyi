@@ -173,6 +173,7 @@ class HandOverRequest(_message.Message):
     IS_REDUNDANT_FIELD_NUMBER: _builtins.int
     NUM_MISSING_FIELD_NUMBER: _builtins.int
     SEGMENT_FIELD_NUMBER: _builtins.int
+    PIECES_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     """The transfer ID from kv_transfer_params."""
     early: _builtins.bool
@@ -199,6 +200,10 @@ class HandOverRequest(_message.Message):
     def segment(self) -> Global___Segment:
         """Set if the decode engine receives through a staging pool."""
 
+    @_builtins.property
+    def pieces(self) -> _containers.RepeatedCompositeFieldContainer[Global___Piece]:
+        """What to pack into the grant's blocks, if they are not the prompt's own. The segment then has no blocks."""
+
     def __init__(
         self,
         *,
@@ -214,14 +219,56 @@ class HandOverRequest(_message.Message):
         is_redundant: _builtins.bool = ...,
         num_missing: _abc.Iterable[_builtins.int] | None = ...,
         segment: Global___Segment | None = ...,
+        pieces: _abc.Iterable[Global___Piece] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment", "ticket", b"ticket"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "dp_rank", b"dp_rank", "early", b"early", "is_redundant", b"is_redundant", "num_missing", b"num_missing", "num_readers", b"num_readers", "part", b"part", "rank", b"rank", "reader", b"reader", "request", b"request", "segment", b"segment", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "dp_rank", b"dp_rank", "early", b"early", "is_redundant", b"is_redundant", "num_missing", b"num_missing", "num_readers", b"num_readers", "part", b"part", "pieces", b"pieces", "rank", b"rank", "reader", b"reader", "request", b"request", "segment", b"segment", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HandOverRequest: _TypeAlias = HandOverRequest  # noqa: Y015
+
+@_typing.final
+class Piece(_message.Message):
+    """Some shards of one part of a layer's pages, in kernel blocks of a prompt that are unit_step apart."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAYER_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    FIRST_SHARD_FIELD_NUMBER: _builtins.int
+    NUM_SHARDS_FIELD_NUMBER: _builtins.int
+    FIRST_UNIT_FIELD_NUMBER: _builtins.int
+    UNIT_STEP_FIELD_NUMBER: _builtins.int
+    NUM_UNITS_FIELD_NUMBER: _builtins.int
+    layer: _builtins.int
+    """Index among the model's cached layers, sorted by name."""
+    part: _builtins.int
+    first_shard: _builtins.int
+    num_shards: _builtins.int
+    """If 0, each sender contributes all the shards that it has."""
+    first_unit: _builtins.int
+    unit_step: _builtins.int
+    num_units: _builtins.int
+    def __init__(
+        self,
+        *,
+        layer: _builtins.int = ...,
+        part: _builtins.int = ...,
+        first_shard: _builtins.int = ...,
+        num_shards: _builtins.int = ...,
+        first_unit: _builtins.int = ...,
+        unit_step: _builtins.int = ...,
+        num_units: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_shard", b"first_shard", "first_unit", b"first_unit", "layer", b"layer", "num_shards", b"num_shards", "num_units", b"num_units", "part", b"part", "unit_step", b"unit_step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Piece: _TypeAlias = Piece  # noqa: Y015
 
 @_typing.final
 class Segment(_message.Message):

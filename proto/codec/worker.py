@@ -7,6 +7,7 @@ from dataclasses import asdict
 from kvferry.control import (
     DecodeWork,
     HandOver,
+    Piece,
     PrefillOutput,
     PrefillWork,
     PromptKeys,
@@ -218,6 +219,7 @@ def write_hand_over(value: HandOver) -> worker_pb2.HandOverRequest:
         is_redundant=value.is_redundant,
         num_missing=value.num_missing,
         segment=worker_pb2.Segment(**asdict(value.segment)) if value.segment else None,
+        pieces=[worker_pb2.Piece(**asdict(piece)) for piece in value.pieces],
     )
 
 
@@ -235,7 +237,13 @@ def read_hand_over(message: worker_pb2.HandOverRequest) -> HandOver:
         is_redundant=message.is_redundant,
         num_missing=tuple(message.num_missing),
         segment=_read_segment(message.segment) if message.HasField("segment") else None,
+        pieces=tuple(map(_read_piece, message.pieces)),
     )
+
+
+def _read_piece(message: worker_pb2.Piece) -> Piece:
+    shards, units = (message.first_shard, message.num_shards), (message.first_unit, message.unit_step, message.num_units)
+    return Piece(message.layer, message.part, *shards, *units)
 
 
 def _read_segment(message: worker_pb2.Segment) -> Segment:

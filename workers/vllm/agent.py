@@ -67,8 +67,9 @@ class TransferAgent:
             (api.AWAIT_PROMPT, self.await_prompt),
         ]
         topology = topology or Topology(shards.rank, shards.ranks)
+        num_stages = topology.pp_size * topology.pcp_size
         rank = OpenRank(
-            "vllm", topology.rank, local_rank, shards.ranks, shards.own, wants_store, topology.pp_size, topology.dp_rank or 0
+            "vllm", topology.rank, local_rank, shards.ranks, shards.own, wants_store, num_stages, topology.dp_rank or 0
         )
         self.num_requests = 0  # unfinished requests in the engine, updated with each step
         self.prefix = IncomingPrefix()

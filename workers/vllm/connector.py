@@ -10,54 +10,37 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from vllm.distributed.kv_events import MEDIUM_CPU, BlockRemoved, BlockStored, KVCacheEvent
-from vllm.distributed.kv_transfer.kv_connector.v1.base import (
-    KVConnectorBase_V1,
-    KVConnectorHandshakeMetadata,
-    KVConnectorMetadata,
-    KVConnectorRole,
-    KVConnectorTransferResults,
-    KVConnectorWorkerMetadata,
-    SupportsHMA,
-)
-from vllm.distributed.parallel_state import get_pp_group, get_tensor_model_parallel_rank
-from vllm.v1.core.kv_cache_utils import BlockHash, maybe_convert_block_hash
-from vllm.v1.kv_cache_interface import (
-    get_kv_cache_spec_kind,
-)
-
 from kvferry import tracing
-from kvferry.errors import ConfigError
 from kvferry.types import RequestId
 from kvferry.workers.device.base import Device, open_device
 from kvferry.workers.vllm.cache.specs import read_groups
+from kvferry.workers.vllm.compat import api
+from kvferry.workers.vllm.compat.caches import can_resume_prompts, is_latent, read_cache_groups
+from kvferry.workers.vllm.compat.check import check_scheduler
+from kvferry.workers.vllm.compat.runtime import get_process_groups
+from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
 from kvferry.workers.vllm.events import Change, EvictedBlock
-from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.multi_connector import find_handoff_sibling, find_parent_config
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
-from kvferry.workers.vllm.settings import Settings, settings_of
+from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.shards import assign_shards
 from kvferry.workers.vllm.staging.planner import StagingPlanner
 from kvferry.workers.vllm.stats import Metrics, Stats, lost, stats_of, unidentified
+from kvferry.workers.vllm.support import find_store_obstacle, needs_staging, require_supported
 from kvferry.workers.vllm.topology import read_topology
-from kvferry.workers.vllm.worker_side import WorkerSide
+from kvferry.workers.vllm.worker_side import WorkerSide, find_device_cache
 
 if TYPE_CHECKING:
     import torch
-    from vllm.config import VllmConfig
-    from vllm.v1.core.block_pool import BlockPool
-    from vllm.v1.core.kv_cache_manager import KVCacheBlocks
-    from vllm.v1.core.sched.output import SchedulerOutput
-    from vllm.v1.kv_cache_interface import KVCacheConfig
-    from vllm.v1.outputs import KVConnectorOutput
-    from vllm.v1.request import Request
 
 __all__ = ["KvferryConnector"]
 
 log = logging.getLogger(__name__)
+
+_MEDIUM = "CPU"
 
 
 def _use_vllm_log_handlers() -> None:
@@ -68,43 +51,20 @@ def _use_vllm_log_handlers() -> None:
         ours.setLevel(vllms.level)
 
 
-def _require_supported(engine: VllmConfig, groups: Groups, settings: Settings) -> None:
-    """Raise ConfigError for a combination of settings under which hand-offs cannot work."""
-    transfer, parallel = engine.kv_transfer_config, engine.parallel_config
-    num_stages = parallel.pipeline_parallel_size
-    if (engine.scheduler_config.async_scheduling or num_stages > 1) and not transfer.is_kv_consumer:
-        raise ConfigError(
-            f'"kv_role": "{transfer.kv_role}" cannot be used with asynchronous scheduling or pipeline parallelism',
-            why="vLLM would reuse blocks that are still being transferred",
-            hint='Set "kv_role": "kv_both", also on prefill instances.',
-        )
-    what = "the connector does not support this parallel configuration"
-    if parallel.world_size > parallel.tensor_parallel_size * num_stages or parallel.decode_context_parallel_size > 1:
-        raise ConfigError(what, why="context parallelism is enabled", hint="Use tensor, pipeline or data parallelism.")
-    if num_stages > 1 and settings.most_ranks:
-        raise ConfigError(what, why="max_tp_size is set with pipeline parallelism", hint="Remove it from all instances.")
-    if num_stages > 1 and len(groups.members) > 1:
-        raise ConfigError(
-            what,
-            why="pipeline parallelism is enabled for a model with several KV cache groups",
-            hint="Use tensor parallelism. Without Mamba layers, --disable-hybrid-kv-cache-manager on all instances also works.",
-        )
-
-
-def _to_kv_event(change: Change, block_tokens: int, kind: str) -> KVCacheEvent:
+def _to_kv_event(change: Change, block_tokens: int, kind: str) -> Any:
     """Convert a store change into a vLLM KV event with the medium CPU. ``kind`` is the attention type."""
-    name = maybe_convert_block_hash(BlockHash(change.name))
+    name = api.maybe_convert_block_hash(change.name)
     if isinstance(change, EvictedBlock):
-        return BlockRemoved(block_hashes=[name], medium=MEDIUM_CPU, group_idx=0)
-    parent = None if change.parent is None else maybe_convert_block_hash(BlockHash(change.parent))
+        return api.BlockRemoved(block_hashes=[name], medium=_MEDIUM, group_idx=0)
+    parent = None if change.parent is None else api.maybe_convert_block_hash(change.parent)
     is_salted = parent is None and change.namespace
-    return BlockStored(
+    return api.BlockStored(
         block_hashes=[name],
         parent_block_hash=parent,
         token_ids=list(change.token_ids),
         block_size=block_tokens,
         lora_id=None,
-        medium=MEDIUM_CPU,
+        medium=_MEDIUM,
         lora_name=None,
         extra_keys=[(change.namespace,) if is_salted else None],
         group_idx=0,
@@ -113,7 +73,7 @@ def _to_kv_event(change: Change, block_tokens: int, kind: str) -> KVCacheEvent:
 
 
 @dataclass
-class StepMetadata(KVConnectorMetadata):
+class StepMetadata(api.KVConnectorMetadata):
     """Sent from the scheduler to each rank with every step.
 
     Attributes:
@@ -131,7 +91,7 @@ class StepMetadata(KVConnectorMetadata):
 
 
 @dataclass
-class RankHandshake(KVConnectorHandshakeMetadata):
+class RankHandshake(api.KVConnectorHandshakeMetadata):
     """Sent from each rank to the scheduler at start-up."""
 
     sidecars: dict[int, SidecarStatus]
@@ -139,7 +99,7 @@ class RankHandshake(KVConnectorHandshakeMetadata):
 
 
 @dataclass
-class RankReport(KVConnectorWorkerMetadata):
+class RankReport(api.KVConnectorWorkerMetadata):
     """Sent from the ranks to the scheduler after a step.
 
     Attributes:
@@ -157,7 +117,7 @@ class RankReport(KVConnectorWorkerMetadata):
     sidecars: dict[int, SidecarStatus] = field(default_factory=dict)
     released: tuple[int, ...] = ()
 
-    def aggregate(self, other: KVConnectorWorkerMetadata) -> RankReport:
+    def aggregate(self, other: object) -> RankReport:
         """Merge in the report of other ranks."""
         if not isinstance(other, RankReport):
             raise TypeError(f"cannot aggregate worker metadata of type {type(other).__name__}")
@@ -173,10 +133,10 @@ class RankReport(KVConnectorWorkerMetadata):
         )
 
 
-class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
+class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     """Transfers KV between vLLM instances through their kvferry sidecars."""
 
-    def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
+    def __init__(self, vllm_config: VllmConfig, role: Any, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         _use_vllm_log_handlers()
         tracing.set_up("kvferry-engine")
@@ -184,17 +144,19 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         transfer = vllm_config.kv_transfer_config
         parent = find_parent_config()
         self._has_siblings = parent is not None
-        # Other connectors keep pointers into the KV cache, so beside them it cannot move into the arena.
-        self._is_staged = self.is_on_gpu(vllm_config) or self._has_siblings
         self._topology = topology = read_topology(vllm_config)
         self._cache_config = kv_cache_config
-        self._groups = groups = read_groups(kv_cache_config)
+        self._groups = groups = read_groups(kv_cache_config, topology.dcp_size)
         self._settings = settings_of(transfer.kv_connector_extra_config, topology.num_ranks)
-        _require_supported(vllm_config, groups, self._settings)
-        self._supports_store = groups.has_all_tokens
-        if not self._supports_store:
-            level = logging.WARNING if self._settings.store_dir else logging.INFO
-            log.log(level, "the KV store is disabled because this model has local attention or a recurrent state")
+        # Other connectors keep pointers into the KV cache, so beside them it cannot move into the arena.
+        self._is_staged = self.is_on_gpu(vllm_config) or self._has_siblings or needs_staging(vllm_config, groups, self._settings)
+        cache_groups = read_cache_groups(kv_cache_config)
+        require_supported(vllm_config, cache_groups, self._settings, is_staged=self._is_staged)
+        # vLLM keeps one handshake per stage and tensor-parallel rank, and MultiConnector gives one child's to all children.
+        self._has_handshake = not self._has_siblings and topology.pcp_size == 1
+        self._supports_store = not (why := find_store_obstacle(vllm_config, groups))
+        if why:
+            log.log(logging.WARNING if self._settings.store_dir else logging.INFO, "the KV store is disabled because %s", why)
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
         self._staging: StagingPlanner | None = None
@@ -202,10 +164,11 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
         self._stats: Stats | None = None
         self._block_tokens = vllm_config.cache_config.block_size
-        self._kind = get_kv_cache_spec_kind(kv_cache_config.kv_cache_groups[0].kv_cache_spec).value
+        self._kind = "mla_attention" if all(map(is_latent, cache_groups[0].specs.values())) else "full_attention"
         events = vllm_config.kv_events_config
         self._has_events = events is not None and events.enable_kv_cache_events
-        if role is KVConnectorRole.SCHEDULER:
+        if role.name == "SCHEDULER":
+            check_scheduler()
             if sibling := find_handoff_sibling(parent):
                 log.info("%s performs the hand-offs, so kvferry provides only the KV store", sibling)
             self._scheduler = SchedulerSide(
@@ -220,8 +183,9 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
                 topology=topology,
                 hands_off=sibling is None,
                 lease_seconds=self._settings.keep_seconds,
+                can_resume=can_resume_prompts(vllm_config),
             )
-            if self._has_siblings:
+            if not self._has_handshake:
                 self._scheduler.weights.expect(topology.num_ranks)
             if self.is_on_gpu(vllm_config):
                 log.warning("the connector is untested on GPUs; run kvferry doctor --gpu, and compare outputs with a single vLLM")
@@ -247,10 +211,15 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
         """Request the HND layout on GPUs. The CPU backend has no other."""
         return "HND" if cls.is_on_gpu(vllm_config) else None
 
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+        """Tell vLLM how to allocate the KV cache."""
+        return api.describe_cache_access(exports_cache=settings_of(kv_transfer_config.kv_connector_extra_config).gpudirect)
+
     # --- the scheduler side -------------------------------------------------------------------------------------------
 
     def set_xfer_handshake_metadata(self, metadata: dict[int, RankHandshake]) -> None:
-        if self._has_siblings:
+        if not self._has_handshake:
             return
         self._scheduler.update_sidecars({rank: status for each in metadata.values() for rank, status in each.sidecars.items()})
         self._scheduler.update_weights(report for endpoint in metadata.values() for report in endpoint.weights)
@@ -278,10 +247,14 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
         return self._scheduler.count_external_tokens(request, num_computed_tokens)
 
+    def get_loaded_kv_cache_group_ids(self, request: Request) -> tuple[int, ...]:
+        """A load also fills rings and replayed windows, so vLLM must neither zero nor recompute them."""
+        return tuple(number for number, group in enumerate(self._groups.members) if group.is_transferred)
+
     def update_state_after_alloc(self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int) -> None:
         self._scheduler.plan_load(request, blocks, num_external_tokens)
 
-    def build_connector_meta(self, scheduler_output: SchedulerOutput) -> StepMetadata:
+    def build_connector_meta(self, scheduler_output: Step) -> StepMetadata:
         plan = self._scheduler.build_plan(scheduler_output)
         if self._staging is not None:
             plan = self._staging.extend(plan, scheduler_output, self._scheduler.prefills)
@@ -291,7 +264,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             None if plan == EMPTY_PLAN else plan, is_idle, self._scheduler.weights.view, self._scheduler.num_requests, traces
         )
 
-    def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
+    def update_connector_output(self, connector_output: ConnectorOutput) -> None:
         failed = connector_output.failed_recving or ()
         self._scheduler.stop_renewing(connector_output.finished_recving or ())
         self._scheduler.defer_failed_loads(failed)
@@ -312,7 +285,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
             if reports := connector_output.kv_connector_worker_meta.weights:
                 self._scheduler.update_weights(reports)
 
-    def take_events(self) -> Iterable[KVCacheEvent]:
+    def take_events(self) -> Iterable[Any]:
         """Return the store's KV events, which vLLM publishes with its own."""
         return [_to_kv_event(change, self._block_tokens, self._kind) for change in self._scheduler.events.take()]
 
@@ -329,16 +302,17 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     # --- the worker side ----------------------------------------------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        topology = replace(self._topology, tp_rank=get_tensor_model_parallel_rank(), pp_rank=get_pp_group().rank_in_group)
+        tp_rank, pp_rank, pcp_rank = (group.rank_in_group for group in get_process_groups())
+        topology = replace(self._topology, tp_rank=tp_rank, pp_rank=pp_rank, pcp_rank=pcp_rank)
         traits = {"supports_store": self._supports_store, "has_events": self._has_events}
-        device = self.open_device(next(iter(kv_caches.values()))) if self._is_staged else None
+        device = self.open_device(find_device_cache(kv_caches)) if self._is_staged else None
         self._worker = WorkerSide(
             self._settings, self._vllm_config, topology, kv_caches, self._cache_config, device=device, **traits
         )
 
     def get_handshake_metadata(self) -> RankHandshake | None:
-        """MultiConnector gives one child's metadata to all children, so there the first step reports instead."""
-        if self._has_siblings:
+        """Return the rank's first report, or None to send it with the first step."""
+        if not self._has_handshake:
             return None
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
 
@@ -365,10 +339,10 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def wait_for_save(self) -> None:
         self._worker.end(self._plan)
 
-    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
+    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         ended, fetched = self._worker.take_finished(finished_req_ids)
         self._stats = stats_of(ended.num_loaded, ended.reports, fetched, self._worker.rank)
-        return KVConnectorTransferResults(set(ended.sent), set(ended.received), set(ended.failed))
+        return api.KVConnectorTransferResults(set(ended.sent), set(ended.received), set(ended.failed))
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         """Return the incomplete blocks of a split prefill. Other load failures are reported per request."""
@@ -377,7 +351,7 @@ class KvferryConnector(KVConnectorBase_V1, SupportsHMA):
     def get_kv_connector_stats(self) -> Stats | None:
         """Return and clear this process's counters. vLLM sums those of the scheduler and all ranks."""
         stats, self._stats = self._stats, None
-        if self.role is KVConnectorRole.SCHEDULER and (count := self._scheduler.take_num_unidentified()):
+        if self.role.name == "SCHEDULER" and (count := self._scheduler.take_num_unidentified()):
             stats = unidentified(count).aggregate(stats or Stats({}))
         return None if stats is None or stats.is_empty() else stats
 

@@ -12,6 +12,7 @@ from kvferry import security
 from kvferry.control import OpenRank, RankPools
 from kvferry.errors import ConfigError, ProtocolError
 from kvferry.workers.sidecar.endpoint import RankEndpoint, Services
+from kvferry.workers.vllm.compat.runtime import get_host_address
 from kvferry.workers.vllm.settings import Settings
 
 __all__ = ["ConnectorEndpoint", "localize_listen"]
@@ -70,9 +71,8 @@ def localize_listen(listen: str, *, is_first: bool) -> str:
     host, _, port = listen.rpartition(":")
     if is_first or not port.isdecimal() or _can_bind(host.strip("[]")):
         return listen
-    from vllm.utils.network_utils import get_ip, join_host_port
-
-    return str(join_host_port(get_ip(), int(port)))
+    host = get_host_address()
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _can_bind(host: str) -> bool:

@@ -40,7 +40,7 @@ def blocks_of(find: StoreLookup) -> tuple[StoredBlock, ...]:
     """Return the events for a prompt's full blocks, or none if the lookup carries no vLLM hashes."""
     if not find.names:
         return ()
-    size = len(find.token_ids) // len(find.names)
+    size = find.block_tokens or len(find.token_ids) // len(find.names)
     return tuple(
         StoredBlock(name, parent, find.token_ids[index * size : (index + 1) * size], find.namespace)
         for index, (name, parent) in enumerate(zip(find.names, (None, *find.names), strict=False))

@@ -17,14 +17,25 @@ __all__ = ["Group", "Groups", "TransferOrder", "order_blocks"]
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """One KV cache group. A token needs the last ``window`` tokens including itself, those of its ``chunk``, or else all."""
+    """One KV cache group. A token needs the last ``window`` tokens including itself, those of its ``chunk``, or else all.
+
+    Attributes:
+        is_ring: Whether a request has one block, whose rows are reused in turn.
+        is_cached: Whether a prefix cache hit includes the group's blocks.
+        is_transferred: False if vLLM fills its blocks from another group.
+    """
 
     block_tokens: int
     window: int | None = None
     chunk: int | None = None
+    is_ring: bool = False
+    is_cached: bool = True
+    is_transferred: bool = True
 
     def find_needed(self, num_tokens: int) -> range:
         """Return the positions in the block table that the token after ``num_tokens`` tokens needs."""
+        if self.is_ring or not self.is_transferred:
+            return range(self.is_transferred and num_tokens > 0)
         first = max(0, num_tokens + 1 - self.window) if self.window else 0
         if self.chunk:
             first = num_tokens - num_tokens % self.chunk
@@ -36,7 +47,7 @@ class Groups:
     """The engine's KV cache groups.
 
     Attributes:
-        block_tokens: The smallest block size.
+        block_tokens: The smallest block size, rings aside.
         windows: How many tokens each group looks back at most, or None for full attention.
         members: The groups. By default they have ``block_tokens`` and sliding ``windows``.
         num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
@@ -53,8 +64,9 @@ class Groups:
 
     @staticmethod
     def of(members: Sequence[Group], num_held_back: int = 0) -> Groups:
-        windows = tuple(group.window or group.chunk for group in members)
-        return Groups(min(group.block_tokens for group in members), windows, tuple(members), num_held_back)
+        windows = tuple(group.block_tokens if group.is_ring else group.window or group.chunk for group in members)
+        sizes = [group.block_tokens for group in members if not group.is_ring] or [members[0].block_tokens]
+        return Groups(min(sizes), windows, tuple(members), num_held_back)
 
     @property
     def has_all_tokens(self) -> bool:
@@ -76,8 +88,13 @@ class Groups:
 
     def count_missing(self, prompt_tokens: int, num_cached: int) -> tuple[int, ...]:
         """Return how many of each group's :meth:`blocks` a receiver lacks if it has the first ``num_cached`` tokens."""
-        needed = ((group.find_needed(self.tokens(prompt_tokens)), group.block_tokens) for group in self.members)
-        return tuple(span.stop - max(span.start, num_cached // size) for span, size in needed)
+        needed = (group.find_needed(self.tokens(prompt_tokens)) for group in self.members)
+        present = (num_cached // group.block_tokens if group.is_cached else 0 for group in self.members)
+        return tuple(max(0, span.stop - max(span.start, count)) for span, count in zip(needed, present, strict=True))
+
+    def find_ends(self, prompt_tokens: int) -> tuple[int, ...]:
+        """Return the position in each group's block table behind the last of its :meth:`blocks`."""
+        return tuple(group.find_needed(self.tokens(prompt_tokens)).stop for group in self.members)
 
 
 @dataclass(frozen=True, slots=True)

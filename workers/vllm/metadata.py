@@ -12,6 +12,7 @@ from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.split_scheduler import SplitQuery
 from kvferry.workers.vllm.store_planner import EMPTY_STORE_PLAN, StorePlan
+from kvferry.workers.vllm.topology import Sharding
 
 __all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "Prompt", "SidecarStatus", "StepPlan", "digest_of"]
 
@@ -28,10 +29,14 @@ def digest_of(tokens: Sequence[int] | None) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class SidecarStatus:
-    """What a rank reports about its sidecar. ``address`` is where peers request its KV, and is empty while they cannot."""
+    """What a rank reports about its sidecar. ``address`` is where peers request its KV, and is empty while they cannot.
+
+    ``sharding`` is set if its hand-offs must be packed.
+    """
 
     address: str
     has_store: bool
+    sharding: Sharding | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +58,7 @@ class Prompt:
         tokens: The split point under split prefill, otherwise 0.
         has_all_tokens: Whether ``blocks`` is one list that starts at token 0, as unequal block sizes require.
         num_tokens: Its length, for hand-off reports.
+        ends: The position in each group's block table behind the last of ``blocks``.
     """
 
     request: RequestId
@@ -64,6 +70,7 @@ class Prompt:
     has_all_tokens: bool = False
     namespace: Namespace = NO_NAMESPACE
     num_tokens: int = 0
+    ends: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +92,7 @@ class Load:
         digest: Identifies the prompt's tokens and other inputs.
         in_step: Whether this step computes the suffix while the KV arrives.
         num_missing: Number of blocks to receive for each KV cache group.
+        ends: The position in each group's block table behind the last of them.
     """
 
     request: RequestId
@@ -95,6 +103,7 @@ class Load:
     in_step: bool = False
     adapter: Adapter | None = None
     num_missing: tuple[int, ...] = ()
+    ends: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

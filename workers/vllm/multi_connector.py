@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
-
 from kvferry.errors import ConfigError
 from kvferry.workers.vllm.identity.hooks import find_caller
 
@@ -18,7 +16,7 @@ _HANDOFF_CONNECTORS = ("Nixl", "MooncakeConnector", "MoRIIO", "P2p")
 def find_parent_config() -> Any:
     """Return the ``KVTransferConfig`` of the MultiConnector that is constructing the caller, or None."""
     try:
-        return find_caller(MultiConnector)._kv_transfer_config
+        return find_caller("MultiConnector")._kv_transfer_config
     except ConfigError:
         return None
 

@@ -180,11 +180,13 @@ class Outgoing:
         num_missing: Sequence[int] = (),
         block_tokens: int = 0,
         segment: Segment | None = None,
+        is_packed: bool = False,
     ) -> tuple[RequestId, tuple[BlockId, ...], list[Ring]]:
         """Open the push of shard ``part`` to a peer that has ``there`` blocks cached and needs ``lacks`` more.
 
         ``digest`` is the peer's prompt digest; version 0.1 sends none. ``block_tokens`` is the peer's block size if it
-        differs. With ``num_readers``, ``part`` is the index of a reader. See :class:`kvferry.control.HandOver`.
+        differs. With ``num_readers``, ``part`` is the index of a reader. See :class:`kvferry.control.HandOver`. A packed
+        push gets no blocks and no records, because its sender fills slots.
 
         Returns:
             The request, its blocks in transfer order, and the records for the layers computed so far.
@@ -193,12 +195,15 @@ class Outgoing:
             ProtocolError: The transfer is unknown or was already requested, or the prompts differ.
         """
         offer = self._admit(name, part, num_readers, segment)
-        if segment is not None:  # The sidecar clips the records to the segment's grant.
+        if segment is not None and not is_packed:  # The sidecar clips the records to the segment's grant.
             if not segment.num_cached <= there < there + lacks <= segment.num_blocks:
                 raise _refused(name, "the segment is outside the prompt")
             there, lacks = segment.num_cached, segment.num_blocks - segment.num_cached
         if mismatch := find_mismatch(offer.digest, digest):
             raise _refused(name, mismatch.why, mismatch.hint)
+        if is_packed:
+            offer.pushes[part, _get_number(segment)] = _Push(push, ())
+            return offer.request, (), []
         size = block_tokens or self._block_tokens
         if size == self._block_tokens:
             order = _match_blocks(offer, there, lacks, num_missing)
@@ -265,7 +270,7 @@ class Outgoing:
 
     def _pages(self, push: _Push, group: int, first_layer: int, layers: int) -> list[Ring]:
         """Return the record for a range of layers of a group's missing blocks, unless it is empty."""
-        first, tokens = push.spans[group]
+        first, tokens = push.spans[group] if push.spans else (0, 0)
         return [Ring(push.number, PagesReady(first_layer, layers, first, tokens))] if layers and tokens else []
 
 

@@ -7,15 +7,17 @@ The fields follow NixlConnector's, so routers built for it work unchanged. For c
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from kvferry.errors import InvalidRequestError, Stage, Where
 from kvferry.types import RequestId
+from kvferry.workers.vllm.topology import Sharding
 
 __all__ = ["Source", "build_response_params", "get_transfer_id", "source_of"]
 
 _MAX_RANKS = 1024
+_MAX_LAYERS = 4096
 _MAX_DP_RANK = 1 << 20
 
 
@@ -32,6 +34,7 @@ class Source:
         may_share: Whether the split point must still be queried.
         pp_size: Number of pipeline stages. ``addresses`` lists one stage after another.
         dp_rank: The engine's data-parallel rank, if its API server has several engines.
+        sharding: Set if its hand-offs must be packed. ``pp_size`` then includes prefill context parallelism.
     """
 
     engine: str
@@ -42,6 +45,7 @@ class Source:
     may_share: bool = False
     pp_size: int = 1
     dp_rank: int | None = None
+    sharding: Sharding | None = None
 
     @property
     def tp_size(self) -> int:
@@ -73,6 +77,8 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
     valid["remote_other_ranks"] &= num_ranks <= _MAX_RANKS
     valid["tp_size"] = type(tp_size) is int and tp_size > 0 and num_ranks % tp_size == 0
     valid["remote_dp_rank"] = dp_rank is None or (type(dp_rank) is int and 0 <= dp_rank <= _MAX_DP_RANK)
+    sharding = _read_sharding(params.get("remote_sharding"))
+    valid["remote_sharding"] = sharding.num_ranks == num_ranks if sharding else params.get("remote_sharding") is None
     for field, kind in (("remote_engine_id", str), (name, str), ("remote_host", str), ("remote_port", int)):
         valid[field] = isinstance(params.get(field), kind)
     for field, is_valid in valid.items():
@@ -88,9 +94,20 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
     tokens = (
         tokens if isinstance(tokens, int) and not early else 0
     )  # Under concurrent dispatch it is left over from another prompt.
-    return Source(
-        params["remote_engine_id"], addresses, RequestId(params[name]), early, tokens, may_share, num_ranks // tp_size, dp_rank
-    )
+    engine, transfer = params["remote_engine_id"], RequestId(params[name])
+    return Source(engine, addresses, transfer, early, tokens, may_share, num_ranks // tp_size, dp_rank, sharding)
+
+
+def _read_sharding(value: object) -> Sharding | None:
+    """Return None unless ``value`` is what :func:`build_response_params` writes."""
+    match value:
+        case {"tp_size": int(tp), "pp_size": int(pp), "pcp_size": int(pcp), "dcp_size": int(dcp), "stages": list(stages)}:
+            has_stages = len(stages) <= _MAX_LAYERS and all(type(stage) is int and 0 <= stage < pp for stage in stages)
+            if has_stages and min(tp, pp, pcp, dcp) > 0 and tp * pcp % dcp == 0:
+                return Sharding(tp, pp, pcp, dcp, tuple(stages))
+            return None
+        case _:
+            return None
 
 
 def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
@@ -110,4 +127,5 @@ def build_response_params(source: Source, blocks: list[int]) -> dict[str, Any]:
         "shares_prompts": source.may_share,
         **({"remote_tokens": source.tokens} if source.tokens else {}),
         **({} if source.dp_rank is None else {"remote_dp_rank": source.dp_rank}),
+        **({"remote_sharding": asdict(sharding) | {"stages": list(sharding.stages)}} if (sharding := source.sharding) else {}),
     }

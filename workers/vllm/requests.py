@@ -1,15 +1,12 @@
-"""Inspects and truncates vLLM's requests."""
+"""Inspects vLLM's requests."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from kvferry.workers.vllm.compat.requests import may_reuse_kv
+from kvferry.workers.vllm.compat.types import Request
 from kvferry.workers.vllm.metadata import Adapter
 
-if TYPE_CHECKING:
-    from vllm.v1.request import Request
-
-__all__ = ["can_hold_back", "get_adapter", "has_plain_prompt", "truncate_prompt"]
+__all__ = ["can_hold_back", "get_adapter", "has_plain_prompt"]
 
 
 def get_adapter(request: Request) -> Adapter | None:
@@ -17,22 +14,15 @@ def get_adapter(request: Request) -> Adapter | None:
     return None if lora is None else Adapter(lora.lora_int_id, lora.lora_path)
 
 
-def truncate_prompt(request: Request, tokens: int) -> None:
-    """Truncate a request's prompt to ``tokens`` tokens. vLLM has no API for this."""
-    del request._all_token_ids[tokens:]
-    request.prompt_token_ids = request.prompt_token_ids[:tokens]
-    request.num_prompt_tokens = tokens
-    request.block_hashes.clear()
-    request.update_block_hashes()
-
-
 def has_plain_prompt(request: Request) -> bool:
     """Return whether the prompt's KV depends only on its token IDs."""
+    extra_args = request.sampling_params and request.sampling_params.extra_args
     return (
         request.prompt_token_ids is not None
         and request.prompt_embeds is None
         and not request.mm_features
         and request.lora_request is None
+        and "prefix_lm_len" not in (extra_args or ())  # Its prefix attends in both directions.
     )
 
 
@@ -42,4 +32,4 @@ def can_hold_back(request: Request, num_tokens: int) -> bool:
         return True
     end = request.num_prompt_tokens - num_tokens
     media_ends = (feature.mm_position.offset + feature.mm_position.length for feature in request.mm_features or ())
-    return request.prompt_embeds is None and not request.skip_reading_prefix_cache and bool(max(media_ends, default=1) <= end)
+    return request.prompt_embeds is None and may_reuse_kv(request) and bool(max(media_ends, default=1) <= end)

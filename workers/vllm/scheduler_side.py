@@ -8,13 +8,13 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-from vllm.v1.request import RequestStatus
+from typing import Any, NamedTuple
 
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.compat.requests import has_succeeded, is_loading, may_reuse_kv, rehash_blocks, truncate_prompt
+from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, KVCacheBlocks, Request, Step
 from kvferry.workers.vllm.events import EventAggregator
 from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.handoff.leases import Renewals
@@ -25,31 +25,22 @@ from kvferry.workers.vllm.identity.ranks import EngineWeights, WeightReport
 from kvferry.workers.vllm.identity.weights import WeightIdentity
 from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan, digest_of
 from kvferry.workers.vllm.params import Source, build_response_params, get_transfer_id, source_of
-from kvferry.workers.vllm.requests import can_hold_back, get_adapter, has_plain_prompt, truncate_prompt
+from kvferry.workers.vllm.requests import can_hold_back, get_adapter, has_plain_prompt
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.split_scheduler import SplitPoints, choose_split_point
 from kvferry.workers.vllm.store_outputs import OutputWriter
 from kvferry.workers.vllm.store_planner import StorePlanner
 from kvferry.workers.vllm.topology import Topology
 
-if TYPE_CHECKING:
-    from vllm.v1.core.block_pool import BlockPool
-    from vllm.v1.core.kv_cache_manager import KVCacheBlocks
-    from vllm.v1.core.kv_cache_utils import KVCacheBlock
-    from vllm.v1.core.sched.output import SchedulerOutput
-    from vllm.v1.request import Request
-
 __all__ = ["SchedulerSide"]
 
 log = logging.getLogger(__name__)
 
-_SUCCESS_STATUSES = (RequestStatus.FINISHED_STOPPED, RequestStatus.FINISHED_LENGTH_CAPPED)
-
 
 class _PlannedLoad(NamedTuple):
-    """A planned load of a prompt's first ``tokens`` tokens. With ``in_step``, the suffix is computed while they arrive."""
+    """A planned load behind ``num_cached`` tokens. With ``in_step``, the suffix is computed while it arrives."""
 
-    tokens: int
+    num_cached: int
     in_step: bool
 
 
@@ -73,6 +64,7 @@ class SchedulerSide:
         can_wait: Whether a step can wait for individual layers, as split prefill requires.
         hands_off: False if ``kv_transfer_params`` belong to another connector.
         lease_seconds: How long prefill instances keep KV unless its lease is renewed.
+        can_resume: Whether the model can continue a prompt from the KV of its beginning.
     """
 
     def __init__(
@@ -89,6 +81,7 @@ class SchedulerSide:
         topology: Topology | None = None,
         hands_off: bool = True,
         lease_seconds: float = 60.0,
+        can_resume: bool = True,
     ) -> None:
         self._topology = topology = topology or Topology(tp_size=parts.ranks)
         self.weights = EngineWeights()
@@ -102,6 +95,7 @@ class SchedulerSide:
         self.outputs = OutputWriter(self.store, groups.block_tokens, has_events=has_events)
         self._renewals = Renewals(lease_seconds)
         self._hands_off = hands_off
+        self._can_resume = can_resume
         self.events = EventAggregator(topology.num_ranks)
         self._has_events = has_events
         self.splits = SplitPoints()
@@ -147,7 +141,9 @@ class SchedulerSide:
         self._present[req_id] = request
         if (source := self._source(request)) is not None:
             self._renewals.add(req_id, source, time.monotonic())
-        name = get_transfer_id(request.kv_transfer_params, req_id) if self._hands_off else None
+        # Under HiSparse the KV reaches its transferable blocks only some time after it has been computed.
+        can_offer = self._hands_off and all(group.is_transferred for group in self._groups.members)
+        name = get_transfer_id(request.kv_transfer_params, req_id) if can_offer else None
         # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
         if name is not None and request.max_tokens == 1 and can_hold_back(request, self._groups.num_held_back):
             self._names[req_id] = name, request
@@ -193,8 +189,10 @@ class SchedulerSide:
         if source is None:
             self._split_prompt(req_id, request, computed)
             stored = self.store.stored_beyond(req_id, computed)
+            stored = stored and stored * may_reuse_kv(request)  # The store still learns which blocks it lacks.
             return stored, bool(stored)
-        if self._weight_salt(req_id) is None or not can_hold_back(request, self._groups.num_held_back):
+        is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, self._groups.num_held_back)
+        if self._weight_salt(req_id) is None or not is_usable:
             return 0, False
         split_point = self.splits.tokens(req_id, source)
         if split_point is None:
@@ -206,7 +204,7 @@ class SchedulerSide:
         is_alone = self._present.keys() == {req_id} and self._may_share
         # Transfers write whole blocks, so an unaligned prefix would overwrite the step's output.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
-        self._planned[req_id] = _PlannedLoad(end, in_step)
+        self._planned[req_id] = _PlannedLoad(computed, in_step)
         return tokens, bool(tokens) and not in_step
 
     def plan_load(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
@@ -224,16 +222,18 @@ class SchedulerSide:
             self.stop_renewing([req_id])
             self._declined.append(source)
             return
-        end, in_step = self._planned.pop(req_id)
+        start, in_step = self._planned.pop(req_id)
+        end = start + tokens  # If vLLM takes fewer tokens than were offered, the digests differ and the prompt is recomputed.
         is_whole = end == self._groups.tokens(request.num_prompt_tokens)
         transferred = request.num_prompt_tokens if is_whole else end
-        num_missing = self._groups.count_missing(transferred, end - tokens)
+        num_missing = self._groups.count_missing(transferred, start)
         load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), num_missing)
         digest, num_cached = (
             self._digest(request, transferred - self._groups.num_held_back),
             load.there * self._groups.block_tokens,
         )
-        self._loads.append(Load(req_id, source, load.blocks, num_cached, digest, in_step, get_adapter(request), num_missing))
+        adapter, ends = get_adapter(request), self._groups.find_ends(transferred)
+        self._loads.append(Load(req_id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends))
         if in_step:
             self.stop_renewing([req_id])
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
@@ -257,7 +257,7 @@ class SchedulerSide:
         """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache."""
         self._pool.evict_blocks(set(self._unverified))
 
-    def build_plan(self, step: SchedulerOutput) -> StepPlan:
+    def build_plan(self, step: Step) -> StepPlan:
         """Return the ranks' work for this step."""
         self._unwanted += [req_id for req_id, response in self._responses.items() if not response.params["do_remote_prefill"]]
         self._responses.clear()
@@ -266,13 +266,13 @@ class SchedulerSide:
             first, prompt = request.num_computed_tokens, request.num_prompt_tokens
             # After a preemption this offers the prompt again, with its new blocks.
             if first < prompt <= first + step.num_scheduled_tokens.get(req_id, 0):
-                blocks = self._groups.blocks(
-                    step.kv_connector_block_state.get_block_ids(req_id), prompt + self._groups.num_held_back
-                )
+                whole = prompt + self._groups.num_held_back
+                blocks = self._groups.blocks(step.kv_connector_block_state.get_block_ids(req_id), whole)
                 shared = prompt if req_id in self._cut else 0
                 digest, adapter = self._digest(request, prompt), get_adapter(request)
                 has_all, namespace = self._groups.has_all_tokens, Namespace(request.cache_salt or "")
-                prompts.append(Prompt(req_id, name, blocks, digest, shared, adapter, has_all, namespace, prompt))
+                ends = self._groups.find_ends(whole)
+                prompts.append(Prompt(req_id, name, blocks, digest, shared, adapter, has_all, namespace, prompt, ends))
                 self._offered[req_id] = blocks
         for req_id, request in self._requests.items():
             if req_id in step.num_scheduled_tokens and self.store.lacks(req_id):
@@ -291,7 +291,7 @@ class SchedulerSide:
         if source is not None:  # The request was aborted before allocation.
             self._declined.append(source)
         req_id = RequestId(request.request_id)
-        is_storable = self._has_store and request.status in _SUCCESS_STATUSES and has_plain_prompt(request)
+        is_storable = self._has_store and has_succeeded(request) and has_plain_prompt(request)
         if is_storable and (weights := self._weight_salt(req_id)) is not None:
             self.outputs.add(request, [self._pool.blocks[block] for block in blocks[0]], weights)
         self._renewals.discard(req_id)
@@ -309,12 +309,12 @@ class SchedulerSide:
         if req_id not in self._offered:
             return False, None
         self._hold(req_id, self._offered.pop(req_id), blocks)
-        if request.status not in _SUCCESS_STATUSES:
+        if not has_succeeded(request):
             self._unwanted.append(req_id)
             return True, None
         tokens = request.num_prompt_tokens if is_cut else 0
         source = Source(self._engine, (), name, tokens=tokens, may_share=self._may_share)
-        source = replace(source, pp_size=self._topology.pp_size, dp_rank=self._topology.dp_rank)
+        source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)
         response = self._responses[req_id] = _Response({}, source, blocks[0])
         self._fill_params(response)
         return True, response.params
@@ -328,8 +328,9 @@ class SchedulerSide:
     def _fill_params(self, response: _Response) -> None:
         """Write the ranks' current addresses into a response. If one has none, tell the decode instance to recompute."""
         addresses = tuple(self._sidecars[rank].address for rank in sorted(self._sidecars))
-        if all(addresses):
-            response.params.update(build_response_params(replace(response.source, addresses=addresses), response.blocks))
+        if len(addresses) == self._topology.num_ranks and all(addresses):
+            source = replace(response.source, addresses=addresses, sharding=self._sidecars[0].sharding)
+            response.params.update(build_response_params(source, response.blocks))
         else:
             response.params.clear()
             response.params.update(do_remote_prefill=False, do_remote_decode=False)
@@ -364,12 +365,11 @@ class SchedulerSide:
         self._release_store()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
         for req_id, request in self._present.items():
-            if request.num_computed_tokens or request.status == RequestStatus.WAITING_FOR_REMOTE_KVS:
+            if request.num_computed_tokens or is_loading(request):
                 self._stale.add(req_id)
                 # Its later blocks build on stale ones. A salt of its own hides them from all other requests.
                 request.cache_salt = uuid.uuid4().hex
-                request.block_hashes.clear()
-                request.update_block_hashes()
+                rehash_blocks(request)
 
     def _release_store(self) -> None:
         self.outputs.cancel()

@@ -29,6 +29,7 @@ _PARSERS: dict[str, Callable[[str], object]] = {
     "weight_version": parse_name,
     "staging_bytes": parse_size,
     "gpudirect": parse_bool,
+    "reshard": parse_bool,
 }
 
 
@@ -48,6 +49,7 @@ class Settings:
         mtls_dir: A sidecar certificate for ``listen`` and for calls that bypass the sidecar; None leaves them in plaintext.
         staging_bytes: The maximum size of each rank's pinned staging pool, if the KV cache is on a device.
         gpudirect: Whether the sidecar's RDMA NIC should read KV directly from the device.
+        reshard: Whether to hand KV off in a format that is the same for all parallel sizes.
     """
 
     socket_dir: Path | None
@@ -61,6 +63,7 @@ class Settings:
     mtls_dir: Path | None = None
     staging_bytes: int = 2 << 30
     gpudirect: bool = False
+    reshard: bool = False
 
     @property
     def has_listener(self) -> bool:

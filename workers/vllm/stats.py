@@ -6,10 +6,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
-from vllm.v1.metrics.utils import create_metric_per_engine
-
 from kvferry.handoff import HandoffReport
+from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorStats
 
 __all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
 
@@ -82,7 +80,9 @@ class Metrics(KVConnectorPromMetrics):
             name: self._counter_cls(name=f"vllm:kvferry_{name}", documentation=what, labelnames=labelnames)
             for name, what in _COUNTERS.items()
         }
-        self._counters = {name: create_metric_per_engine(counter, labels) for name, counter in counters.items()}
+        self._counters = {
+            name: {engine: counter.labels(*values) for engine, values in labels.items()} for name, counter in counters.items()
+        }
 
     def observe(self, transfer_stats_data: Mapping[str, float], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():

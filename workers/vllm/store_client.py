@@ -31,6 +31,7 @@ from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy, view_page
 from kvferry.workers.sidecar.holds import Hold
 from kvferry.workers.sidecar.session import Session
 from kvferry.workers.sidecar.tasks import Tasks
+from kvferry.workers.vllm.cache.memory import CacheMemory, as_cache_memory
 from kvferry.workers.vllm.events import Change, RankBlockTracker, StoredBlock, blocks_of
 from kvferry.workers.vllm.store_planner import BlockSpan, StoreLookup, StorePlan
 
@@ -141,9 +142,9 @@ class StoreClient(Session):
         for request in (*fetches, *(find.request for find in orders.finds), *(part.request for part in orders.keeps)):
             self._mark_lost(request)
 
-    def use(self, memory: Any) -> None:
-        """Set the engine's KV cache, a flat uint8 array or tensor. The caller must hold ``copying``."""
-        self._engine = view_pages(memory, self._worker.layout)
+    def use(self, memory: CacheMemory | DevicePages) -> None:
+        """Set the engine's KV cache, which may also be a flat uint8 array or tensor. The caller must hold ``copying``."""
+        self._engine = as_cache_memory(memory).view_pages(self._worker.layout)
 
     def wait_for_copies(self) -> None:
         """Block until no copy is running. The caller must hold ``copying``."""

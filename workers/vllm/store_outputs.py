@@ -8,15 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import count, takewhile
-from typing import TYPE_CHECKING
 
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.compat.types import KVCacheBlock, Request
 from kvferry.workers.vllm.store_planner import StorePlanner
-
-if TYPE_CHECKING:
-    from vllm.v1.core.kv_cache_utils import KVCacheBlock
-    from vllm.v1.request import Request
 
 __all__ = ["OutputWriter"]
 

@@ -31,6 +31,7 @@ class StoreLookup:
     weights: str = ""  # the salt of the weight identity; empty for checkpoint weights
     skip_restore: bool = False  # the engine has all the blocks, so none is read from other tiers or peers
     skip_peer_fetch: bool = False  # the router chose to recompute whatever this host does not store
+    block_tokens: int = 0  # needed if the last blocks have no hash yet, because vLLM's hashes cover lookahead tokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +107,8 @@ class StorePlanner:
         if full:
             self._prompts[request] = _Prompt(full)
             tokens = tuple(token_ids[: full * self._block_tokens])
-            self._lookups.append(
-                StoreLookup(request, namespace, tokens, tuple(names[:full]), weights, skip_restore, skip_peer_fetch)
-            )
+            options = weights, skip_restore, skip_peer_fetch, self._block_tokens
+            self._lookups.append(StoreLookup(request, namespace, tokens, tuple(names[:full]), *options))
 
     def found(self, stored: Mapping[RequestId, Collection[int | None]]) -> None:
         """Apply the ranks' lookup results. None from any rank ends the request's use of the store."""

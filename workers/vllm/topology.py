@@ -3,20 +3,49 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-__all__ = ["Topology", "read_topology"]
+__all__ = ["Place", "Sharding", "Topology", "read_topology"]
+
+
+class Place(NamedTuple):
+    stage: int
+    tp_rank: int
+    dcp_rank: int
+
+
+@dataclass(frozen=True, slots=True)
+class Sharding:
+    """How an engine divides the KV among its ranks. ``stages`` has the pipeline stage of each cached layer, by name."""
+
+    tp_size: int = 1
+    pp_size: int = 1
+    pcp_size: int = 1
+    dcp_size: int = 1
+    stages: tuple[int, ...] = ()
+
+    @property
+    def num_ranks(self) -> int:
+        return self.pp_size * self.pcp_size * self.tp_size
+
+    def locate(self, rank: int) -> Place:
+        """Return what a rank holds. Ranks count through TP first and then PCP, but DCP groups form in the opposite order."""
+        stage, within = divmod(rank, self.pcp_size * self.tp_size)
+        pcp_rank, tp_rank = divmod(within, self.tp_size)
+        return Place(stage, tp_rank, (tp_rank * self.pcp_size + pcp_rank) % self.dcp_size)
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A rank's tensor-, pipeline- and data-parallel coordinates.
+    """A rank's tensor-, pipeline-, data- and context-parallel coordinates.
 
     Attributes:
         dp_index: vLLM's ``data_parallel_index``.
         shares_server: Whether the API server balances requests over several data-parallel engines.
         local_dp_index: The engine's index among that server's engines on this host.
         num_hosts: Number of hosts that the engine spans.
+        pcp_size: The size of prefill context parallelism, which adds ranks.
+        dcp_size: The size of decode context parallelism, which divides a prompt's tokens among existing ranks.
     """
 
     tp_rank: int = 0
@@ -27,15 +56,26 @@ class Topology:
     shares_server: bool = False
     local_dp_index: int = 0
     num_hosts: int = 1
+    pcp_rank: int = 0
+    pcp_size: int = 1
+    dcp_size: int = 1
 
     @property
     def rank(self) -> int:
         """The index within the engine."""
-        return self.pp_rank * self.tp_size + self.tp_rank
+        return (self.pp_rank * self.pcp_size + self.pcp_rank) * self.tp_size + self.tp_rank
 
     @property
     def num_ranks(self) -> int:
-        return self.pp_size * self.tp_size
+        return self.pp_size * self.pcp_size * self.tp_size
+
+    @property
+    def has_context_parallelism(self) -> bool:
+        return self.pcp_size > 1 or self.dcp_size > 1
+
+    def needs_packing(self, num_groups: int) -> bool:
+        """Return whether a rank's blocks are more than a range of layers and heads of the whole engine's blocks."""
+        return self.has_context_parallelism or (self.pp_size > 1 and num_groups > 1)
 
     @property
     def dp_rank(self) -> int | None:
@@ -67,4 +107,6 @@ def read_topology(engine: Any) -> Topology:
         shares_server=shares_server,
         local_dp_index=(parallel.data_parallel_rank_local or 0) if shares_server else 0,
         num_hosts=parallel.nnodes_within_dp,
+        pcp_size=parallel.prefill_context_parallel_size,
+        dcp_size=parallel.decode_context_parallel_size,
     )

@@ -10,6 +10,7 @@ import torch
 
 from kvferry.errors import KvferryError
 from kvferry.workers.client import Client
+from kvferry.workers.vllm.compat.runtime import get_process_groups
 
 __all__ = ["install_weight_fetcher"]
 
@@ -30,6 +31,7 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
         with ExitStack() as stack:
             try:
                 weights = stack.enter_context(clients[0].open_weights(handle, timeout=float(timeout)))
+                weights.check_tying(worker.get_model())
             except (KvferryError, ValueError) as error:
                 _count_failed_ranks(has_failed=True)
                 return {"error": str(error)}
@@ -45,10 +47,8 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
 
 def _count_failed_ranks(*, has_failed: bool) -> int:
     """Agree with the engine's other ranks, so that all of them load the weights or none does."""
-    from vllm.distributed import get_pp_group, get_tp_group
-
     count = torch.tensor(int(has_failed), device="cpu")
-    for group in get_tp_group(), get_pp_group():
+    for group in get_process_groups():
         if group.world_size > 1:
             torch.distributed.all_reduce(count, group=group.cpu_group)
     return int(count)

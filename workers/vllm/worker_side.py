@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -23,6 +23,8 @@ from kvferry.workers.device.pci import find_pci_address
 from kvferry.workers.vllm.affinity import IdleAffinity
 from kvferry.workers.vllm.agent import FinishedTransfers, TransferAgent
 from kvferry.workers.vllm.cache.rank import RankCache
+from kvferry.workers.vllm.compat.check import check_worker
+from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.endpoint import localize_listen
 from kvferry.workers.vllm.events import Change
 from kvferry.workers.vllm.identity.digest import Field, with_field
@@ -30,6 +32,7 @@ from kvferry.workers.vllm.identity.hooks import find_caller
 from kvferry.workers.vllm.identity.ranks import WeightView
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan
+from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.shards import assign_shards
 from kvferry.workers.vllm.staging.cache import DeviceCache
@@ -38,11 +41,7 @@ from kvferry.workers.vllm.store_planner import StorePlan
 from kvferry.workers.vllm.topology import Topology
 from kvferry.workers.vllm.weight_fetcher import install_weight_fetcher
 
-if TYPE_CHECKING:
-    from vllm.config import VllmConfig
-    from vllm.v1.kv_cache_interface import KVCacheConfig
-
-__all__ = ["WorkerSide"]
+__all__ = ["WorkerSide", "find_device_cache"]
 
 log = logging.getLogger(__name__)
 
@@ -75,9 +74,9 @@ class WorkerSide:
         has_events: bool,
         supports_store: bool = True,
     ) -> None:
-        self._cache = RankCache(engine, config, kv_caches, topology)
+        check_worker(worker := find_caller("WorkerBase"))
+        self._cache = RankCache(engine, config, kv_caches, topology, reshard=settings.reshard)
         self._layout = self._cache.format.layout
-        self._views = self._cache.list_tensors()
         self._groups = {layer.name: layer.group for layer in self._cache.layers if self._cache.format.is_layerwise}
         self._layers = {name: number for number, name in enumerate(self._groups)}
         self.rank = rank = topology.rank
@@ -87,18 +86,21 @@ class WorkerSide:
         settings = settings.of_rank(topology.server_rank, topology.dp_index)
         settings = replace(settings, listen=localize_listen(settings.listen, is_first=topology.server_rank == 0))
         self._shards = parts = assign_shards(topology.tp_rank, topology.tp_size, settings.most_ranks)
-        self.weights = WeightWatcher(_find_worker(), rank, settings.weight_version, self._follow_weights)
-        install_weight_fetcher(_find_worker(), settings.socket_dir, local_rank)
+        self.weights = WeightWatcher(worker, rank, settings.weight_version, self._follow_weights)
+        install_weight_fetcher(worker, settings.socket_dir, local_rank)
         self._identity = self.weights.report.identity
         self._fingerprint, self._store_fingerprint = self._build_fingerprints()
-        if settings.gpudirect and engine.model_config.enable_sleep_mode:
-            log.warning("GPUDirect is unavailable, so sends are staged: sleep mode replaces the KV cache's memory")
+        if settings.gpudirect and (why := _find_export_obstacle(engine, self._cache)):
+            log.warning("GPUDirect is unavailable, so sends are staged: %s", why)
             settings = replace(settings, gpudirect=False)
-        layout = parts.layout(self._layout)
-        self._staging = None if device is None else DeviceCache(device, _view_storage(self._views[0]), layout, settings)
-        layout = layout if self._staging is None else self._staging.pool_layout
+        layout, memory = parts.layout(self._layout), self._cache.find_memory()
+        self._staging = None
+        if device is not None:
+            create_packer = None if parts.is_cut else partial(Packer, self._cache.model, rank, memory)
+            self._staging = DeviceCache(device, memory, layout, settings, create_packer, is_packed=self._cache.is_packed)
+            layout = self._staging.pool_layout
         info = _describe(engine, self.weights.checkpoints.directory, layout, self._fingerprint)
-        info = replace(info, pci_address=find_pci_address(self._views[0]))
+        info = replace(info, pci_address=find_pci_address(find_device_cache(kv_caches)))
         if supports_store and self._cache.store_layout is None:
             log.warning("the KV store is disabled because it does not support this model's pages")
             supports_store, settings = False, replace(settings, store_dir=None)
@@ -216,7 +218,8 @@ class WorkerSide:
 
     def take_status(self) -> dict[int, SidecarStatus]:
         """Return this rank's sidecar status if it has changed since the last call."""
-        previous, self._reported = self._reported, SidecarStatus(self.agent.address, self._store is not None)
+        sharding = self._cache.model.sharding if self._cache.is_packed else None
+        previous, self._reported = self._reported, SidecarStatus(self.agent.address, self._store is not None, sharding)
         return {} if self._reported == previous else {self.rank: self._reported}
 
     def _open_store(self, directory: Path) -> StoreClient:
@@ -226,7 +229,7 @@ class WorkerSide:
         copier = self._staging.copier if self._staging is not None else None
         self._store = StoreClient(directory, info, self.agent.loop, self._copying, follows=self._has_events, copier=copier)
         with self._copying:
-            self._store.use(_view_storage(self._views[0]))
+            self._store.use(self._cache.find_memory())
         return self._store
 
     def _build_fingerprints(self) -> tuple[Fingerprint, Fingerprint]:
@@ -285,16 +288,25 @@ class WorkerSide:
             if self._store is not None:
                 self._store.wait_for_copies()
                 self._store.use(memory.numpy())
-            memory.copy_(_view_storage(self._views[0])[:size])
-            for view in self._views:
+            [current] = self._cache.find_memory().buffers
+            memory.copy_(current[:size])
+            for view in self._cache.list_tensors():
                 view.set_(memory.untyped_storage(), view.storage_offset(), view.shape, view.stride())
         where = "the daemon's arena" if attachment else "the engine's private memory"
         log.info("moved the KV cache to %s: %s", where, logs.shown(blocks=self._layout.blocks, bytes=size))
 
 
-def _view_storage(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a flat byte view of the tensor's whole storage."""
-    return torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
+def find_device_cache(caches: Mapping[str, torch.Tensor]) -> torch.Tensor:
+    """Return one of the caches that are on the rank's device. HiSparse keeps others in host memory."""
+    return max(caches.values(), key=lambda cache: cache.device.type != "cpu")
+
+
+def _find_export_obstacle(engine: VllmConfig, cache: RankCache) -> str:
+    if engine.model_config.enable_sleep_mode:
+        return "sleep mode replaces the KV cache's memory"
+    if cache.is_packed:
+        return "this instance packs its hand-offs"
+    return "the KV cache has several allocations" if len(cache.find_memory().buffers) > 1 else ""
 
 
 def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: Fingerprint) -> WorkerInfo:
@@ -309,9 +321,3 @@ def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: 
         layout=layout,
         fingerprint=fingerprint,
     )
-
-
-def _find_worker() -> Any:
-    from vllm.v1.worker.worker_base import WorkerBase
-
-    return find_caller(WorkerBase)

@@ -21,7 +21,7 @@ _MIN_SPLIT_SECONDS = 0.2
 # Consecutive responses that must name the same connector. One URL may balance over several engines.
 _MIN_CONFIRMATIONS = 3
 _ADDRESSES = ("remote_host", "remote_port", "remote_other_ranks")
-_PLACE = ("remote_engine_id", *_ADDRESSES, "tp_size", "shares_prompts")
+_PLACE = ("remote_engine_id", *_ADDRESSES, "tp_size", "shares_prompts", "remote_sharding")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Ahead:
         # A data-parallel server may give the next request to any of its engines.
         if not isinstance(params.get("remote_other_ranks"), list) or "remote_dp_rank" in params:
             return
-        place = {name: params.get(name) for name in _PLACE}
+        place = {name: params.get(name) for name in _PLACE if name != "remote_sharding" or name in params}
         if before is None or before.place != place:
             before = _Server(place)
         rates = before.rates

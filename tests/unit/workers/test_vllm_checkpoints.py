@@ -1,6 +1,5 @@
 """The weight identity for each place from which vLLM loads a model, and the version check."""
 
-import importlib
 import shutil
 import urllib.request
 
@@ -10,7 +9,6 @@ import pytest
 from obstore.store import from_url
 from safetensors.numpy import save
 
-from kvferry.errors import ConfigError
 from kvferry.workers.models import fingerprint
 from kvferry.workers.vllm.identity.checkpoints import Checkpoints
 from kvferry.workers.vllm.identity.weights import Origin
@@ -73,13 +71,3 @@ def test_object_store_path(tmp_path, monkeypatch, request):
     first, copy, trained = (identify(tmp_path, model_weights=f"s3://models/{name}") for name in ("a", "copy/", "trained"))
     assert first == copy != trained
     assert Checkpoints(engine_config(model=str(tmp_path), model_weights="s3://models/none")).initial.origin is Origin.UNKNOWN
-
-
-def test_untested_vllm_needs_the_override(monkeypatch, caplog):
-    package = importlib.import_module("kvferry.workers.vllm")
-    monkeypatch.setattr(package, "version", lambda _: "0.99.0")
-    with pytest.raises(ConfigError, match="KVFERRY_ALLOW_UNTESTED_ENGINE=1"):
-        package._require_supported_vllm()
-    monkeypatch.setenv("KVFERRY_ALLOW_UNTESTED_ENGINE", "1")
-    package._require_supported_vllm()
-    assert "not 0.99.0" in caplog.text

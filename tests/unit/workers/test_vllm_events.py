@@ -80,3 +80,7 @@ def test_an_engine_that_uses_its_store_no_more_tells_of_nothing_there() -> None:
     known.evicted([key(0, 0)], ())
     told.follow(known.take())
     assert told.take() == (EvictedBlock(b"A"), EvictedBlock(b"B"))
+
+
+def test_blocks_keep_their_size_when_lookahead_leaves_the_last_one_unhashed():
+    assert blocks_of(StoreLookup(RequestId("r"), TENANT, tuple(range(12)), NAMES[:3], block_tokens=3)) == BLOCKS[:3]

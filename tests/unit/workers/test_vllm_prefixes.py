@@ -22,7 +22,7 @@ def test_each_full_block_is_stored_once_and_never_fetched_before(data: st.DataOb
     prefixes = StorePlanner(SIZE)
     prefixes.is_new(R, TENANT, range(tokens))
     finds = prefixes.orders().finds
-    assert finds == ((StoreLookup(R, TENANT, tuple(range(full * SIZE))),) if full else ())
+    assert finds == ((StoreLookup(R, TENANT, tuple(range(full * SIZE)), block_tokens=SIZE),) if full else ())
     assert prefixes.stored_beyond(R, 0) == (None if full else 0), "nobody has said yet"
     prefixes.found({R: (known,)})
     for life in range(data.draw(st.integers(1, 3))):  # each but the last ends with a preemption
@@ -73,7 +73,7 @@ def test_a_request_that_comes_back_under_its_name_is_let_go_and_asked_for_once()
     prefixes.orders()
     prefixes.ended(R)
     prefixes.is_new(R, TENANT, range(8))
-    assert prefixes.orders() == StorePlan(finds=(StoreLookup(R, TENANT, tuple(range(8))),), over=(R,))
+    assert prefixes.orders() == StorePlan(finds=(StoreLookup(R, TENANT, tuple(range(8)), block_tokens=SIZE),), over=(R,))
 
 
 def test_what_every_rank_has_is_stored() -> None:

@@ -82,6 +82,8 @@ def test_dense_data_parallel_engine_on_a_second_node(is_external, dp_rank, local
         data_parallel_rank_local=1,
         data_parallel_external_lb=is_external,
         nnodes_within_dp=1,
+        prefill_context_parallel_size=1,
+        decode_context_parallel_size=1,
     )
     engine = SimpleNamespace(parallel_config=parallel, kv_transfer_config=SimpleNamespace(engine_id="id_dp5"))
     topology = replace(read_topology(engine), tp_rank=1)

@@ -6,7 +6,7 @@ A cache whose layers all hold keys and values, or latents, of one shape gets the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, chain, groupby
 from math import gcd
@@ -17,7 +17,7 @@ from kvferry.workers.vllm.identity.digest import hash_values
 from kvferry.workers.vllm.topology import Topology
 from kvferry.workers.vllm.views import View, layout_of
 
-__all__ = ["CacheFormat", "LayerCache", "choose_format"]
+__all__ = ["CacheFormat", "LayerCache", "choose_format", "describe_placement", "describe_scales", "merge_stages"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +34,7 @@ class LayerCache:
         spec: Layers with equal values are adjacent in memory.
         encoding: Everything else that determines what the bytes of one head mean.
         scales: The quantization scales that are kept outside the pages.
+        padded_bytes: Bytes that vLLM reserves per scheduler block.
     """
 
     name: str
@@ -47,6 +48,12 @@ class LayerCache:
     spec: str
     encoding: str
     scales: tuple[float, ...] = ()
+    padded_bytes: int = 0
+
+    @property
+    def num_kernel_blocks(self) -> int:
+        """The number of rows of ``view`` per scheduler block."""
+        return self.block_stride // self.view.strides[0]
 
     @property
     def has_contiguous_heads(self) -> bool:
@@ -85,10 +92,51 @@ def choose_format(stages: Sequence[Sequence[LayerCache]], topology: Topology, to
     layers = list(chain.from_iterable(stages))
     found = _describe_uniform(stages, topology, total_heads) or _describe_opaque(stages, topology)
     before, after = (sum(map(len, part)) for part in (stages[: topology.pp_rank], stages[topology.pp_rank + 1 :]))
-    traits = found.traits
-    if any(scale != 1 for layer in layers for scale in layer.scales):
-        traits += (f"KV scales ({hash_values(*(str(layer.scales) for layer in layers))})",)
+    traits = found.traits + describe_scales(layers)
     return replace(found, layout=replace(found.layout, first_layer=before, layers_after=after), traits=traits)
+
+
+def describe_scales(layers: Sequence[LayerCache]) -> tuple[str, ...]:
+    """Return a clause for the fingerprint if any quantization scale differs from 1."""
+    if all(scale == 1 for layer in layers for scale in layer.scales):
+        return ()
+    return (f"KV scales ({hash_values(*(str(layer.scales) for layer in layers))})",)
+
+
+def describe_placement(stages: Sequence[Sequence[LayerCache]], found: CacheFormat) -> tuple[str, ...]:
+    """Return a clause for the fingerprint if the layout relies on an order in memory that the encodings do not imply.
+
+    vLLM places layers with equal specs next to each other, and what a spec includes changes between its releases.
+    """
+    if len(stages) > 1 or (found.layout.layer_dims and len(found.group_layers) == 1 and found.layout.layers > 1):
+        return ()  # The layout lists the layers in model order.
+    groups = [list(group) for _, group in groupby(stages[0], lambda layer: layer.group)]
+    actual = [[layer.name for layer in sorted(group, key=lambda layer: layer.view.offset)] for group in groups]
+    implied = [[layer.name for layer in _cluster(group, lambda layer: layer.encoding)] for group in groups]
+    return () if actual == implied else (f"layer order ({hash_values(*map(str, actual))})",)
+
+
+def merge_stages(stages: Sequence[Sequence[LayerCache]], is_block_major: bool) -> list[LayerCache]:
+    """Return the layers of all pipeline stages with the offsets and strides that vLLM would give them on a single stage."""
+    layers = sorted(chain.from_iterable(stages), key=lambda layer: layer.group)
+    groups = [list(group) for _, group in groupby(layers, lambda layer: layer.group)]
+    block_bytes = max(sum(layer.padded_bytes for layer in group) for group in groups)
+    placed = {}
+    for group in groups:
+        offset = 0
+        for layer in _cluster(group, lambda layer: layer.spec):
+            view, stride = replace(layer.view, offset=offset), block_bytes if is_block_major else layer.block_stride
+            if is_block_major:
+                view = replace(view, strides=(block_bytes, *view.strides[1:]))
+            placed[layer.name] = replace(layer, view=view, block_stride=stride)
+            offset += layer.padded_bytes if is_block_major else view.shape[0] * view.strides[0]
+    return [placed[layer.name] for layer in layers]
+
+
+def _cluster(layers: Sequence[LayerCache], key: Callable[[LayerCache], str]) -> list[LayerCache]:
+    """Move each layer up to the earlier ones with the same key."""
+    keys = [key(layer) for layer in layers]
+    return sorted(layers, key=lambda layer: keys.index(key(layer)))
 
 
 def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology, total_heads: int) -> CacheFormat | None:

@@ -4,48 +4,89 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
-from kvferry.workers.vllm.cache.format import CacheFormat, choose_format
-from kvferry.workers.vllm.cache.specs import gather_stages, read_layers
-from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
+from kvferry.workers.vllm.cache.format import CacheFormat, LayerCache, choose_format, describe_placement, merge_stages
+from kvferry.workers.vllm.cache.memory import CacheMemory
+from kvferry.workers.vllm.cache.resharded import choose_resharded_format
+from kvferry.workers.vllm.cache.shards import LayerShards, read_shards
+from kvferry.workers.vllm.cache.specs import gather_stages, list_owned_caches, read_layers
+from kvferry.workers.vllm.compat.caches import has_manager_configs, is_state, read_cache_groups
+from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
+from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, list_backends
+from kvferry.workers.vllm.packing.parts import Part, find_held_shards
+from kvferry.workers.vllm.packing.pieces import Layer, Model
 from kvferry.workers.vllm.shards import HeadShards
-from kvferry.workers.vllm.topology import Topology
+from kvferry.workers.vllm.topology import Sharding, Topology
 
 if TYPE_CHECKING:
     import torch
-    from vllm.config import VllmConfig
-    from vllm.v1.kv_cache_interface import KVCacheConfig
 
 __all__ = ["RankCache"]
 
 
+class _Stage(NamedTuple):
+    """What the pipeline stages exchange. ``names`` lists the layers of each group, also those that share another's KV."""
+
+    layers: list[LayerCache]
+    names: list[list[str]]
+    shards: dict[str, LayerShards]
+    states: frozenset[str]
+    backends: list[str]
+
+
 class RankCache:
-    """A rank's ``layers`` and their ``format``. All pipeline stages must construct it together.
+    """A rank's ``layers``, and the ``format`` in which it hands them off. All pipeline stages must construct it together.
+
+    Args:
+        reshard: Whether to use a format that is the same for all parallel sizes.
+
+    Attributes:
+        is_packed: Whether the rank's blocks do not have the layout of ``format``, so that every hand-off must be packed.
+        model: The description for packed hand-offs.
 
     Raises:
         LayoutMismatchError: The memory layout is unsupported.
     """
 
-    def __init__(self, engine: VllmConfig, config: KVCacheConfig, caches: Mapping[str, torch.Tensor], topology: Topology) -> None:
+    def __init__(
+        self,
+        engine: VllmConfig,
+        config: KVCacheConfig,
+        caches: Mapping[str, torch.Tensor],
+        topology: Topology,
+        *,
+        reshard: bool = False,
+    ) -> None:
         self._engine = engine
         self._config = config
         self._caches = caches
         self._topology = topology
+        self._reshard = reshard
+        self._groups = read_cache_groups(config)
         self._modules = engine.compilation_config.static_forward_context
+        self.is_packed = reshard or topology.needs_packing(len(self._groups))
         self.layers = read_layers(config, caches, self._modules)
-        self._stages = gather_stages(self.layers, topology.pp_size)
-        self.format = self._choose_format()
+        self._stages = gather_stages(self._describe_stage(), topology.pp_size)
+        self.format = self._choose_handoff_format()
+        self.model = self._describe_model()
 
     @property
     def store_layout(self) -> Layout | None:
         """The layout of this rank's store pool, or None if its blocks cannot be stored. The fingerprint names the stage."""
-        layout = self.format.layout
+        if len(self._groups) > 1 or self._topology.has_context_parallelism:
+            return None
+        layout = self._choose_format(self._topology).layout
         if layout.block_tokens != self.layers[0].block_tokens:
             return None
         return replace(layout, first_layer=0, layers_after=0)
+
+    def find_memory(self) -> CacheMemory:
+        """Return the allocations that hold the cache now."""
+        return CacheMemory.of(list_owned_caches(self._config, self._caches).values())
 
     def list_tensors(self) -> list[torch.Tensor]:
         """Return all views of the cache that vLLM uses. A Mamba layer has one for each of its states."""
@@ -57,13 +98,77 @@ class RankCache:
 
     def build_fingerprints(self, base: Fingerprint, shards: HeadShards) -> tuple[Fingerprint, Fingerprint]:
         """Return the fingerprints for hand-offs and for the store, with the quantization scales of the current weights."""
-        self._stages[self._topology.pp_rank] = read_layers(self._config, self._caches, self._modules)
-        modules, traits = [self._modules[name] for name in self._caches], self._choose_format().traits
-        groups = [group.layer_names for group in self._config.kv_cache_groups]
+        stage, layers = self._topology.pp_rank, read_layers(self._config, self._caches, self._modules)
+        self._stages[stage] = self._stages[stage]._replace(layers=layers)
+        modules = [self._modules[name] for name in self._caches if name in self._modules]
+        names = zip(*(each.names for each in self._stages), strict=True)
+        groups = [] if self._reshard else [list(chain.from_iterable(group)) for group in names]
+        backends = [*chain.from_iterable(each.backends for each in self._stages)] if self.is_packed else None
+        handoff = self._choose_handoff_format()
+        stored = self._choose_format(self._topology) if self.store_layout else handoff
         return (
-            build_fingerprint(base, self._engine, self.format.layout, modules, shards, groups, traits),
-            build_fingerprint(base, self._engine, self.format.layout, modules, extra_traits=traits),
+            build_fingerprint(base, self._engine, handoff.layout, modules, shards, groups, handoff.traits, backends),
+            build_fingerprint(base, self._engine, stored.layout, modules, extra_traits=stored.traits),
         )
 
-    def _choose_format(self) -> CacheFormat:
-        return choose_format(self._stages, self._topology, self._engine.model_config.get_total_num_kv_heads())
+    def _describe_stage(self) -> _Stage:
+        groups, modules = self._groups, self._modules
+        shards = self.layers if self._reshard else ()
+        return _Stage(
+            self.layers,
+            [list(group.specs) for group in groups],
+            {layer.name: read_shards(self._engine, groups[layer.group], layer, modules[layer.name]) for layer in shards},
+            frozenset(name for group in groups for name, spec in group.specs.items() if is_state(spec)),
+            list_backends([modules[name] for name in self._caches if name in modules]),
+        )
+
+    def _choose_format(self, topology: Topology, merged: list[LayerCache] | None = None) -> CacheFormat:
+        stages = [merged] if merged else [stage.layers for stage in self._stages]
+        found = choose_format(stages, topology, self._engine.model_config.get_total_num_kv_heads())
+        # The releases before did not record this, and the keys of their stored blocks must stay.
+        placement = describe_placement(stages, found) if has_manager_configs(self._config) else ()
+        return replace(found, traits=found.traits + placement)
+
+    def _choose_handoff_format(self) -> CacheFormat:
+        topology, stages = self._topology, [stage.layers for stage in self._stages]
+        if self._reshard:
+            shards = {name: each for stage in self._stages for name, each in stage.shards.items()}
+            found = choose_resharded_format([*chain.from_iterable(stages)], shards, topology, self.find_memory().nbytes)
+        elif self.is_packed and len(stages) > 1:
+            is_block_major = str(self._engine.cache_config.kv_cache_layout).startswith("B")
+            found = self._choose_format(replace(topology, pp_rank=0, pp_size=1), merge_stages(stages, is_block_major))
+        else:
+            found = self._choose_format(topology)
+        return replace(found, traits=found.traits + self._describe_interleaving())
+
+    def _describe_interleaving(self) -> tuple[str, ...]:
+        """Return a clause for the fingerprint unless context parallelism deals out whole blocks."""
+        parallel, size = self._engine.parallel_config, self._topology.dcp_size
+        blocks = {group.blocks.block_tokens for group in self._groups if group.is_dcp_sharded}
+        if size == 1 or blocks <= {parallel.cp_kv_cache_interleave_size}:
+            return ()
+        return (f"--decode-context-parallel-size {size} --cp-kv-cache-interleave-size {parallel.cp_kv_cache_interleave_size}",)
+
+    def _describe_model(self) -> Model:
+        topology, heads = self._topology, self.format.layout.total_heads
+        num_held = len(find_held_shards(heads, topology.tp_rank, topology.tp_size))
+        found = sorted((layer.name, number, layer) for number, stage in enumerate(self._stages) for layer in stage.layers)
+        layers = []
+        for name, number, layer in found:
+            group, stage, num_units = self._groups[layer.group], self._stages[number], layer.num_kernel_blocks
+            whole = Part(0, heads, layer.page_bytes // num_units // num_held)
+            layers.append(
+                Layer(
+                    layer.group,
+                    stage.shards[name].parts if self._reshard else (whole,),
+                    layer.view.offset,
+                    layer.view.strides[0],
+                    layer.view.shape[0],
+                    num_units,
+                    group.is_dcp_sharded,
+                    is_single_block=group.blocks.is_ring or name in stage.states,
+                )
+            )
+        stages = tuple(number for _, number, _ in found)
+        sharding = Sharding(topology.tp_size, topology.pp_size, topology.pcp_size, topology.dcp_size, stages)
+        return Model(tuple(layers), sharding, heads)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 
 from kvferry import logs, tracing
 from kvferry.control import Empty, HandOver, Receive, Segment
-from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError
+from kvferry.errors import CancelledByCallerError, KvferryError, LayoutMismatchError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.proto.codec import api, rpc
@@ -199,14 +200,17 @@ class Receiver:
 
     async def _receive(self, load: Load, shard: int) -> None:
         """Receive one head shard. On failure, raise only after no peer can write its blocks."""
+        if load.source.sharding:
+            why, where = 'this instance needs "reshard": true, because its cache is not staged', Where(stage=Stage.HANDOFF)
+            raise LayoutMismatchError("the KV cache cannot be resharded", where=where, why=why)
         tokens = len(load.blocks) * self._layout.block_tokens
         seconds = CONCURRENT_SECONDS if load.source.early else self._settings.load_seconds
         name = self._shards.names(load.request)[shard]
         wanted = Receive(name, tokens, self._shards.blocks(load.blocks, shard), load.cached_tokens, seconds)
-        await self._fill(self._runtime.connection.current(), load, shard, wanted)
+        await self._fill(self._runtime.connection.current(), load, wanted, partial(self._build_requests, load, shard, None))
 
     async def _fill(
-        self, attachment: Attachment, load: Load, shard: int, wanted: Receive, segment: Segment | None = None
+        self, attachment: Attachment, load: Load, wanted: Receive, build_requests: Callable[[Ticket], list[tuple[str, HandOver]]]
     ) -> None:
         """Open a grant and have the prefill ranks fill it. Even if cancelled, raise only after no peer can write its blocks."""
         refusals: list[KvferryError] = []
@@ -215,7 +219,7 @@ class Receiver:
         grant = IncomingGrant(tasks, attachment, wanted)
         try:
             ticket = await grant.get_ticket()
-            for address, request in self._build_requests(load, shard, ticket, segment):
+            for address, request in (requests := build_requests(ticket)):
                 calls.append(tasks.spawn(self._request(address, request, wanted.timeout_seconds, refusals)))
             if load.in_step:
                 _ = tasks.spawn(self._prefix.follow(attachment, load.request, ticket.grant))
@@ -227,7 +231,7 @@ class Receiver:
             if refusals and isinstance(error, KvferryError):
                 raise refusals[0] from None
             raise
-        if segment is not None:
+        if any(request.segment for _, request in requests):
             # A stalled sidecar can read device memory after its engine has reused it. Only the engine can confirm the pages.
             await asyncio.gather(*calls)
             if refusals:
@@ -237,7 +241,7 @@ class Receiver:
         await grant.revoke()
         await self._runtime.connection.await_quiescence(grant.attachment, grant.owner)
 
-    def _build_requests(self, load: Load, shard: int, ticket: Ticket, segment: Segment | None) -> list[tuple[str, HandOver]]:
+    def _build_requests(self, load: Load, shard: int, segment: Segment | None, ticket: Ticket) -> list[tuple[str, HandOver]]:
         """Return the address and request for each prefill rank that takes part in filling a grant."""
         source = load.source
         request = HandOver(

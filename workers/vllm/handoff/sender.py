@@ -10,8 +10,8 @@ from contextlib import suppress
 
 from kvferry import logs
 from kvferry.clock import SystemClock
-from kvferry.control import Empty, HandOver, PushOpen, Segment
-from kvferry.errors import KvferryError
+from kvferry.control import Empty, HandOver, Piece, PushOpen, Segment
+from kvferry.errors import KvferryError, LayoutMismatchError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
 from kvferry.proto.codec import rpc
@@ -119,6 +119,8 @@ class Sender:
         is_other_stage = ours.total_layers == theirs.total_layers and not (ours.shard & theirs.shard).layers
         if request.is_redundant or is_other_stage:
             return self._skip(request)
+        if why := self._find_obstacle(request):
+            raise LayoutMismatchError("the KV cache cannot be resharded", where=Where(stage=Stage.HANDOFF), why=why)
         return await asyncio.shield(self._runtime.tasks.spawn(self._send(request, seconds + _GRACE_SECONDS)))
 
     async def decline(self, name: RequestId, _: rpc.Call) -> Empty:
@@ -151,6 +153,10 @@ class Sender:
                 with self._lock:
                     self._withdraw(name)
 
+    def _find_obstacle(self, wanted: HandOver) -> str:
+        """Return why this rank cannot send its KV in the requested form, if it cannot."""
+        return 'the prefill instance needs "reshard": true, because its cache is not staged' if wanted.pieces else ""
+
     def _skip(self, wanted: HandOver) -> HandoffReport:
         """Count a reader that needs nothing from this rank."""
         with self._lock:
@@ -178,6 +184,7 @@ class Sender:
                 num_missing=wanted.num_missing,
                 block_tokens=size,
                 segment=wanted.segment,
+                is_packed=bool(wanted.pieces),
             )
             name = RequestId(f"{request}#{part}") if num_readers > 1 else self._shards.names(request)[shard]
             owner = prefill_owner(wanted.segment.qualify(name) if wanted.segment else name)
@@ -187,7 +194,7 @@ class Sender:
             opening = PushOpen(
                 push, owner, wanted.ticket, self._shards.blocks(blocks, shard), prompt.namespace, prompt.num_tokens
             )
-            pushing = self._start_push(attachment, request, opening, seconds)
+            pushing = self._start_push(attachment, request, opening, seconds, wanted.pieces)
         try:
             report = await pushing
         except KvferryError:  # Report the error now and clean up in the background.
@@ -197,7 +204,7 @@ class Sender:
         return report
 
     def _start_push(
-        self, attachment: Attachment, request: RequestId, opening: PushOpen, seconds: float
+        self, attachment: Attachment, request: RequestId, opening: PushOpen, seconds: float, pieces: Sequence[Piece]
     ) -> Awaitable[HandoffReport]:
         """Start sending the blocks of ``opening``. The caller holds the lock."""
         return attachment.push(opening, seconds)

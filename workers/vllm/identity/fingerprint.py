@@ -16,9 +16,10 @@ from typing import Any
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.workers.models import rope_of
+from kvferry.workers.vllm.compat.runtime import is_default_quantization
 from kvferry.workers.vllm.shards import HeadShards
 
-__all__ = ["build_fingerprint"]
+__all__ = ["build_fingerprint", "has_plain_pages", "list_backends"]
 
 # Attention backends whose bytes the layout describes, with the CPU kernels' packing. Any other may arrange a page in its own way
 # behind the same shape and strides, as ROCM_ATTN does.
@@ -36,6 +37,7 @@ def build_fingerprint(
     parts: HeadShards = HeadShards(),  # noqa: B008 (frozen)
     groups: Sequence[Collection[str]] = (),
     extra_traits: Sequence[str] = (),
+    backends: Sequence[str] | None = None,
 ) -> Fingerprint:
     """Extend ``base``, the fingerprint of the model's files, by the vLLM settings that change KV bytes.
 
@@ -46,6 +48,7 @@ def build_fingerprint(
         parts: The KV head shards in which this rank transfers its cache.
         groups: The layer names of each KV cache group.
         extra_traits: The clauses that the cache's format adds.
+        backends: The names of the attention backends, if there are more than those of ``layers``.
     """
     model = engine.model_config
     rope = rope_of(model.hf_text_config.to_dict())
@@ -56,9 +59,18 @@ def build_fingerprint(
         "vLLM's",
         *_page_traits(layout, layers, parts, groups),
         *extra_traits,
-        *_setting_traits(base, engine, layers),
+        *_setting_traits(base, engine, list(dict.fromkeys(backends or list_backends(layers)))),
     )
     return replace(base, dtype=", ".join(traits), quantization=_quantization(base, model), rope=rope)
+
+
+def list_backends(layers: Sequence[Any]) -> list[str]:
+    return [layer.get_attn_backend().get_name() for layer in layers]
+
+
+def has_plain_pages(layer: Any) -> bool:
+    """Return whether the shape and strides of an attention layer's cache say where each head is."""
+    return _PLAIN_BACKENDS.issuperset(list_backends([layer]))
 
 
 def _page_traits(layout: Layout, layers: Sequence[Any], parts: HeadShards, groups: Sequence[Collection[str]]) -> Iterator[str]:
@@ -75,7 +87,7 @@ def _page_traits(layout: Layout, layers: Sequence[Any], parts: HeadShards, group
         yield f"layers in {len(groups)} groups ({_digest([*map(sorted, groups)])})"
 
 
-def _setting_traits(base: Fingerprint, engine: Any, layers: Sequence[Any]) -> Iterator[str]:
+def _setting_traits(base: Fingerprint, engine: Any, backends: Sequence[str]) -> Iterator[str]:
     model, cache = engine.model_config, engine.cache_config
     if model.hf_overrides:
         yield f"{_digest(model.hf_overrides)} overrides the model's own"
@@ -83,7 +95,6 @@ def _setting_traits(base: Fingerprint, engine: Any, layers: Sequence[Any]) -> It
         yield f"--kv-cache-dtype {'fp8' if cache.cache_dtype == 'fp8_e4m3' else cache.cache_dtype}"  # two names for one format
         if cache.kv_cache_dtype_skip_layers:
             yield f"--kv-cache-dtype-skip-layers {' '.join(sorted(cache.kv_cache_dtype_skip_layers))}"
-    backends = list(dict.fromkeys(layer.get_attn_backend().get_name() for layer in layers))
     if not _PLAIN_BACKENDS.issuperset(backends):
         yield f"--attention-backend {' '.join(backends)}"
     if model.hf_config_path:
@@ -97,11 +108,7 @@ def _setting_traits(base: Fingerprint, engine: Any, layers: Sequence[Any]) -> It
 
 def _quantization(base: Fingerprint, model: Any) -> str:
     scheme: str = model.quantization or base.quantization
-    if model.quantization_config is None:
-        return scheme
-    from vllm.config.quantization import resolve_quantization_config
-
-    if model.quantization_config == resolve_quantization_config(model.quantization, None):  # implied by the scheme's name
+    if model.quantization_config is None or is_default_quantization(model):
         return scheme
     return f"{scheme}, --quantization-config {_digest(model.quantization_config)}"
 

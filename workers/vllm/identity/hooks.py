@@ -23,21 +23,22 @@ def intercept(target: object, method: str, handler: Callable[..., Any]) -> None:
     setattr(target, method, intercepted)
 
 
-def find_caller(kind: type) -> Any:
-    """Return the innermost object of class ``kind`` that has a method on the call stack.
+def find_caller(kind: type | str) -> Any:
+    """Return the innermost object of the class, or class name, ``kind`` that has a method on the call stack.
 
     vLLM gives a connector no reference to its worker or model, but the worker is what calls the connector.
 
     Raises:
         ConfigError: No such object is on the stack.
     """
-    frame = inspect.currentframe()
+    frame, name = inspect.currentframe(), kind if isinstance(kind, str) else kind.__name__
     while frame is not None:
-        if isinstance(caller := frame.f_locals.get("self"), kind):
+        caller = frame.f_locals.get("self")
+        if any(base.__name__ == name for base in type(caller).__mro__):
             return caller
         frame = frame.f_back
     raise ConfigError(
         "the connector cannot follow this engine's weights",
-        why=f"it was not initialized by a {kind.__name__}",
+        why=f"it was not initialized by a {name}",
         hint="Derive --worker-cls from one of vLLM's worker classes.",
     )

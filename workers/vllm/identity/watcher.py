@@ -180,11 +180,13 @@ class WeightWatcher:
         weights_iterator: Any = None,
         weights_path: Any = None,
         is_checkpoint_format: Any = True,
+        **others: Any,
     ) -> None:
         self._identify()  # a partial update builds on the current identity
         started_ns = time.time_ns()
         with self._changing_weights():
-            reload(weights_iterator=weights_iterator, weights_path=weights_path, is_checkpoint_format=is_checkpoint_format)
+            others |= {"weights_iterator": weights_iterator, "weights_path": weights_path}
+            reload(is_checkpoint_format=is_checkpoint_format, **others)
         if not is_checkpoint_format:
             self._replace_identity(unknown("the weights were reloaded in kernel format"))
         elif weights_iterator is None and (identity := self.checkpoints.identify_reload(started_ns)):

@@ -9,17 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, count
-from typing import TYPE_CHECKING
 
 from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.compat.requests import disable_cascade_attention
+from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, Request, Step
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.metadata import Chunk, StepPlan
-
-if TYPE_CHECKING:
-    from vllm.v1.core.block_pool import BlockPool
-    from vllm.v1.core.kv_cache_utils import KVCacheBlock
-    from vllm.v1.core.sched.output import SchedulerOutput
-    from vllm.v1.request import Request
 
 __all__ = ["StagingPlanner"]
 
@@ -45,11 +40,10 @@ class StagingPlanner:
     def has_holds(self) -> bool:
         return bool(self._holds)
 
-    def extend(self, plan: StepPlan, step: SchedulerOutput, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> StepPlan:
+    def extend(self, plan: StepPlan, step: Step, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> StepPlan:
         """Add downloads and holds to a step's plan. ``prefills`` has the unfinished requests that will be handed off."""
         if self._holds:
-            # vLLM versions with cascade attention derive the common prefix from reference counts, which holds inflate.
-            step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
+            disable_cascade_attention(step)
         if not (prefills or self._started or plan.stored.keeps):
             return plan
         abandoned = self._take_abandoned(prefills)

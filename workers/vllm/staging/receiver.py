@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import partial
+from itertools import accumulate
 
-from kvferry.control import Receive, Segment
+from kvferry.control import HandOver, Receive, Segment
 from kvferry.errors import CancelledByCallerError, Stage, Where
+from kvferry.handoff import Ticket
 from kvferry.proto.codec import api
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.device.base import Event
@@ -17,6 +19,8 @@ from kvferry.workers.sidecar.tasks import run_windowed
 from kvferry.workers.vllm.handoff.receiver import CONCURRENT_SECONDS, Receiver
 from kvferry.workers.vllm.handoff.runtime import Runtime
 from kvferry.workers.vllm.metadata import Load
+from kvferry.workers.vllm.packing.packer import Batch, Call
+from kvferry.workers.vllm.packing.pieces import BlockTable
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.split_worker import IncomingPrefix
@@ -74,6 +78,9 @@ class StagedReceiver(Receiver):
         if load.source.early:
             # Slots held for a queued prefill could block the very hand-offs that must free the blocks it waits for.
             await self._runtime.call(load.source.addresses[0], api.AWAIT_PROMPT, load.source.name, CONCURRENT_SECONDS)
+        if self._cache.is_packed or load.source.sharding:
+            await self._receive_packed(load)
+            return
         num_cached = load.cached_tokens // self._layout.block_tokens
         count = -(-(len(load.blocks) - num_cached) // self._cache.max_segment_blocks)
         segments = [Segment(index, count, num_cached, len(load.blocks)) for index in range(count)]
@@ -90,5 +97,44 @@ class StagedReceiver(Receiver):
             placeholder = BlockId(min(set(range(len(slots) + 1)) - set(slots)))
             table = (placeholder,) * first + tuple(map(BlockId, slots))
             wanted = Receive(segment.qualify(name), len(table) * size, table, first * size, self._settings.load_seconds)
-            await self._fill(attachment, load, shard, wanted, segment)
+            await self._fill(attachment, load, wanted, partial(self._build_requests, load, shard, segment))
             await finish_copy(cache.copier.upload(copy, self._allocated[load.request]))
+
+    async def _receive_packed(self, load: Load) -> None:
+        cache, packer, source = self._cache, self._cache.get_packer(), load.source
+        starts = accumulate(load.num_missing, initial=len(load.blocks) - sum(load.num_missing))
+        spans = zip(starts, load.num_missing, load.ends, strict=False)
+        tables = [BlockTable(load.blocks[start : start + count], end) for start, count, end in spans]
+        batches, unneeded = packer.plan(source.sharding or packer.assume_sharding(source), tables, cache.max_segment_blocks)
+
+        async def receive_batch(number: int) -> None:
+            batch, name = batches[number], Segment(number, len(batches), 0, 0).qualify(load.request)
+            packed = packer.pack(batch.pieces, tables)
+            async with cache.pool.lease(Purpose.RECEIVE, packed.num_slots) as slots:
+                attachment, num_tokens = self._runtime.connection.current(), len(slots) * self._layout.block_tokens
+                wanted = Receive(name, num_tokens, tuple(map(BlockId, slots)), 0, self._settings.load_seconds)
+                await self._fill(attachment, load, wanted, partial(_request_batch, load, batch, () if number else unneeded))
+                await cache.copy_packed(attachment, packed, slots, self._allocated[load.request], to_host=False)
+
+        await run_windowed(receive_batch, range(len(batches)), _MAX_SEGMENTS_IN_FLIGHT)
+
+
+def _request_batch(load: Load, batch: Batch, unneeded: Sequence[Call], ticket: Ticket) -> list[tuple[str, HandOver]]:
+    """Return the address and request for each prefill rank that sends a batch, or that is ``unneeded`` and only released."""
+    source, requests = load.source, []
+    for call in (*batch.calls, *unneeded):
+        request = HandOver(
+            source.name,
+            ticket,
+            source.early,
+            digest=load.digest,
+            rank=call.rank,
+            dp_rank=source.dp_rank or 0,
+            reader=call.reader,
+            num_readers=call.num_readers,
+            is_redundant=not call.num_segments,
+            segment=Segment(call.number, call.num_segments, 0, 0) if call.num_segments else None,
+            pieces=batch.pieces if call.num_segments else (),
+        )
+        requests.append((source.addresses[call.rank], request))
+    return requests

@@ -9,7 +9,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from kvferry.control import PushOpen
+from kvferry.control import HandOver, Piece, PushOpen
 from kvferry.errors import CancelledByCallerError, ConfigError, KvferryError, PeerUnavailableError, StaleGrantError
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.types import BlockId, RequestId
@@ -20,8 +20,9 @@ from kvferry.workers.device.slots import Lease, Purpose
 from kvferry.workers.sidecar.transfers import push_pages
 from kvferry.workers.vllm.handoff.runtime import Runtime
 from kvferry.workers.vllm.handoff.sender import Sender
-from kvferry.workers.vllm.metadata import Chunk, StepPlan
+from kvferry.workers.vllm.metadata import Chunk, Prompt, StepPlan
 from kvferry.workers.vllm.outgoing import Ring
+from kvferry.workers.vllm.packing.pieces import BlockTable
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.staging.cache import DeviceCache
@@ -107,7 +108,7 @@ class StagedSender(Sender):
         for prefill, chunk in step:
             if chunk.offer_hold:
                 prefill.computed.set_result(after)
-            if prefill.is_retired or (direct is not None and direct.is_healthy):
+            if prefill.is_retired or self._cache.is_packed or (direct is not None and direct.is_healthy):
                 continue
             with suppress(PeerUnavailableError):
                 for prefetch in self._prefetch(chunk, after):
@@ -133,12 +134,41 @@ class StagedSender(Sender):
             self._cache.pool.release(prefetch.lease)
         prefill.released.set_result(None)
 
+    def _find_obstacle(self, wanted: HandOver) -> str:
+        if self._cache.is_packed and not wanted.pieces:
+            return "the request lacks remote_sharding, because the router or the decode instance is older than this instance"
+        return super()._find_obstacle(wanted) if self._cache.packer is None else ""
+
     def _start_push(
-        self, attachment: Attachment, request: RequestId, opening: PushOpen, seconds: float
+        self, attachment: Attachment, request: RequestId, opening: PushOpen, seconds: float, pieces: Sequence[Piece]
     ) -> Awaitable[HandoffReport]:
         prefill = self._prefills[request]
-        prefill.sends.append(asyncio.create_task(self._fill_grant(attachment, prefill, opening, seconds)))
+        if pieces:
+            sending = self._push_packed(attachment, prefill, self._outgoing.get_prompt(request), pieces, opening, seconds)
+        else:
+            sending = self._fill_grant(attachment, prefill, opening, seconds)
+        prefill.sends.append(asyncio.create_task(sending))
         return prefill.sends[-1]
+
+    async def _push_packed(
+        self,
+        attachment: Attachment,
+        prefill: _Prefill,
+        prompt: Prompt,
+        pieces: Sequence[Piece],
+        opening: PushOpen,
+        seconds: float,
+    ) -> HandoffReport:
+        cache, size, reports = self._cache, self._layout.block_tokens, []
+        packed = cache.get_packer().pack(pieces, [*map(BlockTable, prompt.blocks, prompt.ends)], opening.ticket.layout)
+        computed = await prefill.computed
+        for ticket in _split_ticket(opening.ticket, size, cache.pool.max_lease):
+            first = ticket.grant.cached_tokens // size
+            async with cache.pool.lease(Purpose.SEND, ticket.grant.tokens // size - first) as slots:
+                await cache.copy_packed(attachment, packed, slots, computed, first=first, to_host=True)
+                sources = (BlockId(0),) * first + tuple(map(BlockId, slots))
+                reports.append(await self._push(attachment, replace(opening, ticket=ticket, blocks=sources), seconds))
+        return _sum_reports(reports)
 
     async def _fill_grant(self, attachment: Attachment, prefill: _Prefill, opening: PushOpen, seconds: float) -> HandoffReport:
         direct, peer = self._cache.gpudirect, opening.ticket.target
@@ -155,13 +185,8 @@ class StagedSender(Sender):
             for ticket in _split_ticket(opening.ticket, self._layout.block_tokens, self._cache.pool.max_lease)
         ]
         fallback = direct.explain_fallback(peer) if direct is not None else None
-        return replace(
-            reports[-1],
-            bytes=sum(report.bytes for report in reports),
-            pages=sum(report.pages for report in reports),
-            transfer_seconds=sum(report.transfer_seconds for report in reports),
-            detail="; ".join(filter(None, (reports[-1].detail, fallback and f"GPUDirect unavailable: {fallback}"))),
-        )
+        detail = "; ".join(filter(None, (reports[-1].detail, fallback and f"GPUDirect unavailable: {fallback}")))
+        return replace(_sum_reports(reports), detail=detail)
 
     async def _push_staged(self, attachment: Attachment, prefill: _Prefill, opening: PushOpen, seconds: float) -> HandoffReport:
         cache, grant = self._cache, opening.ticket.grant
@@ -190,6 +215,15 @@ class StagedSender(Sender):
         except KvferryError:
             await self._runtime.connection.await_quiescence(attachment, opening.owner)
             raise
+
+
+def _sum_reports(reports: Sequence[HandoffReport]) -> HandoffReport:
+    return replace(
+        reports[-1],
+        bytes=sum(report.bytes for report in reports),
+        pages=sum(report.pages for report in reports),
+        transfer_seconds=sum(report.transfer_seconds for report in reports),
+    )
 
 
 async def _await_prefetched(attachment: Attachment, prefill: _Prefill, blocks: Sequence[BlockId]) -> dict[BlockId, int]:

@@ -1,0 +1,60 @@
+"""The memory of a rank's KV cache, addressed as if its allocations were adjacent.
+
+vLLM's extensible cache gives each layer a storage of its own, with unmapped address space in between. Closing those gaps yields
+the offsets of an ordinary cache, so both have the same layout, fingerprint and stored blocks.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from typing import TYPE_CHECKING
+
+from kvferry.layout import Layout
+from kvferry.workers.device.pages import DevicePages, PageArray
+
+if TYPE_CHECKING:
+    import torch
+
+__all__ = ["CacheMemory", "as_cache_memory"]
+
+
+class CacheMemory:
+    """``buffers`` are flat uint8 tensors or arrays, in address order."""
+
+    def __init__(self, buffers: Sequence[DevicePages]) -> None:
+        self.buffers = buffers
+        self._starts = list(accumulate(map(len, buffers), initial=0))
+
+    @property
+    def nbytes(self) -> int:
+        return self._starts[-1]
+
+    @staticmethod
+    def of(tensors: Iterable[torch.Tensor]) -> CacheMemory:
+        """Return the storages behind views of a cache."""
+        import torch
+
+        views = {view.untyped_storage().data_ptr(): view for view in tensors}
+        flat = (torch.empty(0, dtype=torch.uint8, device=views[key].device).set_(views[key].untyped_storage()) for key in views)
+        return CacheMemory(sorted(flat, key=torch.Tensor.data_ptr))
+
+    def find_offset(self, tensor: torch.Tensor) -> int:
+        """Return the offset of a view's first byte."""
+        index = [buffer.data_ptr() for buffer in self.buffers].index(tensor.untyped_storage().data_ptr())
+        return self._starts[index] + int(tensor.storage_offset()) * tensor.itemsize
+
+    def view(self, offset: int, stride: int, nbytes: int, num_rows: int) -> DevicePages:
+        """Return ``num_rows`` pages of ``nbytes`` bytes, which must lie in one allocation."""
+        index = bisect_right(self._starts, offset) - 1
+        return PageArray(offset - self._starts[index], stride, nbytes).view(self.buffers[index], num_rows)
+
+    def view_pages(self, layout: Layout) -> list[DevicePages]:
+        """Return each layer's pages."""
+        return [self.view(*location, layout.blocks) for location in layout.locate_pages()]
+
+
+def as_cache_memory(memory: CacheMemory | DevicePages) -> CacheMemory:
+    """Accept a flat uint8 tensor or array in place of a :class:`CacheMemory`."""
+    return memory if isinstance(memory, CacheMemory) else CacheMemory([memory])

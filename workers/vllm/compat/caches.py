@@ -1,0 +1,143 @@
+"""Reads vLLM's KV cache groups in one form for all releases.
+
+Up to 0.34 the class of a group's spec says how its blocks are allocated. From 0.35 on a spec describes only bytes, and the group
+names a manager class with parameters. Both are matched by name, and fields are read without defaults, so that a change in vLLM is
+an error here and never a window of zero tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from kvferry.errors import ConfigError
+from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
+from kvferry.workers.vllm.groups import Group
+
+__all__ = [
+    "KINDS",
+    "CacheGroup",
+    "can_resume_prompts",
+    "get_state_alignment",
+    "has_manager_configs",
+    "is_latent",
+    "is_state",
+    "read_cache_groups",
+    "refuse_cache",
+]
+
+# For each policy, the spec classes and then the manager classes that have it.
+_POLICIES = {
+    "full": "FullAttentionSpec MLAAttentionSpec HiddenStateCacheSpec RSWASpec SinkFullAttentionSpec "
+    "FullAttentionManager RSWAManager SinkFullAttentionManager HiSparseSourceManager",
+    "window": "SlidingWindowSpec SlidingWindowMLASpec SlidingWindowManager DFlashSlidingWindowManager",
+    "chunk": "ChunkedLocalAttentionSpec ChunkedLocalAttentionManager",
+    "state": "MambaSpec MambaManager",
+    "ring": "CircularBufferSpec KpoolTailSpec CircularBufferManager",
+    "rebuilt": "HiSparseHotSpec HiSparseResidentSpec HiSparseHotManager HiSparseResidentManager",
+}
+KINDS = {name: policy for policy, names in _POLICIES.items() for name in names.split()}
+"""The allocation policy of each known class."""
+
+
+@dataclass(frozen=True, slots=True)
+class CacheGroup:
+    """One KV cache group, as far as this pipeline stage holds it.
+
+    Attributes:
+        blocks: Which of a prompt's blocks the group needs. Its ``block_tokens`` are those of one rank.
+        specs: vLLM's spec of each layer.
+        num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
+        is_dcp_sharded: Whether decode context parallelism divides the group's tokens among ranks.
+        is_replayed: Whether vLLM recomputes its window after a load that lacks it.
+        is_on_host: Whether its blocks are in a pool of their own in host memory.
+    """
+
+    blocks: Group
+    specs: Mapping[str, Any]
+    num_blocks: int
+    num_held_back: int = 0
+    is_dcp_sharded: bool = False
+    is_replayed: bool = False
+    is_on_host: bool = False
+
+
+def has_manager_configs(config: KVCacheConfig) -> bool:
+    return hasattr(config.kv_cache_groups[0], "manager_config")
+
+
+def read_cache_groups(config: KVCacheConfig) -> list[CacheGroup]:
+    """Return the groups of a ``KVCacheConfig``. Raises ConfigError if it has none, or one of an unknown kind."""
+    if not config.kv_cache_groups:
+        raise refuse_cache("the model has none")
+    return [_read_group(config, group) for group in config.kv_cache_groups]
+
+
+def is_state(spec: Any) -> bool:
+    """Return whether a spec describes a recurrent state."""
+    return _derives_from(spec, "MambaSpec")
+
+
+def is_latent(spec: Any) -> bool:
+    """Return whether a spec describes an MLA latent, which every tensor-parallel rank holds in full."""
+    return _derives_from(spec, "MLAAttentionSpec") or _derives_from(spec, "SlidingWindowMLASpec")
+
+
+def get_state_alignment(spec: Any) -> int:
+    """Return the alignment in bytes of the states within a page. Releases before 0.34 do not align them."""
+    return int(getattr(spec, "state_alignment", 1))
+
+
+def can_resume_prompts(engine: VllmConfig) -> bool:
+    """Return False if the model needs a whole prompt in one step: it pools over all tokens, or attends in both directions."""
+    model = engine.model_config
+    if model.pooler_config is not None:
+        return bool(model.is_prefix_caching_supported)
+    return bool(engine.scheduler_config.enable_chunked_prefill or not getattr(model.hf_text_config, "prefix_lm", False))
+
+
+def refuse_cache(why: str, hint: str = "See docs/models.md.") -> ConfigError:
+    return ConfigError("the connector does not support this model's KV cache", why=why, hint=hint)
+
+
+def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
+    if hasattr(group, "manager_config"):
+        specs, traits, params = group.kv_cache_specs, group, group.manager_config.params
+        names = [group.manager_config.manager_cls.__name__]  # A subclass may allocate differently.
+    else:
+        by_layer = getattr(group.kv_cache_spec, "kv_cache_specs", None)
+        traits = params = next(iter(by_layer.values())) if by_layer else group.kv_cache_spec
+        specs = {name: by_layer[name] if by_layer and name in by_layer else params for name in group.layer_names}
+        names = [base.__name__ for base in type(params).__mro__]
+    policy = next((KINDS[name] for name in names if name in KINDS), None) if group.enable_kv_transfer else "rebuilt"
+    blocks, num_held_back = Group(traits.block_size, is_cached=traits.prefix_cacheable), 0
+    match policy:
+        case "window":  # Multi-module MTP recomputes the extra tokens.
+            blocks = replace(blocks, window=params.sliding_window + params.extra_retained_tokens)
+            num_held_back = max(params.extra_retained_tokens, not blocks.is_cached)
+        case "chunk":
+            blocks = replace(blocks, chunk=params.attention_chunk_size)
+        case "state":  # The next token needs only the state after the previous one, which cannot be rewound.
+            blocks, num_held_back = replace(blocks, window=2), 1
+        case "ring":
+            blocks, num_held_back = replace(blocks, is_ring=True), 1
+        case "rebuilt":
+            blocks = replace(blocks, is_transferred=False)
+        case "full":
+            pass
+        case _:
+            raise refuse_cache(f"some of its layers have a {names[0]}", "Upgrade kvferry, or see docs/models.md.")
+    return CacheGroup(
+        blocks,
+        specs,
+        config.hisparse_host_num_blocks if group.host_resident else config.num_blocks,
+        int(num_held_back),
+        is_dcp_sharded=traits.dcp_sharded and policy not in ("state", "ring"),
+        is_replayed=traits.prefix_replay_tokens > 0,
+        is_on_host=group.host_resident,
+    )
+
+
+def _derives_from(spec: Any, name: str) -> bool:
+    return any(base.__name__ == name for base in type(spec).__mro__)

@@ -1,0 +1,15 @@
+"""Names for vLLM's objects in annotations. ``check.py`` lists the attributes that the connector uses."""
+
+from typing import Any, TypeAlias
+
+__all__ = ["BlockPool", "ConnectorOutput", "KVCacheBlock", "KVCacheBlocks", "KVCacheConfig", "Request", "Step", "VllmConfig"]
+
+BlockPool: TypeAlias = Any
+ConnectorOutput: TypeAlias = Any
+KVCacheBlock: TypeAlias = Any
+KVCacheBlocks: TypeAlias = Any
+KVCacheConfig: TypeAlias = Any
+Request: TypeAlias = Any
+Step: TypeAlias = Any
+"""vLLM's ``SchedulerOutput``."""
+VllmConfig: TypeAlias = Any

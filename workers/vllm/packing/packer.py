@@ -1,0 +1,155 @@
+"""Builds the copies between a rank's KV cache and its staging slots for packed hand-offs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import numpy as np
+
+from kvferry.control import Piece
+from kvferry.errors import LayoutMismatchError, Stage, Where
+from kvferry.layout import Layout
+from kvferry.workers.device.pages import Bytes, DevicePages, Indices, PageCopy
+from kvferry.workers.vllm.cache.memory import CacheMemory
+from kvferry.workers.vllm.packing.cells import Cells, Placement, SizedPiece
+from kvferry.workers.vllm.packing.pieces import BlockTable, Model, find_rows, list_readers, plan_pieces
+from kvferry.workers.vllm.params import Source
+from kvferry.workers.vllm.topology import Sharding
+
+__all__ = ["Batch", "Call", "Packed", "Packer"]
+
+_MIXED_PARALLELISM = "one instance has pipeline parallelism and the other has context parallelism"
+_HINT = 'Use the same --block-size on both instances, and set "reshard": true in their kv_connector_extra_config.'
+_MAX_UNITS = 1 << 22
+
+
+class Call(NamedTuple):
+    """One request to a prefill rank, for the segment ``number`` of the ``num_segments`` that this rank gets from it."""
+
+    rank: int
+    reader: int
+    num_readers: int
+    number: int = 0
+    num_segments: int = 0
+
+
+class Batch(NamedTuple):
+    """Pieces that fit one grant, which the ranks in ``calls`` fill together."""
+
+    pieces: tuple[Piece, ...]
+    calls: tuple[Call, ...]
+
+
+class _Move(NamedTuple):
+    pages: DevicePages
+    rows: Indices
+    placement: Placement
+
+
+class Packed:
+    """Pieces that have been found in the cache and placed in ``num_slots`` slots."""
+
+    def __init__(self, moves: Sequence[_Move]) -> None:
+        self._moves = moves
+        self.num_slots = 1 + max(int(move.placement.slots[-1]) for move in moves)
+
+    def build_copies(self, pool: Bytes, slots: Sequence[int], first: int = 0) -> list[PageCopy]:
+        """Return the copies for the grant's slots from ``first`` on, which are ``slots`` in ``pool``."""
+        copies, leased = [], np.asarray(slots, np.int64)
+        for pages, rows, (numbers, offsets, strides) in self._moves:
+            chosen = slice(*np.searchsorted(numbers, (first, first + len(slots))))
+            if len(rows[chosen]):
+                # Units are not aligned in the pool, so this view has a row at every byte.
+                host: Bytes = np.ndarray((len(pool) - pages.shape[1] + 1, pages.shape[1]), np.uint8, pool, 0, (1, 1))
+                starts = offsets[chosen] + strides[chosen] * leased[numbers[chosen] - first]
+                copies.append(PageCopy([pages], rows[chosen], [host], starts))
+        return copies
+
+
+class Packer:
+    """Packs the KV of ``rank``, whose cache is ``memory``, into a staging pool with ``layout``."""
+
+    def __init__(self, model: Model, rank: int, memory: CacheMemory, layout: Layout) -> None:
+        self._model = model
+        self._rank = rank
+        self._memory = memory
+        self._layout = layout
+        self._cells = Cells(layout)
+
+    def assume_sharding(self, source: Source) -> Sharding:
+        """Return the sharding of a prefill engine that reports none. Raises LayoutMismatchError if it has several stages."""
+        with _as_mismatch():
+            if source.pp_size > 1:
+                raise ValueError(_MIXED_PARALLELISM)
+        return Sharding(source.tp_size, stages=(0,) * len(self._model.layers))
+
+    def plan(self, source: Sharding, tables: Sequence[BlockTable], max_slots: int) -> tuple[list[Batch], list[Call]]:
+        """Return the batches that fill ``tables``, and the calls that only release a prefill rank.
+
+        Raises:
+            LayoutMismatchError: The KV cannot be resharded from ``source``.
+        """
+        with _as_mismatch():
+            self._require_all_layers()
+            planned = [
+                (sources, tuple(each.piece for each in batch))
+                for sources, pieces in plan_pieces(self._model, self._rank, source, tables).items()
+                for batch in self._cells.split(map(self._measure, pieces), max_slots)
+            ]
+            readers = list_readers(self._model, source)
+        calls = {
+            rank: Call(rank, ranks.index(self._rank), len(ranks)) for rank, ranks in enumerate(readers) if self._rank in ranks
+        }
+        totals, numbers, batches = Counter(rank for sources, _ in planned for rank in sources), Counter[int](), []
+        for sources, pieces in planned:
+            batches.append(Batch(pieces, tuple(calls[n]._replace(number=numbers[n], num_segments=totals[n]) for n in sources)))
+            numbers.update(sources)
+        return batches, [call for rank, call in calls.items() if rank not in totals]
+
+    def pack(self, pieces: Sequence[Piece], tables: Sequence[BlockTable], peer: Layout | None = None) -> Packed:
+        """Find and place ``pieces``. Raises LayoutMismatchError unless this rank holds them and ``peer`` has equal slots."""
+        with _as_mismatch():
+            self._require_all_layers()
+            if peer is not None and peer.block_tokens != self._layout.block_tokens:
+                raise ValueError(f"blocks have {self._layout.block_tokens} tokens here and {peer.block_tokens} there")
+            sized = [self._measure(piece) for piece in pieces]
+            rows = [find_rows(self._model, self._rank, piece, tables) for piece in pieces]
+            return Packed([*map(_Move, map(self._view, sized), rows, self._cells.place(sized))])
+
+    def _measure(self, piece: Piece) -> SizedPiece:
+        return SizedPiece(piece, self._locate(piece)[1])
+
+    def _view(self, sized: SizedPiece) -> DevicePages:
+        layer = self._model.layers[sized.piece.layer]
+        return self._memory.view(layer.offset + self._locate(sized.piece)[0], layer.stride, sized.unit_bytes, layer.num_rows)
+
+    def _locate(self, piece: Piece) -> tuple[int, int]:
+        """Return the offset and size of a piece within a kernel block."""
+        layers = self._model.layers
+        if piece.layer >= len(layers) or piece.part >= len(layers[piece.layer].parts):
+            raise ValueError(f"this engine has no part {piece.part} of layer {piece.layer}")
+        layer = layers[piece.layer]
+        if not 0 < piece.num_units <= _MAX_UNITS:
+            raise ValueError(f"a piece has {piece.num_units} blocks")
+        part = layer.parts[piece.part]
+        held = self._model.find_held_shards(part, self._rank)
+        shards = range(piece.first_shard, piece.first_shard + piece.num_shards) or held
+        if shards.start < held.start or shards.stop > held.stop:
+            raise ValueError(f"this rank lacks shard {shards.start} of layer {piece.layer}")
+        return part.offset + (shards.start - held.start) * part.shard_bytes, len(shards) * part.shard_bytes
+
+    def _require_all_layers(self) -> None:
+        if self._layout.layers < self._layout.total_layers:
+            raise ValueError(_MIXED_PARALLELISM)
+
+
+@contextmanager
+def _as_mismatch() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        where = Where(stage=Stage.HANDOFF)
+        raise LayoutMismatchError("the KV cache cannot be resharded", where=where, why=str(error), hint=_HINT) from None

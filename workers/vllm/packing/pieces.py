@@ -1,0 +1,181 @@
+"""Decides which prefill ranks send which pieces to a decode rank, and finds the rows of a piece in a rank's cache. Pure.
+
+A *unit* is a kernel block of one layer, numbered from the start of the prompt as if there were no context parallelism. Decode
+context parallelism deals whole blocks out to its ranks in turn. A ring or a recurrent state is the single unit 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from math import gcd
+from typing import NamedTuple
+
+import numpy as np
+
+from kvferry.control import Piece
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.vllm.packing.parts import Part, find_held_shards
+from kvferry.workers.vllm.topology import Sharding
+
+__all__ = ["BlockTable", "Layer", "Model", "find_rows", "list_readers", "plan_pieces"]
+
+_CACHE_SIZE = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Layer:
+    """One layer's cache on a rank.
+
+    Attributes:
+        offset: Of its first kernel block in the rank's cache, in bytes.
+        stride: Bytes between kernel blocks.
+        units_per_block: Kernel blocks per scheduler block.
+        is_single_block: Whether it is a ring or a recurrent state.
+    """
+
+    group: int
+    parts: tuple[Part, ...]
+    offset: int
+    stride: int
+    num_rows: int
+    units_per_block: int = 1
+    is_dcp_sharded: bool = False
+    is_single_block: bool = False
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Model:
+    """The layers of all pipeline stages, sorted by name, and how this engine shards them.
+
+    Attributes:
+        wire_heads: The number of heads that the sidecars reshard by themselves. With more than one, pieces are whole pages, and
+            each is sent by all ranks that hold some of its heads.
+    """
+
+    layers: tuple[Layer, ...]
+    sharding: Sharding
+    wire_heads: int = 1
+
+    def find_held_shards(self, part: Part, rank: int) -> range:
+        return find_held_shards(part.num_shards, self.sharding.locate(rank).tp_rank, self.sharding.tp_size)
+
+
+class BlockTable(NamedTuple):
+    """The ``blocks`` that end at position ``end`` of a group's block table."""
+
+    blocks: Sequence[int]
+    end: int
+
+
+class _Route(NamedTuple):
+    """The ranks that send some shards of a part, for the blocks that the prefill engine deals to ``dcp_rank``."""
+
+    layer: int
+    part: int
+    shards: range
+    dcp_rank: int | None
+    sources: tuple[int, ...]
+
+
+def plan_pieces(model: Model, rank: int, source: Sharding, tables: Sequence[BlockTable]) -> dict[tuple[int, ...], list[Piece]]:
+    """Return the pieces that fill the blocks in ``tables``, by the prefill ranks that send them together.
+
+    Raises:
+        ValueError: The prefill engine has other layers, or none of its ranks holds a piece.
+    """
+    place, pieces = model.sharding.locate(rank), dict[tuple[int, ...], list[Piece]]()
+    for route in _list_routes(model, rank, source):
+        layer = model.layers[route.layer]
+        for units in _list_units(layer, tables[layer.group], place.dcp_rank, model.sharding.dcp_size, route, source.dcp_size):
+            if not route.sources:
+                raise ValueError("no prefill rank has these tokens of this rank's heads")
+            piece = Piece(route.layer, route.part, route.shards.start, len(route.shards), units.start, units.step, len(units))
+            pieces.setdefault(route.sources, []).append(piece)
+    return pieces
+
+
+@lru_cache(_CACHE_SIZE)
+def list_readers(model: Model, source: Sharding) -> tuple[tuple[int, ...], ...]:
+    """Return the decode ranks that call each prefill rank. One that none of them needs is still released by one."""
+    readers: list[list[int]] = [[] for _ in range(source.num_ranks)]
+    for rank in range(model.sharding.num_ranks):
+        for each in {each for route in _list_routes(model, rank, source) for each in route.sources}:
+            readers[each].append(rank)
+    return tuple(tuple(ranks or [each % model.sharding.num_ranks]) for each, ranks in enumerate(readers))
+
+
+def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable]) -> Indices:
+    """Return the kernel blocks of a piece in a rank's cache. Raises ValueError if the rank does not hold it.
+
+    A peer with larger blocks asks for units beyond the prompt or its window. They get the nearest block, as any finite KV will
+    do.
+    """
+    sharding, place = model.sharding, model.sharding.locate(rank)
+    if not (0 <= piece.layer < len(model.layers) and sharding.stages[piece.layer] == place.stage):
+        raise ValueError(f"layer {piece.layer} is not on this rank")
+    layer = model.layers[piece.layer]
+    blocks, end = tables[layer.group]
+    positions, within = np.divmod(piece.first_unit + piece.unit_step * np.arange(piece.num_units), layer.units_per_block)
+    if layer.is_dcp_sharded:
+        positions, owners = np.divmod(positions, sharding.dcp_size)
+        if (owners != place.dcp_rank).any():
+            raise ValueError("the tokens are on another rank, probably because the block sizes differ")
+    if not blocks:  # A window that starts with the next token
+        raise ValueError(f"layer {piece.layer} has no blocks for this prompt")
+    indices = np.clip(positions - (end - len(blocks)), 0, len(blocks) - 1)
+    rows: Indices = np.asarray(blocks, np.int64)[indices] * layer.units_per_block + within
+    return rows
+
+
+@lru_cache(_CACHE_SIZE)
+def _list_routes(model: Model, rank: int, source: Sharding) -> tuple[_Route, ...]:
+    if len(source.stages) != len(model.layers):
+        raise ValueError(f"the prefill engine has {len(source.stages)} cached layers, and this one has {len(model.layers)}")
+    place, routes = model.sharding.locate(rank), []
+    nearest = place.tp_rank * source.tp_size // model.sharding.tp_size
+    for number, layer in enumerate(model.layers):
+        if model.sharding.stages[number] != place.stage:
+            continue
+        for index, part in enumerate(layer.parts):
+            held = model.find_held_shards(part, rank)
+            for dcp_rank in range(source.dcp_size) if layer.is_dcp_sharded else (None,):
+                holders = _choose_holders(source, source.stages[number], dcp_rank, part.num_shards, held, nearest)
+                if model.wire_heads > 1 or not holders:
+                    routes.append(_Route(number, index, range(0), dcp_rank, tuple(each for _, each in holders)))
+                else:
+                    routes += [_Route(number, index, shards, dcp_rank, (each,)) for shards, each in holders]
+    return tuple(routes)
+
+
+@lru_cache(16 * _CACHE_SIZE)
+def _choose_holders(
+    source: Sharding, stage: int, dcp_rank: int | None, num_shards: int, wanted: range, nearest: int
+) -> tuple[tuple[range, int], ...]:
+    """Return ranges that cover the ``wanted`` shards, each with its holder closest to the rank ``nearest``, or none."""
+    places = {rank: source.locate(rank) for rank in range(source.num_ranks)}
+    holders: dict[range, int] = {}
+    for rank in sorted(places, key=lambda rank: abs(places[rank].tp_rank - nearest)):
+        held = find_held_shards(num_shards, places[rank].tp_rank, source.tp_size)
+        shards = range(max(held.start, wanted.start), min(held.stop, wanted.stop))
+        if shards and places[rank].stage == stage and dcp_rank in (None, places[rank].dcp_rank):
+            holders.setdefault(shards, rank)
+    return tuple(sorted(holders.items(), key=lambda item: item[0].start)) if sum(map(len, holders)) == len(wanted) else ()
+
+
+def _list_units(layer: Layer, table: BlockTable, dcp_rank: int, dcp_size: int, route: _Route, theirs: int) -> Iterator[range]:
+    """Yield the units of a rank's blocks that are on the route's rank of an engine whose DCP size is ``theirs``."""
+    first, size = table.end - len(table.blocks), layer.units_per_block
+    if not table.blocks:
+        return
+    if layer.is_single_block:
+        yield range(1)
+    elif not layer.is_dcp_sharded or dcp_size == theirs == 1:
+        yield range(first * size, table.end * size)
+    else:
+        period = theirs // gcd(dcp_size, theirs)
+        for index in range(first, min(table.end, first + period)):
+            if (position := index * dcp_size + dcp_rank) % theirs == route.dcp_rank:
+                for within in range(size):
+                    yield range(position * size + within, table.end * dcp_size * size, period * dcp_size * size)
