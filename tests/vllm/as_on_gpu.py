@@ -1,4 +1,4 @@
-"""Runs the connector's GPU path in vLLM for CPU: on the emulated device, and with asynchronous scheduling."""
+"""Runs the connector's GPU path on a CPU: on the emulated device, and with asynchronous scheduling."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.core.sched.scheduler import Scheduler
 
+from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.connector import KvferryConnector
 from tests.fakes.device import EmulatedDevice
 
@@ -34,9 +35,13 @@ class ConnectorAsOnGpu(KvferryConnector):
     def is_on_gpu(_: object) -> bool:
         return True
 
-    @staticmethod
-    def open_device(cache):
-        return CheckedDevice([cache])
+    def register_kv_caches(self, kv_caches):
+        self._allocations = CacheMemory.of(kv_caches.values()).buffers
+        print(f"emulated device: {len(self._allocations)} allocations", flush=True)
+        super().register_kv_caches(kv_caches)
+
+    def open_device(self, _):
+        return CheckedDevice(self._allocations)
 
     def bind_gpu_block_pool(self, gpu_block_pool):
         CheckedDevice.pool = gpu_block_pool

@@ -80,6 +80,7 @@ class Engine:
             "attention_backend": attention,
             "num_gpu_blocks_override": 256,
             "tensor_parallel_size": ranks,
+            **({} if as_on_gpu else {"async_scheduling": False}),
             "kv_transfer_config": transfer,
             "kv_events_config": {"enable_kv_cache_events": True, "endpoint": events} if events else None,
             **(overrides or {}),

@@ -3,16 +3,20 @@
 Runs in vLLM's environment. The arguments are a model directory and the output file.
 """
 
+import inspect
 import pickle
 import sys
-from functools import partial
+from contextlib import ExitStack
+from itertools import product
+from math import gcd, lcm
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import numpy as np
 import torch
 from vllm import EngineArgs, SamplingParams
-from vllm.v1 import kv_cache_interface as specs
+from vllm.config import KVTransferConfig
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 from vllm.v1.kv_cache_layout import KVCacheLayout
@@ -21,83 +25,154 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvferry.keys import Fingerprint
 from kvferry.workers.vllm.cache.rank import RankCache
-from kvferry.workers.vllm.cache.specs import read_groups, read_layers
+from kvferry.workers.vllm.cache.specs import read_groups
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.topology import Topology
-from tests.fakes.vllm_config import attention_layer
-from tests.vllm.gpu_configs import CONFIGS, NUM_BLOCKS, PROMPT_LENGTHS, TOTAL_HEADS
+from tests.vllm.gpu_configs import CONFIGS, NUM_BLOCKS, PROMPT_LENGTHS
+from tests.vllm.gpu_layers import HAS_MANAGERS, make_layers, make_module
+
+try:
+    from vllm.v1.core import kv_cache_planning as planning
+except ImportError:
+    planning = kv_cache_utils
 
 
-def make_specs(config):
-    """Return the cache spec of each layer on one tensor-parallel rank."""
-    dtype = torch.bfloat16 if config.cache_dtype == "auto" else torch.uint8
-    common = {"block_size": config.block, "dtype": dtype, "kv_quant_mode": specs.get_kv_quant_mode(config.cache_dtype)}
-    heads = {"num_kv_heads": max(1, TOTAL_HEADS // config.tp), "head_size": 32, **common}
-    full, sliding = partial(specs.FullAttentionSpec, **heads), partial(specs.SlidingWindowSpec, sliding_window=40, **heads)
-    latent = partial(specs.MLAAttentionSpec, num_kv_heads=1, **common)
-    indexer = latent(head_size=132, dtype=torch.uint8, kv_quant_mode=specs.KVQuantMode.NONE)
-    state = specs.MambaSpec(
-        block_size=config.block,
-        shapes=((3, 40), (2, 8, 8)),
-        dtypes=(torch.bfloat16, torch.float32),
-        page_size_padded=full().page_size_bytes,
-        mamba_cache_mode="align",
-    )
-    layers = {
-        "dense": [full()] * 4,
-        "mla": [latent(head_size=576)] * 4,
-        "v3.2": [indexer, latent(head_size=576, state_content_bytes=656, cache_dtype_str="fp8_ds_mla")] * 4,
-        "draft": [full()] * 3 + [full(num_kv_heads=2 * TOTAL_HEADS // config.tp, head_size=48)],
-        "sliding": [sliding(), full()] * 2,
-        "mixed groups": [sliding(), full(head_size=64)] * 2,
-        "chunked": [specs.ChunkedLocalAttentionSpec(attention_chunk_size=32, **heads), full()] * 2,
-        "gdn": [state, state, full()],
-    }[config.model]
-    return {f"model.layers.{number}.attn": spec for number, spec in enumerate(layers)}
+def get_traits(group):
+    """Return the object that has a group's ``block_size``, ``dcp_sharded`` and ``prefix_cacheable``."""
+    return group if HAS_MANAGERS else group.kv_cache_spec
 
 
-def allocate_blocks(cache_config, groups, num_tokens):
+def configure(engine, config):
+    parallel, cache = engine.parallel_config, engine.cache_config
+    cache.cache_dtype, cache.kv_cache_layout, cache.block_size = config.cache_dtype, config.layout, config.block
+    parallel.tensor_parallel_size, parallel.decode_context_parallel_size = config.tp, config.dcp
+    parallel.cp_kv_cache_interleave_size = config.interleave or config.block
+    engine.attention_config.hisparse_config = engine.kv_transfer_config = None
+    if config.hisparse:
+        engine.attention_config.hisparse_config = SimpleNamespace(device_buffer_size=None, eager_host_mirror=True)
+        extra = {"host_pool_gib": NUM_BLOCKS * 3 * 64 * 576 * 2 / 2**30}
+        engine.kv_transfer_config = KVTransferConfig("HiSparseConnector", kv_role="kv_both", kv_connector_extra_config=extra)
+
+
+def plan_stages(engine, config, layers):
+    """Return the ``KVCacheConfig`` of each pipeline stage."""
+    stages = [{name: layers[name].declared for name in map(str, names)} for names in np.array_split(list(layers), config.pp)]
+    arguments = [engine, stages, [1 << 30] * config.pp]
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(type(engine), "num_prefill_lookahead_tokens", config.lookahead))
+        if config.hisparse:  # Only GPU platforms can answer this.
+            stack.enter_context(patch("vllm.v1.hisparse.layout.use_shared_hisparse_host_pool", return_value=False))
+        if "global_kv_cache_groups" in inspect.signature(planning.get_kv_cache_configs).parameters:
+            arguments.append(planning.get_global_kv_cache_groups(engine, stages))
+        return planning.get_kv_cache_configs(*arguments)
+
+
+def allocate(config, cache_config):
+    groups = cache_config.kv_cache_groups
+    kernel = [min(config.kernel_block, get_traits(group).block_size) for group in groups] if config.kernel_block else None
+    if kernel and config.model == "kimi":  # States are not split.
+        kernel = [
+            size if "model.layers.2.attn" in group.layer_names else config.block
+            for size, group in zip(kernel, groups, strict=True)
+        ]
+    if config.hisparse:
+        from vllm.v1.hisparse.binding import allocate_hisparse_kv_caches
+
+        pool = SimpleNamespace(allocate=lambda size: torch.zeros(size, dtype=torch.int8))
+        return allocate_hisparse_kv_caches(cache_config, "cpu", KVCacheLayout[config.layout], kernel, pool)
+    return allocate_kv_cache(cache_config, "cpu", KVCacheLayout[config.layout], kernel)
+
+
+def allocate_blocks(config, cache_config, groups, num_tokens):
     """Return the block tables that vLLM's scheduler allocates for receiving a prompt."""
-    sizes = [group.kv_cache_spec.block_size for group in cache_config.kv_cache_groups]
-    manager = KVCacheManager(cache_config, max_model_len=128, scheduler_block_size=max(sizes), hash_block_size=min(sizes))
+    traits = [get_traits(group) for group in cache_config.kv_cache_groups]
+    sizes = [each.block_size * (config.dcp if each.dcp_sharded else 1) for each in traits]
+    hashed = gcd(*(size for size, each in zip(sizes, traits, strict=True) if each.prefix_cacheable))
+    manager = KVCacheManager(
+        cache_config, 128, scheduler_block_size=lcm(*sizes), hash_block_size=hashed, dcp_world_size=config.dcp
+    )
+    if config.hisparse:
+        from vllm.v1.hisparse.coordinator import get_hisparse_coordinator
+
+        get_hisparse_coordinator(manager, import_step_tokens=0, num_reprefillable_tokens=0)
     request = Request("r", [1] * num_tokens, SamplingParams(), None)
-    manager.allocate_slots(request, 0, num_external_computed_tokens=groups.tokens(num_tokens), delay_cache_blocks=True)
+    assert manager.allocate_slots(request, 0, num_external_computed_tokens=groups.tokens(num_tokens), delay_cache_blocks=True)
     return manager.get_block_ids("r")
 
 
-def build_engine(engine, config):
-    layers = list(make_specs(config).items())
-    engine.cache_config.cache_dtype, engine.cache_config.kv_cache_layout = config.cache_dtype, config.layout
-    per_stage = len(layers) // config.pp
-    stages = [dict(layers[first : first + per_stage]) for first in range(0, len(layers), per_stage)]
-    with patch.object(type(engine), "num_prefill_lookahead_tokens", config.lookahead):
-        cache_configs = kv_cache_utils.get_kv_cache_configs(engine, stages, [1 << 30] * config.pp)
-    module = attention_layer("FLASH_ATTN")
-    module._k_scale = torch.tensor(config.scale)
-    engine.compilation_config.static_forward_context = modules = {name: module for name, _ in layers}
-    kernel = [config.kernel_block] if config.kernel_block else None
-    caches = [(each, allocate_kv_cache(each, "cpu", KVCacheLayout[config.layout], kernel)) for each in cache_configs]
-    ranks = []
-    for pp_rank, (cache_config, tensors) in enumerate(caches):
-        raw = {name: tensor.view(torch.uint8) for name, tensor in tensors.items()}
-        views = {name: (view.storage_offset(), tuple(view.shape), view.stride()) for name, view in raw.items()}
-        names = [group.layer_names for group in cache_config.kv_cache_groups]
-        for tp_rank in range(config.tp):
-            topology = Topology(tp_rank, config.tp, pp_rank, config.pp)
-            with patch("kvferry.workers.vllm.cache.rank.gather_stages", lambda *_: [read_layers(*c, modules) for c in caches]):
-                cache = RankCache(engine, cache_config, tensors, topology)
-            assert cache.format.layout.pool_bytes == cache_config.kv_cache_tensors[0].size, config
-            fingerprint, _ = cache.build_fingerprints(Fingerprint("tiny", "1", "bfloat16"), HeadShards(tp_rank, config.tp))
-            ranks.append(
-                SimpleNamespace(topology=topology, format=cache.format, fingerprint=fingerprint, views=views, names=names)
+def open_ranks(engine, config, stages):
+    """Return each rank's ``RankCache``, with the exchange between pipeline stages done in this process."""
+    gathered = {}
+
+    def open_rank(pp_rank, pcp_rank, tp_rank):
+        def gather(own, _):
+            gathered[pp_rank] = own
+            if len(gathered) < config.pp:
+                raise StopIteration
+            return [gathered[stage] for stage in range(config.pp)]
+
+        topology = Topology(tp_rank, config.tp, pp_rank, config.pp, pcp_rank=pcp_rank, pcp_size=config.pcp, dcp_size=config.dcp)
+        with patch("kvferry.workers.vllm.cache.rank.gather_stages", gather):
+            return topology, RankCache(engine, *stages[pp_rank], topology, reshard=config.reshard)
+
+    for pp_rank in range(config.pp - 1):
+        try:
+            open_rank(pp_rank, 0, 0)
+        except StopIteration:
+            continue
+    open_rank(config.pp - 1, 0, 0)
+    return [open_rank(*ranks) for ranks in product(range(config.pp), range(config.pcp), range(config.tp))]
+
+
+def describe_layers(layers, cache_config, tensors, memory):
+    """Return how vLLM sees each layer of a stage, as bytes in the concatenated allocations."""
+    described = {}
+    for number, group in enumerate(cache_config.kv_cache_groups):
+        for name in layers.keys() & group.layer_names:
+            view, traits = tensors[name].view(torch.uint8), get_traits(group)
+            described[name] = SimpleNamespace(
+                view=(memory.find_offset(view), tuple(view.shape), view.stride()),
+                group=number,
+                content=layers[name].content,
+                block_tokens=traits.block_size,
+                is_dcp_sharded=traits.dcp_sharded,
+                is_cached=traits.prefix_cacheable,
             )
-    scheduled = kv_cache_utils.generate_scheduler_kv_cache_config(cache_configs)
-    groups = read_groups(scheduled)
-    tables = {length: allocate_blocks(scheduled, groups, length) for length in PROMPT_LENGTHS}
-    return SimpleNamespace(ranks=ranks, groups=groups, tables=tables)
+    return described
+
+
+def build_engine(engine, config):
+    configure(engine, config)
+    layers = make_layers(config)
+    engine.compilation_config.static_forward_context = dict.fromkeys(layers, make_module(config))
+    stages = [(each, allocate(config, each)) for each in plan_stages(engine, config, layers)]
+    ranks = []
+    for topology, cache in open_ranks(engine, config, stages):
+        memory = cache.find_memory()
+        assert cache.is_packed or cache.format.layout.pool_bytes == memory.nbytes, config
+        base, shards = Fingerprint("tiny", "1", "bfloat16"), HeadShards(topology.tp_rank, config.tp)
+        fingerprint, store_fingerprint = cache.build_fingerprints(base, shards)
+        ranks.append(
+            SimpleNamespace(
+                topology=topology,
+                format=cache.format,
+                model=cache.model,
+                is_packed=cache.is_packed,
+                fingerprint=fingerprint,
+                stored=cache.store_layout and (cache.store_layout, store_fingerprint),
+                sizes=[len(buffer) for buffer in memory.buffers],
+                layers=describe_layers(layers, *stages[topology.pp_rank], memory),
+            )
+        )
+    scheduled = kv_cache_utils.generate_scheduler_kv_cache_config([each for each, _ in stages])
+    groups = read_groups(scheduled, config.dcp)
+    tables = {length: allocate_blocks(config, scheduled, groups, length) for length in PROMPT_LENGTHS}
+    return SimpleNamespace(config=config, ranks=ranks, groups=groups, tables=tables)
 
 
 if __name__ == "__main__":
     arguments = EngineArgs(model=sys.argv[1], max_model_len=128, num_gpu_blocks_override=NUM_BLOCKS, enforce_eager=True)
     vllm_config = arguments.create_engine_config()
-    Path(sys.argv[2]).write_bytes(pickle.dumps({config: build_engine(vllm_config, config) for config in CONFIGS}))
+    # Before 0.35, HiSparse is planned by other functions, and the manager for sinks cannot be constructed.
+    configs = [config for config in CONFIGS if HAS_MANAGERS or config.model not in ("sparse", "sink")]
+    Path(sys.argv[2]).write_bytes(pickle.dumps({config: build_engine(vllm_config, config) for config in configs}))

@@ -2,11 +2,16 @@
 
 from typing import NamedTuple
 
-NUM_BLOCKS, TOTAL_HEADS = 32, 4
+NUM_BLOCKS, TOTAL_HEADS = 48, 4
 PROMPT_LENGTHS = range(5, 100)
+# A state's projections and recurrent part: the number of heads or groups in the whole model, and the width of each.
+STATES = {"mamba": ((8, 4), (1, 8), (1, 8), (8, 32)), "gdn": ((4, 8), (4, 8), (8, 4), (8, 32))}
+CONV_ROWS = 3
 
 
 class Config(NamedTuple):
+    """``interleave`` 0 is the block size. ``dim_first`` is ``VLLM_SSM_CONV_STATE_LAYOUT=DS``."""
+
     model: str = "dense"
     cache_dtype: str = "auto"
     tp: int = 1
@@ -16,6 +21,12 @@ class Config(NamedTuple):
     layout: str = "LBHNC"
     scale: float = 1.0
     lookahead: int = 0
+    dcp: int = 1
+    pcp: int = 1
+    interleave: int = 0
+    reshard: bool = False
+    dim_first: bool = False
+    hisparse: bool = False
 
 
 def pair(prefill, **decode):
@@ -38,6 +49,34 @@ COMPATIBLE = {
     "larger decode blocks": pair(Config(tp=2), block=64, tp=1),
     "smaller decode blocks": pair(Config(cache_dtype="fp8", block=48), block=32),
     "MLA block sizes": pair(Config("mla", pp=2), block=32, pp=1),
+    "reference window": pair(Config("rswa"), tp=2),
+    "attention sinks": pair(Config("sink"), tp=2),
+    "DFlash drafter": pair(Config("dflash"), tp=2),
+    "ring and replayed window": pair(Config("v4.1", layout="BLHNC", tp=2), tp=1),
+    "ring and GDN": pair(Config("glm5", layout="BLHNC", tp=2)),
+    "ring and GDN, unequal TP": pair(Config("glm5", layout="BLHNC", tp=4, reshard=True), tp=2),
+    "stages with groups": pair(Config("uneven", pp=3, tp=2), pp=1, tp=4),
+    "stages with groups on both sides": pair(Config("uneven", pp=2, layout="BLHNC"), pp=3, tp=2),
+    "stages with groups on decode": pair(Config("mixed groups", tp=2), pp=2, tp=1),
+    "stages with a ring": pair(Config("v4.1", layout="BLHNC", pp=2), pp=1, tp=2),
+    "stages with GDN": pair(Config("gdn", pp=3), pp=1),
+    "equal DCP by token": pair(Config("mla", tp=2, dcp=2, interleave=1)),
+    "DCP on decode": pair(Config("mla", tp=2), tp=4, dcp=4),
+    "DCP on prefill": pair(Config("v3.2", "fp8_ds_mla", tp=4, dcp=4), tp=2, dcp=1),
+    "unequal DCP": pair(Config("mla", tp=3, dcp=3), tp=2, dcp=2),
+    "DCP with kernel blocks": pair(Config("mla", tp=2, dcp=2, block=32, kernel_block=16), tp=1, dcp=1),
+    "DCP with KV heads": pair(Config(tp=8, dcp=2), tp=2, dcp=1),
+    "DCP with GDN": pair(Config("kimi", tp=2, dcp=2)),
+    "PCP": pair(Config("mla", pcp=2), pcp=1, tp=2),
+    "PCP with KV heads": pair(Config(tp=2, pcp=2), pcp=1, tp=1),
+    "PCP and DCP": pair(Config("mla", pcp=4, dcp=4), pcp=1, tp=2, dcp=2),
+    "stages against DCP": pair(Config("mla", pp=2, reshard=True), pp=1, tp=2, dcp=2),
+    "GDN, unequal TP": pair(Config("gdn", reshard=True), tp=4),
+    "Mamba, unequal TP": pair(Config("mamba", tp=8, reshard=True, dim_first=True), tp=2),
+    "MLA and GDN, unequal blocks": pair(Config("kimi", block=32, kernel_block=16, reshard=True), tp=2, block=16),
+    "MLA and GDN, larger decode blocks": pair(Config("kimi", tp=2, kernel_block=16, reshard=True), tp=1, block=64),
+    "draft heads under MLA": pair(Config("mla draft", layout="BLHNC", reshard=True), tp=2),
+    "HiSparse on decode": pair(Config("sparse", block=64, kernel_block=64, reshard=True), hisparse=True, layout="BLHNC", tp=2),
 }
 # The last item is what the decode instance must log.
 INCOMPATIBLE = {
@@ -47,5 +86,16 @@ INCOMPATIBLE = {
     "sharded state": (*pair(Config("gdn"), tp=2), "--tensor-parallel-size"),
     "indexer block sizes": (*pair(Config("v3.2", "fp8_ds_mla", block=64), block=32), "--block-size"),
     "window block sizes": (*pair(Config("sliding"), block=32), "--block-size"),
+    "reshard on one side": (*pair(Config("gdn"), reshard=True), "reshard"),
+    "state layouts": (*pair(Config("gdn", reshard=True), dim_first=True), "reshard"),
+    "DCP by token": (*pair(Config("mla", tp=2), dcp=2, interleave=1), "--cp-kv-cache-interleave-size"),
 }
-CONFIGS = list(dict.fromkeys(config for case in (*COMPATIBLE.values(), *INCOMPATIBLE.values()) for config in case[:2]))
+# The fingerprints of these pairs match, so only the hand-off finds the difference.
+REFUSED_LATE = {
+    "stages against DCP": (*pair(Config("mla", pp=2), pp=1, tp=2, dcp=2), "pipeline parallelism"),
+    "DCP against stages": (*pair(Config("mla", tp=2, dcp=2), tp=1, dcp=1, pp=2), "pipeline parallelism"),
+    "DCP block sizes": (*pair(Config("mla"), tp=2, dcp=2, block=32), "--block-size"),
+}
+CONFIGS = list(
+    dict.fromkeys(each for table in (COMPATIBLE, INCOMPATIBLE, REFUSED_LATE) for case in table.values() for each in case[:2])
+)

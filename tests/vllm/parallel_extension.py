@@ -5,12 +5,12 @@ the buffers between pipeline stages.
 """
 
 import zlib
+from contextlib import suppress
 
 import torch
 import torch.distributed as dist
 from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
 from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
-from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 from vllm.v1.worker.cpu_worker import CPUWorker
 
 
@@ -41,5 +41,8 @@ def _apply_local_experts(self, *, topk_ids, topk_weights, expert_map, **others):
 
 _apply, CPUUnquantizedExperts.apply = CPUUnquantizedExperts.apply, _apply_local_experts
 CpuCommunicator.all_gatherv, CpuCommunicator.reduce_scatterv = _all_gatherv, _reduce_scatterv
-CPUWorker._should_warm_up_model = lambda self: self.parallel_config.pipeline_parallel_size > 1
-CPUModelRunner.warming_up_model = CPUModelRunner.profile_run
+with suppress(ImportError):  # The GPU model runner, which later releases use on CPUs too, needs no help.
+    from vllm.v1.worker.cpu_model_runner import CPUModelRunner
+
+    CPUWorker._should_warm_up_model = lambda self: self.parallel_config.pipeline_parallel_size > 1
+    CPUModelRunner.warming_up_model = CPUModelRunner.profile_run

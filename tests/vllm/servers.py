@@ -41,13 +41,15 @@ def minimal_config(daemon):
 
 
 @contextlib.asynccontextmanager
-async def serving(model, log, transfer, *extra_flags, within=(), forks=False, port=0, module="vllm.entrypoints.cli.main"):
+async def serving(
+    model, log, transfer, *extra_flags, within=(), forks=False, port=0, module="vllm.entrypoints.cli.main", python=PYTHON
+):
     """Start a ``vllm serve`` and yield its URL without waiting for it. ``forks`` makes it start with less CPU time."""
     port = port or free_port()
     flags = (*_FLAGS, f"--port={port}", f"--kv-transfer-config={json.dumps(transfer)}", *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
     module = "tests.vllm.forking" if forks else module
-    command = (*within, PYTHON, "-m", module, "serve", str(model), *flags)
+    command = (*within, python, "-m", module, "serve", str(model), *flags)
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output, env=environment)
     url = f"http://127.0.0.1:{port}"

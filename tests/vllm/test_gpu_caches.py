@@ -5,6 +5,8 @@ import os
 import pickle
 import subprocess
 from dataclasses import replace
+from functools import partial
+from itertools import accumulate
 
 import numpy as np
 import pytest
@@ -12,9 +14,11 @@ import pytest
 from kvferry.router.instances import VLLM, KvFormat
 from kvferry.types import Verify
 from kvferry.workers.vllm.agent import TransferAgent
+from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.groups import order_blocks
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
-from kvferry.workers.vllm.params import Source
+from kvferry.workers.vllm.packing.packer import Packer
+from kvferry.workers.vllm.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.shards import HeadShards
 from kvferry.workers.vllm.staging.cache import DeviceCache
@@ -22,33 +26,63 @@ from tests.fakes.device import EmulatedDevice
 from tests.integration.daemons import eventually, worker_info
 from tests.integration.test_sidecar import cluster_in, wait_for_release
 from tests.tiny_models import tiny_llama
-from tests.vllm.conftest import PYTHON
+from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import ENVIRONMENT
-from tests.vllm.gpu_configs import COMPATIBLE, INCOMPATIBLE, NUM_BLOCKS, TOTAL_HEADS
+from tests.vllm.gpu_configs import COMPATIBLE, INCOMPATIBLE, NUM_BLOCKS, REFUSED_LATE, TOTAL_HEADS
+from tests.vllm.gpu_contents import list_contents
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.vllm_ci,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+]
 
-NUM_TOKENS = 90
+NUM_TOKENS, NUM_CACHED = 90, 64
+# The slots of the prefill and the decode ranks. With few of them, prompts move in segments.
+POOLS = {"in the arena": (0, 0), "small decode pool": (NUM_BLOCKS, 4), "small prefill pool": (4, NUM_BLOCKS)}
+
+
+def allocate_with(python, folder):
+    model = tiny_llama(folder / "model", num_key_value_heads=TOTAL_HEADS)
+    subprocess.run([python, "-m", "tests.vllm.gpu_caches", model, folder / "out"], env=os.environ | ENVIRONMENT, check=True)
+    return pickle.loads((folder / "out").read_bytes())  # noqa: S301 (written above)
 
 
 @pytest.fixture(scope="module")
 def allocated(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("caches")
-    model = tiny_llama(folder / "model", num_key_value_heads=TOTAL_HEADS)
-    subprocess.run([PYTHON, "-m", "tests.vllm.gpu_caches", model, folder / "out"], env=os.environ | ENVIRONMENT, check=True)
-    return pickle.loads((folder / "out").read_bytes())  # noqa: S301 (written above)
+    return allocate_with(PYTHON, tmp_path_factory.mktemp("caches"))
+
+
+def is_packed(config):
+    has_groups = config.model not in ("dense", "mla", "v3.2", "draft")
+    return config.reshard or config.dcp > 1 or config.pcp > 1 or (config.pp > 1 and has_groups)
+
+
+def list_cases():
+    """Packed pairs are always staged. The others also run in the arena."""
+    for name, configs in COMPATIBLE.items():
+        yield name, "small decode pool"
+        yield name, "small prefill pool" if any(map(is_packed, configs)) else "in the arena"
+
+
+def stage(rank, memory, settings):
+    buffers = CacheMemory(np.split(memory, list(accumulate(rank.sizes))[:-1]))
+    create_packer = partial(Packer, rank.model, rank.topology.rank, buffers)
+    device = EmulatedDevice([memory], 0.002, 0.0002)
+    return DeviceCache(device, buffers, rank.format.layout, settings, create_packer, is_packed=rank.is_packed)
 
 
 async def attach(cluster, name, engine, num_slots=0):
     """Start a sidecar, and return each rank's agent and randomly filled cache. ``num_slots`` enables staging."""
-    await cluster.sidecar(name, pool_bytes=8 << 20, verify=Verify.FULL)
+    await cluster.sidecar(name, pool_bytes=16 << 20, verify=Verify.FULL)
     attached = []
     for rank in engine.ranks:
         layout, topology = rank.format.layout, rank.topology
         settings = Settings(cluster.folder / name, staging_bytes=num_slots * layout.block_bytes)
-        shards, memory, cache = HeadShards(topology.tp_rank, topology.tp_size), np.zeros(layout.pool_bytes, np.uint8), None
+        shards, memory, cache = HeadShards(topology.tp_rank, topology.tp_size), np.zeros(sum(rank.sizes), np.uint8), None
         if num_slots:
-            cache = DeviceCache(EmulatedDevice([memory], 0.002, 0.001), memory, layout, settings)
+            cache = stage(rank, memory, settings)
             cluster.stack.callback(cache.close)
         info = replace(
             worker_info(layout=cache.pool_layout if cache else layout, fingerprint=rank.fingerprint, context=8), target=""
@@ -63,43 +97,36 @@ async def attach(cluster, name, engine, num_slots=0):
             await asyncio.to_thread(cache.use, session, None)
         else:
             memory = session.arena.array[: layout.pool_bytes]
-        rng = np.random.default_rng([ord(name), topology.pp_rank, layout.held_heads.start])
-        memory[:] = rng.integers(256, size=len(memory), dtype=np.uint8)
+        memory[:] = np.frombuffer(np.random.default_rng([ord(name), topology.rank]).bytes(len(memory)), np.uint8)
         attached.append((agent, memory))
     return attached
 
 
-def list_blocks(engine, *, mirrored=False):
-    """Return each group's blocks for the prompt. ``mirrored`` gives the prefill side other block IDs."""
-    groups = engine.groups.blocks(engine.tables[NUM_TOKENS], NUM_TOKENS)
-    return tuple(tuple(NUM_BLOCKS - block if mirrored else block for block in blocks) for blocks in groups)
+def mirror(tables):
+    """Give the prefill side other block IDs than the decode side."""
+    return [[block and NUM_BLOCKS - block for block in table] for table in tables]
 
 
-def read_kv(engine, attached, blocks):
-    """Return, for each layer, the prompt's bytes in each distinct head of all ranks."""
-    layers = {}
+def iterate_contents(engine, attached, tables, tokens):
     for rank, (_, memory) in zip(engine.ranks, attached, strict=True):
-        for names, table in zip(rank.names, blocks, strict=True):
-            for name in names:
-                offset, shape, strides = rank.views[name]
-                pages = np.ndarray(shape, np.uint8, memory, offset, strides).reshape(NUM_BLOCKS, -1, *shape[1:])[list(table)]
-                heads = np.moveaxis(pages, 2, 0).reshape(shape[1], -1, shape[3])[:, :NUM_TOKENS]
-                layers[name] = list(dict.fromkeys([*layers.get(name, ()), *(head.tobytes() for head in heads)]))
-    return layers
+        yield from list_contents(engine.config, rank, memory, tables, tokens)
 
 
 def start_handoff(prefill, senders, decode, receivers, name, num_cached=0):
-    prompt = Prompt(name, name, list_blocks(prefill, mirrored=True), has_all_tokens=prefill.groups.has_all_tokens)
+    groups, first = prefill.groups, prefill.ranks[0]
+    blocks = groups.blocks(mirror(prefill.tables[NUM_TOKENS]), NUM_TOKENS)
+    prompt = Prompt(name, name, blocks, has_all_tokens=groups.has_all_tokens, ends=groups.find_ends(NUM_TOKENS))
     for agent, _ in senders:
         agent.begin(StepPlan((prompt,), chunks=(Chunk(name, sum(prompt.blocks, ()), 1 + num_cached),)))
         agent.end()
         agent.take_finished([name])
-    source = Source("engine", tuple(agent.address for agent, _ in senders), name, pp_size=prefill.ranks[0].topology.pp_size)
+    source = Source("engine", tuple(agent.address for agent, _ in senders), name, pp_size=prefill.config.pp * prefill.config.pcp)
+    source = source_of(build_response_params(replace(source, sharding=first.model.sharding if first.is_packed else None), []))
     num_missing = decode.groups.count_missing(NUM_TOKENS, num_cached)
-    order = order_blocks(list_blocks(decode), num_missing)
-    cached_tokens = order.there * decode.ranks[0].format.layout.block_tokens
+    order = order_blocks(decode.groups.blocks(decode.tables[NUM_TOKENS], NUM_TOKENS), num_missing)
+    cached_tokens, ends = order.there * decode.ranks[0].format.layout.block_tokens, decode.groups.find_ends(NUM_TOKENS)
     for agent, _ in receivers:
-        agent.load([Load(name, source, order.blocks, cached_tokens, num_missing=num_missing)])
+        agent.load([Load(name, source, order.blocks, cached_tokens, num_missing=num_missing, ends=ends)])
 
 
 def find_router_mismatch(*engines):
@@ -110,31 +137,41 @@ def find_router_mismatch(*engines):
     return ours.find_mismatch(theirs)
 
 
-@pytest.mark.parametrize("case", COMPATIBLE)
-@pytest.mark.parametrize("slots", [(0, 0), (NUM_BLOCKS, 4)], ids=["in the arena", "on an emulated device"])
-async def test_bytes_are_equal(allocated, tmp_path_factory, case, slots):
+@pytest.mark.parametrize(("case", "pools"), list(list_cases()))
+async def test_bytes_are_equal(allocated, tmp_path_factory, caplog, case, pools):
+    if not allocated.keys() >= set(COMPATIBLE[case]):
+        pytest.skip("this vLLM allocates the cache differently")
     prefill, decode = (allocated[config] for config in COMPATIBLE[case])
     assert find_router_mismatch(prefill, decode) is None
+    whole, tables = range(decode.groups.tokens(NUM_TOKENS)), decode.tables[NUM_TOKENS]
     async with cluster_in(tmp_path_factory.mktemp("pair")) as cluster:
-        senders, receivers = await attach(cluster, "p", prefill, slots[0]), await attach(cluster, "d", decode, slots[1])
-        sent = read_kv(prefill, senders, list_blocks(prefill, mirrored=True))
-        for num_cached in (0, 64):
-            assert read_kv(decode, receivers, list_blocks(decode)) != sent
+        senders, receivers = (
+            await attach(cluster, "p", prefill, POOLS[pools][0]),
+            await attach(cluster, "d", decode, POOLS[pools][1]),
+        )
+        for view, index, expected in iterate_contents(prefill, senders, mirror(prefill.tables[NUM_TOKENS]), lambda _: whole):
+            view[index] = expected
+        for num_cached in (0, NUM_CACHED):
+            lost = partial(lambda first, layer: whole[first if layer.is_cached else 0 :], num_cached)
+            for view, index, _ in iterate_contents(decode, receivers, tables, lost):
+                view[index] = 0
             start_handoff(prefill, senders, decode, receivers, f"r{num_cached}", num_cached)
             await wait_for_release([*receivers, *senders])
-            assert read_kv(decode, receivers, list_blocks(decode)) == sent
-            offset, stride, nbytes = decode.ranks[0].format.layout.locate_pages()[0]
-            for blocks in list_blocks(decode):
-                receivers[0][1][offset + blocks[-1] * stride :][:nbytes] = 0
+            assert not [message for message in caplog.messages if "recomputing" in message]
+            contents = list(iterate_contents(decode, receivers, tables, lambda _: whole))
+            assert sum(expected.size for *_, expected in contents) > NUM_TOKENS
+            for view, index, expected in contents:
+                np.testing.assert_array_equal(view[index], expected)
 
 
-@pytest.mark.parametrize("case", INCOMPATIBLE)
+@pytest.mark.parametrize("case", [*INCOMPATIBLE, *REFUSED_LATE])
 async def test_mismatch_is_refused_by_name(allocated, tmp_path_factory, caplog, case):
-    *configs, cause = INCOMPATIBLE[case]
+    *configs, cause = (INCOMPATIBLE | REFUSED_LATE)[case]
     prefill, decode = (allocated[config] for config in configs)
-    assert cause in str(find_router_mismatch(prefill, decode))
+    assert case in REFUSED_LATE or cause in str(find_router_mismatch(prefill, decode))
+    num_slots = NUM_BLOCKS * any(map(is_packed, configs))
     async with cluster_in(tmp_path_factory.mktemp("pair")) as cluster:
-        senders, receivers = await attach(cluster, "p", prefill), await attach(cluster, "d", decode)
+        senders, receivers = await attach(cluster, "p", prefill, num_slots), await attach(cluster, "d", decode, num_slots)
         start_handoff(prefill, senders, decode, receivers, "r")
         for agent, _ in receivers:
 
@@ -149,5 +186,18 @@ async def test_mismatch_is_refused_by_name(allocated, tmp_path_factory, caplog, 
 def test_transferred_blocks_are_those_that_vllm_allocates(allocated):
     for config, engine in allocated.items():
         for length, tables in engine.tables.items():
-            real = tuple(tuple(filter(None, table)) for table in tables)  # Block 0 is a placeholder.
-            assert engine.groups.blocks(tables, length) == real, (config, length)
+            for group, table, blocks in zip(engine.groups.members, tables, engine.groups.blocks(tables, length), strict=True):
+                real = tuple(filter(None, table))  # Block 0 is a placeholder.
+                assert blocks == (real if group.is_transferred else ()), (config, length)
+
+
+@pytest.mark.skipif(OTHER_PYTHON in ("", PYTHON), reason="needs a second vLLM")
+def test_another_vllm_has_the_same_formats_and_store_keys(allocated, tmp_path):
+    others = allocate_with(OTHER_PYTHON, tmp_path)
+    assert len(others) > len(COMPATIBLE)
+    for config in others.keys() & allocated.keys():
+        ours, theirs = (
+            [(rank.format, rank.fingerprint, rank.stored) for rank in each[config].ranks] for each in (allocated, others)
+        )
+        assert ours == theirs, config
+        assert allocated[config].groups == others[config].groups, config

@@ -4,83 +4,25 @@ import asyncio
 import contextlib
 from functools import partial
 
-import httpx
 import pytest
 
-from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon, eventually
-from tests.tiny_models import tiny_deepseek, tiny_llama
-from tests.vllm.conftest import PYTHON
-from tests.vllm.engines import POOL_BYTES
-from tests.vllm.fleet import Server, expected_tokens, make_prompts
+from tests.fakes.vllm import free_port
+from tests.integration.daemons import eventually
+from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_llama
+from tests.vllm.conftest import OTHER_PYTHON, PYTHON
+from tests.vllm.deployment import AS_ON_GPU, Deployment, check_both_directions, hand_off
+from tests.vllm.fleet import expected_tokens, make_prompts
 from tests.vllm.models import tiny_chunked, tiny_hybrid, tiny_moe
-from tests.vllm.servers import minimal_config, ready, serving
+from tests.vllm.servers import ready
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
-LENGTHS = (2, 32, 33, 128, 129, 200, 300)
 # vLLM's CPU kernel handles one chunk per step. transformers would be slow with chunks that large.
 MAMBA = '--hf-overrides={"mamba_chunk_size":2048}'
 # With prefix caching, the CPU kernel for Mamba works only if no step crosses a block boundary.
 CACHING_MAMBA = f"{MAMBA} --block-size=64 --max-num-batched-tokens=64"
 llama = partial(tiny_llama, head_dim=32)
-
-
-class Instance(Server):
-    async def read_metric(self, name):
-        """Return a metric summed over the data-parallel engines."""
-        lines = (await self.http.get("/metrics")).text.splitlines()
-        return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}{{"))
-
-    async def read_counter(self, name):
-        return await self.read_metric(f"{name}_total")
-
-    async def wait_until_free(self):
-        async def is_free():
-            return not await self.read_metric("kv_cache_usage_perc")
-
-        await eventually(is_free, "all blocks are released", 50)
-        assert "no decode instance requested" not in self.log.read_text()
-
-
-class Deployment:
-    def __init__(self, folder, stack):
-        self.folder, self.stack = folder, stack
-        self.target = f"unix:{folder}/directory.sock"
-        self.connector = {}
-
-    async def start(self, name, model, flags):
-        """Start a vLLM with its sidecar, which announces it if ``name`` is a role."""
-        port = free_port()
-        announced = (f"--role={name}", f"--engine-url={port}") if name in ("prefill", "decode") else ()
-        sidecar = Daemon(
-            name, self.folder, self.target, "--verify=full", "--store-bytes=16MiB", *announced, pool_bytes=POOL_BYTES
-        )
-        self.stack.push_async_callback(sidecar.close)
-        log = self.folder / f"{name}.serve.log"
-        flags = ("--worker-extension-cls=tests.vllm.parallel_extension.Extension", *flags.split())
-        url = await self.stack.enter_async_context(
-            serving(model, log, minimal_config(sidecar) | self.connector, *flags, forks=True, port=port)
-        )
-        http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
-        return Instance(await self.stack.enter_async_context(http), log, sidecar)
-
-    async def start_pair(self, model, prefill_flags, decode_flags):
-        pair = await self.start("prefill", model, prefill_flags), await self.start("decode", model, decode_flags)
-        await ready([str(instance.http.base_url).rstrip("/") for instance in pair])
-        return pair
-
-    async def start_router(self, decode):
-        """Start a router and wait until it uses both instances."""
-        router = Server(await self.stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={self.target}"])))
-
-        async def hands_off():
-            await router.complete([1, 2, 3])
-            return await decode.read_counter("kvferry_received_prompts")
-
-        await eventually(hands_off, "the first hand-off", 30)
-        assert (await router.http.get("/ready")).json()["why"] is None
-        return router
+gemma = partial(tiny_gemma3, window=97)
 
 
 @pytest.fixture
@@ -88,30 +30,6 @@ async def deployment(tmp_path_factory):
     folder = tmp_path_factory.mktemp("models")
     async with contextlib.AsyncExitStack() as stack:
         yield Deployment(folder, stack)
-
-
-def make_cases(model, seed):
-    """Return prompts and transformers' output for them. The last prompt extends another, for a partial prefix cache hit."""
-    prompts = [make_prompts(f"{seed} {length}", 1, length)[0] for length in LENGTHS]
-    prompts.append(prompts[-1] + prompts[2])
-    return prompts, [expected_tokens(model, [prompt])[0] for prompt in prompts]
-
-
-async def hand_off(source, target, prompt, **fields):
-    [tokens] = await target.generate([prompt], kv_transfer_params=await source.prefill(prompt), **fields)
-    return tokens
-
-
-async def check_both_directions(deployment, model, prefill, decode):
-    router = await deployment.start_router(decode)
-    prompts, expected = make_cases(model, "forward")
-    async with decode.counts(received=len(prompts), lost=0):
-        assert await router.generate(prompts) == expected
-    assert await router.generate([[7]]) == expected_tokens(model, [[7]])
-    prompts, expected = make_cases(model, "backward")
-    async with prefill.counts(received=len(prompts) - 1, lost=0):
-        assert await asyncio.gather(*(hand_off(decode, prefill, prompt) for prompt in prompts[:-1])) == expected[:-1]
-    await asyncio.gather(prefill.wait_until_free(), decode.wait_until_free())
 
 
 @pytest.mark.parametrize(
@@ -129,15 +47,60 @@ async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_mod
 
 @pytest.mark.parametrize(
     ("make_model", "prefill_flags", "decode_flags"),
-    [pytest.param(tiny_hybrid, CACHING_MAMBA, CACHING_MAMBA, id="mamba"), pytest.param(llama, "-pp 2", "", id="stages")],
+    [
+        pytest.param(tiny_hybrid, CACHING_MAMBA, CACHING_MAMBA, id="mamba"),
+        pytest.param(llama, "-pp 2", "", id="stages"),
+        pytest.param(gemma, "-pp 2", "", id="stages-with-windows"),
+    ],
 )
 async def test_staging_on_the_emulated_device(deployment, tmp_path, make_model, prefill_flags, decode_flags):
-    deployment.connector = {"kv_connector": "ConnectorAsOnGpu", "kv_connector_module_path": "tests.vllm.as_on_gpu"}
+    deployment.connector = AS_ON_GPU
     model = make_model(tmp_path)
     await check_both_directions(deployment, model, *await deployment.start_pair(model, prefill_flags, decode_flags))
 
 
-@pytest.mark.vllm_ci
+async def test_recurrent_states_are_resharded(deployment, tmp_path):
+    model, flags = tiny_hybrid(tmp_path), f"{MAMBA} --no-enable-prefix-caching --block-size=64"
+    deployment.settings = {"reshard": True}
+    await check_both_directions(deployment, model, *await deployment.start_pair(model, f"{flags} -tp 2", flags))
+
+
+@pytest.mark.skipif(OTHER_PYTHON in ("", PYTHON), reason="needs a second vLLM")
+@pytest.mark.parametrize("make_model", [llama, gemma], ids=["llama", "windows"])
+async def test_two_vllm_releases_hand_off(deployment, tmp_path, make_model):
+    model = make_model(tmp_path)
+    prefill, decode = await deployment.start_pair(model, "", "", OTHER_PYTHON)
+    assert len({(await each.http.get("/version")).json()["version"] for each in (prefill, decode)}) == 2
+    await check_both_directions(deployment, model, prefill, decode)
+    if make_model is llama:
+        prompts = make_prompts("store", 20)
+        await prefill.generate(prompts, max_tokens=1)
+
+        async def reads_the_other_store():
+            """A sidecar reports its blocks to the directory every second, so the first prompts may miss."""
+            prompt = prompts.pop()
+            assert await decode.generate([prompt]) == expected_tokens(model, [prompt])
+            await asyncio.sleep(0.5)
+            return await decode.read_counter("kvferry_fetched_prompts")
+
+        assert not await decode.read_counter("kvferry_fetched_prompts")
+        await eventually(reads_the_other_store, "a hit on the other release's blocks", 60)
+
+
+@pytest.mark.parametrize("pooling", ["MEAN", "ALL"])
+async def test_pooling_over_all_tokens_reads_no_stored_kv(deployment, tmp_path, pooling):
+    """vLLM turns its prefix cache off for the whole model in the first case, and for each request in the second."""
+    task, kind = ("embed", "seq") if pooling == "MEAN" else ("token_embed", "tok")
+    config = f'--pooler-config={{"task":"{task}","{kind}_pooling_type":"{pooling}"}}'
+    instance = await deployment.start("single", llama(tmp_path), f"--runner=pooling --convert=embed --max-model-len=256 {config}")
+    await ready([str(instance.http.base_url).rstrip("/")])
+    [prompt] = make_prompts("pooling", 1, 40)
+    async with instance.counts(fetched=0, lost=0):
+        responses = [await instance.post("/pooling", model="tiny", input=prompt, task=task) for _ in range(3)]
+    first, *others = (response.json()["data"][0]["data"] for response in responses)
+    assert others == [first] * 2
+
+
 async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment, tmp_path):
     model, nodes = llama(tmp_path), f"-tp 2 --nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()}"
     await deployment.start("follower", model, f"{nodes} --node-rank=1 --headless")

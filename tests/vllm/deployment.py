@@ -1,0 +1,96 @@
+"""Starts ``vllm serve`` instances with sidecars and stores, behind a router that discovers them."""
+
+import asyncio
+
+import httpx
+
+from tests.fakes.vllm import free_port, router_process
+from tests.integration.daemons import Daemon, eventually
+from tests.vllm.conftest import PYTHON
+from tests.vllm.engines import POOL_BYTES
+from tests.vllm.fleet import Server, expected_tokens, make_prompts
+from tests.vllm.servers import minimal_config, ready, serving
+
+LENGTHS = (2, 32, 33, 128, 129, 200, 300)
+AS_ON_GPU = {"kv_connector": "ConnectorAsOnGpu", "kv_connector_module_path": "tests.vllm.as_on_gpu"}
+
+
+class Instance(Server):
+    async def read_metric(self, name):
+        """Return a metric summed over the data-parallel engines."""
+        lines = (await self.http.get("/metrics")).text.splitlines()
+        return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}{{"))
+
+    async def read_counter(self, name):
+        return await self.read_metric(f"{name}_total")
+
+    async def wait_until_free(self):
+        async def is_free():
+            return not await self.read_metric("kv_cache_usage_perc")
+
+        await eventually(is_free, "all blocks are released", 50)
+        assert "no decode instance requested" not in self.log.read_text()
+
+
+class Deployment:
+    def __init__(self, folder, stack):
+        self.folder, self.stack = folder, stack
+        self.target = f"unix:{folder}/directory.sock"
+        self.connector, self.settings = {}, {}
+
+    async def start(self, name, model, flags, python=PYTHON):
+        """Start a vLLM with its sidecar, which announces it if ``name`` is a role."""
+        port = free_port()
+        announced = (f"--role={name}", f"--engine-url={port}") if name in ("prefill", "decode") else ()
+        sidecar = Daemon(
+            name, self.folder, self.target, "--verify=full", "--store-bytes=16MiB", *announced, pool_bytes=POOL_BYTES
+        )
+        self.stack.push_async_callback(sidecar.close)
+        log = self.folder / f"{name}.serve.log"
+        flags = ("--worker-extension-cls=tests.vllm.parallel_extension.Extension", *flags.split())
+        transfer = minimal_config(sidecar) | self.connector
+        transfer["kv_connector_extra_config"] |= self.settings
+        url = await self.stack.enter_async_context(serving(model, log, transfer, *flags, forks=True, port=port, python=python))
+        http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
+        return Instance(await self.stack.enter_async_context(http), log, sidecar)
+
+    async def start_pair(self, model, prefill_flags, decode_flags, prefill_python=PYTHON):
+        pair = await self.start("prefill", model, prefill_flags, prefill_python), await self.start("decode", model, decode_flags)
+        await ready([str(instance.http.base_url).rstrip("/") for instance in pair])
+        return pair
+
+    async def start_router(self, decode):
+        """Start a router and wait until it uses both instances."""
+        router = Server(await self.stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={self.target}"])))
+
+        async def hands_off():
+            await router.complete([1, 2, 3])
+            return await decode.read_counter("kvferry_received_prompts")
+
+        await eventually(hands_off, "the first hand-off", 30)
+        assert (await router.http.get("/ready")).json()["why"] is None
+        return router
+
+
+def make_cases(model, seed):
+    """Return prompts and transformers' output for them. The last prompt extends another, for a partial prefix cache hit."""
+    prompts = [make_prompts(f"{seed} {length}", 1, length)[0] for length in LENGTHS]
+    prompts.append(prompts[-1] + prompts[2])
+    return prompts, [expected_tokens(model, [prompt])[0] for prompt in prompts]
+
+
+async def hand_off(source, target, prompt, **fields):
+    [tokens] = await target.generate([prompt], kv_transfer_params=await source.prefill(prompt), **fields)
+    return tokens
+
+
+async def check_both_directions(deployment, model, prefill, decode):
+    router = await deployment.start_router(decode)
+    prompts, expected = make_cases(model, "forward")
+    async with decode.counts(received=len(prompts), lost=0):
+        assert await router.generate(prompts) == expected
+    assert await router.generate([[7]]) == expected_tokens(model, [[7]])
+    prompts, expected = make_cases(model, "backward")
+    async with prefill.counts(received=len(prompts) - 1, lost=0):
+        assert await asyncio.gather(*(hand_off(decode, prefill, prompt) for prompt in prompts[:-1])) == expected[:-1]
+    await asyncio.gather(prefill.wait_until_free(), decode.wait_until_free())
