@@ -23,6 +23,7 @@ from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.cluster import processes
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.launch.status import EXIT_FAILED
+from kvferry.terminal import create_console, join_lines, styled
 
 __all__ = ["run"]
 
@@ -64,7 +65,7 @@ def run(config: DemoConfig) -> int:
     """Run the demo. Return 0 if both requests were disaggregated and gave the tokens of a single engine."""
     if config.engine is Engine.SGLANG:
         raise ConfigError("the demo does not support SGLang", hint="Run `kvferry up --engine sglang`.")
-    console = Console(stderr=config.json)
+    console = create_console(stderr=config.json)
     vllm = VllmDemo() if config.engine is Engine.VLLM else None
     baseline = "a single vLLM" if vllm else "transformers"
 
@@ -97,8 +98,8 @@ async def _send(running: RunningCluster, console: Console, name: str, vllm: Vllm
         if vllm:
             report = await vllm.take_handoff(running.directory)
             completion = replace(completion, kv_bytes=report.bytes, path=report.path.value, gbps=report.gigabytes_per_second)
-    console.print(f"\n[bold]{name}[/bold] ({len(completion.prompt_ids)} prompt tokens)", highlight=False)
-    console.print(f"{completion.text.strip()}\n", markup=False, highlight=False)
+    heading = styled(name, "bold") + styled(f" ({len(completion.prompt_ids)} prompt tokens)")
+    console.print(join_lines(["", heading, *completion.text.strip().split("\n"), ""]))
     return completion
 
 
