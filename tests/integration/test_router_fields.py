@@ -127,3 +127,10 @@ async def test_cross_origin_requests(allowed, expected, tmp_path):
         assert {each.headers.get("access-control-allow-origin") for each in responses} == {expected}
         assert responses[0].headers.get("access-control-allow-headers") == (expected and "authorization")
         assert "access-control-allow-origin" not in (await router.http.get("/admin/state.json", headers=origin | key)).headers
+
+
+async def test_deeply_nested_body_is_never_an_internal_error():
+    async with vllm_cluster([{}], [{}]) as router:
+        for depth, status in ((300, 200), (100_000, 400)):
+            content = b'{"prompt": "a", "nested": %b}' % (b"[" * depth + b"]" * depth)
+            assert (await router.http.post("/v1/completions", content=content)).status_code == status

@@ -340,7 +340,7 @@ async def test_a_timeout_names_the_slow_instance(kind: str, monkeypatch: pytest.
 async def test_bounds_and_bad_bodies() -> None:
     async with vllm_cluster(max_requests=1, max_body_bytes=1000) as router:
         error_of(await router.ask(prompt="x" * 1000), 413, "request_too_large")
-        for raw in (b"", b"[]", b"{", b"[" * 900, b"[" * 9000 + b"]" * 9000, b"\xff"):
+        for raw in (b"", b"[]", b"{", b"[" * 900, b"\xff"):
             error_of(await router.http.post("/v1/completions", content=raw), 400, "invalid_request")
         error_of(await router.http.get("/v1/nothing"), 404, "not_found")
         router.prefill[0].hold = asyncio.Event()

@@ -25,6 +25,7 @@ __all__ = ["adopt_request_id", "build_headers", "serve"]
 _LOGGABLE = re.compile(r"[!-~]{1,128}")
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
 _GENERATING_PATHS = (*COMPLETION_PATHS, "/v1/messages", "/v1/responses", "/generate", "/inference/v1/generate")
+_PROMPT_DETAILS = b'"prompt_tokens_details":{'  # With continuous_usage_stats, a chat's first event has them too.
 # The SDKs for these APIs take any end of the connection for the end of the response.
 _TYPED_EVENT_PATHS = ("/v1/messages", "/v1/responses")
 _LAST_TYPED_EVENT = re.compile(
@@ -93,7 +94,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                 note_sent(output)
             if output.endswith(DONE) or (is_complete and request.call.path in _TYPED_EVENT_PATHS):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
-            await exchange.response.write(_annotate_events(output, request) if has_final_event(output) else output)
+            await exchange.response.write(_annotate_events(output, request))
     if request.is_stream and not is_complete:
         raise PeerUnavailableError("the engine ended the stream before the response was complete")
     exchange.outcome = "ok"
@@ -113,10 +114,16 @@ def _forward(transport: asyncio.Transport, note_sent: Callable[[bytes], None] | 
 
 
 def _annotate_events(events: bytes, request: ProxyRequest[Any]) -> bytes:
+    def annotate(event: bytes) -> bytes:
+        if has_final_event(event):
+            return edit_events(event, partial(_annotate, request))
+        return edit_events(event, lambda body: _record_usage(request, body["usage"])) if _PROMPT_DETAILS in event else event
+
+    if not has_final_event(events) and _PROMPT_DETAILS not in events:
+        return events
     if request.call.path not in _GENERATING_PATHS:
         return _annotate_body(events, request)
-    edit = partial(_annotate, request)
-    return b"\n\n".join(edit_events(event, edit) if has_final_event(event) else event for event in events.split(b"\n\n"))
+    return b"\n\n".join(map(annotate, events.split(b"\n\n")))
 
 
 def _annotate_body(raw: bytes, request: ProxyRequest[Any]) -> bytes:

@@ -52,7 +52,11 @@ def adopt_prompt_usage(usage: dict[str, Any], prefill: Mapping[str, Any]) -> Non
     """
     ours, theirs = (_get_prompt_fields(each) for each in (usage, prefill))
     if ours.keys() == theirs.keys() and count(usage).prompt == count(prefill).prompt:
-        usage |= theirs
+        for name, value in theirs.items():
+            if isinstance(value, dict):  # A stream omits the null fields that an unstreamed response has.
+                usage[name] |= {key: each for key, each in value.items() if each is not None}
+            else:
+                usage[name] = value
 
 
 def _get_prompt_fields(usage: Mapping[str, Any]) -> dict[str, Any]:

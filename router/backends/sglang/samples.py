@@ -111,10 +111,8 @@ def _join_completions(bodies: Sequence[dict[str, Any]]) -> dict[str, Any]:
         extensions = [each.get("sglext") or {} for each in bodies]
         if "output_ids" in extension:
             extension["output_ids"] = [ids for each in extensions for ids in each["output_ids"]]
-        if "spec_tokens_details" in extension:
-            extension["spec_tokens_details"] = [
-                each["spec_tokens_details"] for each in extensions if "spec_tokens_details" in each
-            ]
+        if choices or "spec_tokens_details" in extension:  # A stream's summary omits an empty list.
+            extension["spec_tokens_details"] = [details for each in extensions if (details := each.get("spec_tokens_details"))]
     return joined
 
 

@@ -1,0 +1,149 @@
+"""The router over a pair answers as a single SGLang server does, on every route."""
+
+import itertools
+import json
+import math
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.parity import Case
+from tests.sglang.checks import assert_idle, count_sent_bytes
+from tests.sglang.servers import wait_until
+from tests.vllm.models import tiny_moe
+
+STREAM = {"stream": True, "stream_options": {"include_usage": True}}
+GREEDY = {"temperature": 0, "max_new_tokens": 6}
+LOGPROBS = {"return_logprob": True, "logprob_start_len": 0, "top_logprobs_num": 2, "token_ids_logprob": [5, 6]}
+# A chat stream omits the logprobs of an event without text, so it depends on timing if a token is part of a character.
+ASCII = {"logit_bias": dict.fromkeys(map(str, range(60, 90)), 20)}
+PATHS = ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
+# Other tests rename the weights of the shared pair.
+VERSIONS = ("weight_version", "weight_versions", "prefill_weight_versions")
+# A single server prefills the prompt once more before it samples, which makes every sample a cache hit.
+CACHE_HITS = ("cached_tokens", "cached_tokens_details")
+
+
+def build_body(name, path):
+    """Return a request whose prompt starts with ``name``, so that it is not cached whatever the order of the tests."""
+    text, common = f"{name}: the quick brown fox jumps over the lazy dog.", {"model": "tiny", "temperature": 0}
+    chat = common | {"messages": [{"role": "user", "content": text}], "max_tokens": 6}
+    return {
+        "/generate": {"text": text, "sampling_params": GREEDY},
+        "/v1/completions": common | {"prompt": text, "max_tokens": 6},
+        "/v1/responses": common | {"input": text, "max_output_tokens": 8},
+    }.get(path, chat) | {"cache_salt": name}
+
+
+def build_corpus():
+    cases = {}
+
+    def add(name, path, fields=None, ignored=(), **options):
+        body = build_body(f"case {len(cases)}", path) | (fields or {})
+        cases[f"{name} {path}"] = Case(path, body, ignored=(*VERSIONS, *ignored), **options)
+
+    for path in PATHS:
+        add("plain", path)
+        add("stream", path, STREAM if "completions" in path else {"stream": True})
+        add("unknown field", path, {"a_future_field": [1]})
+        add("surrogate", path, {"user": "\ud83d"}, status=400, handoffs=0)
+        invalid = {"sampling_params": {"temperature": -1}} if path == "/generate" else {"temperature": -1}
+        add("invalid", path, invalid, status=400, handoffs=0)
+    for mode, stream in (("whole", {}), ("streamed", {"stream": True})):
+        batch, usage = {"text": ["first of two", "second"]} | stream, STREAM if stream else {}
+        samples = {"sampling_params": GREEDY | {"n": 2}}
+        add(f"{mode} logprobs", "/generate", LOGPROBS | stream)
+        add(f"{mode} output logprobs", "/generate", LOGPROBS | stream | {"logprob_start_len": -1})
+        add(f"{mode} flat logprobs", "/generate", LOGPROBS | stream | {"return_flat_raw_top_logprobs": True})
+        add(f"{mode} batch", "/generate", LOGPROBS | batch)
+        add(f"{mode} salts", "/generate", batch | {"cache_salt": [f"{mode} red", ""]})
+        add(f"{mode} n", "/generate", samples | stream | {"return_logprob": True}, CACHE_HITS)
+        add(f"{mode} n of a batch", "/generate", samples | batch, CACHE_HITS)
+        add(f"{mode} echo", "/v1/completions", {"echo": True, "logprobs": 2} | stream)
+        add(f"{mode} token IDs", "/v1/completions", {"return_token_ids": True, "logprobs": 1} | stream)
+        add(f"{mode} salts", "/v1/completions", {"prompt": ["one", "two"], "cache_salt": ["a", "b"]} | stream)
+        add(f"{mode} n", "/v1/completions", {"n": 2} | usage)
+        add(f"{mode} n of a batch", "/v1/completions", {"n": 3, "prompt": ["one", "two"]} | usage)
+        add(f"{mode} n", "/v1/chat/completions", {"n": 2, "return_output_ids_in_sglext": True} | usage)
+        add(f"{mode} logprobs", "/v1/chat/completions", {"logprobs": True, "top_logprobs": 2} | ASCII | stream)
+    add("one token", "/generate", LOGPROBS | {"sampling_params": GREEDY | {"max_new_tokens": 1}})
+    add("request ID", "/generate", {"rid": "my-id"})
+    add("put", "/generate", method="PUT")
+    add("too few salts", "/generate", {"text": ["a", "b"], "cache_salt": ["a"]}, status=400, handoffs=0)
+    add("-Infinity", "/v1/completions", {"logit_bias": {"5": -math.inf}}, status=400, handoffs=0)
+    add("details", "/v1/chat/completions", {"return_meta_info": True, "logprobs": True})
+    add("count", "/v1/messages/count_tokens", handoffs=0)
+    for path, body in {
+        "/tokenize": {"prompt": "abc"},
+        "/v1/tokenize": {"prompt": "abc"},
+        "/detokenize": {"tokens": [70, 71]},
+        "/v1/detokenize": {"tokens": [70, 71]},
+        "/separate_reasoning": {"text": "<think>a</think>b", "reasoning_parser": "qwen3"},
+        "/parse_function_call": {"text": "a", "tool_call_parser": "qwen", "tools": []},
+    }.items():
+        cases[path] = Case(path, body, handoffs=0)
+    for path in ("/v1/models", "/v1/models/tiny", "/get_model_info", "/model_info", "/health_generate"):
+        ignored = (*VERSIONS, "disaggregation_mode", "served_model_name", "load_format", "root", "radix_cache_disabled")
+        cases[path] = Case(path, handoffs=0, method="GET", ignored=ignored)
+    return cases
+
+
+CORPUS = build_corpus()
+
+
+@pytest.mark.parametrize("name", CORPUS)
+def test_router_answers_as_a_single_server(fleet, name):
+    case, sent = CORPUS[name], count_sent_bytes(fleet.prefill)
+    case.compare(fleet.single.url, fleet.router.url)
+    if case.handoffs:
+        wait_until(lambda: count_sent_bytes(fleet.prefill) > sent, "KV was transferred", 10)
+
+
+def test_routed_experts_cover_the_prompt(servers, tmp_path):
+    flags = f"--model-path={tiny_moe(tmp_path / 'moe')}", "--enable-return-routed-experts"
+    router, single = servers.start_router("moe-router"), servers.start_sglang("moe-single", *flags)
+    prefill, decode = (servers.start_instance(f"moe-{mode}", mode, *flags, router=router) for mode in ("prefill", "decode"))
+    for server in (single, prefill, decode, router):
+        server.wait()
+    variants = [{}, {"stream": True}, {"routed_experts_start_len": 5}]
+    for number, (path, fields) in enumerate(itertools.product(PATHS[:3], variants)):
+        case = Case(path, build_body(f"experts {number}", path) | fields | {"return_routed_experts": True})
+        assert re.search(r'"routed_experts":"[^"]{500}', case.compare(single.url, router.url).text)
+    assert count_sent_bytes(prefill) > 0
+
+
+@pytest.mark.parametrize("path", ["/server_info", "/get_server_info", "/v1/loads"])
+def test_instance_information_has_all_but_the_command_line(fleet, path):
+    assert fleet.router.get(path).json().keys() == fleet.decode.get(path).json().keys() - {"launch_command"}
+    assert "launch_command" not in fleet.router.get(path).text
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("path", PATHS)
+def test_abort_on_the_prefill_instance_is_not_retried(fleet, path, stream):
+    def has_started():
+        return fleet.prefill.get("/v1/loads").json()["loads"][0]["num_used_tokens"]
+
+    assert_idle(fleet.prefill, fleet.decode)
+    body = build_body("x" * 800, path) | {"cache_salt": f"abort {path[-8:]} {stream}".replace("/", ""), "stream": stream}
+    retries = fleet.router.sum_metric("kvferry_request_retries_total")
+    fleet.prefill.post("/slow_down", forward_sleep_time=1)  # The prompt takes seven steps.
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            sending = pool.submit(Case(path, body).send, fleet.router.url)
+            wait_until(has_started, "prefill has started")
+            fleet.prefill.post("/abort_request", abort_all=True).raise_for_status()
+        finally:
+            fleet.prefill.post("/slow_down", forward_sleep_time=None)
+    response = sending.result()
+    assert fleet.router.sum_metric("kvferry_request_retries_total") == retries
+    last = json.loads([line for line in response.text.splitlines() if "{" in line][-1].removeprefix("data: "))
+    if path == "/v1/messages":
+        assert last["type"] == "error"
+    elif path == "/v1/responses":
+        assert last.get("response", last)["status"] == "failed"
+    else:
+        reason = last["meta_info"]["finish_reason"]["type"] if path == "/generate" else last["choices"][0]["finish_reason"]
+        assert (response.status_code, reason) == (200, "abort")
+    assert_idle(fleet.prefill, fleet.decode)
