@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Awaitable, Sequence
 from datetime import timedelta
 from enum import Enum
@@ -19,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 import obstore
 from obstore.exceptions import BaseError, PermissionDeniedError
-from obstore.store import HTTPStore, from_url
+from obstore.store import HTTPStore, S3Store, from_url
 
 from kvferry.clock import Clock
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError, Where
@@ -39,6 +40,7 @@ T = TypeVar("T")
 
 _METADATA_SECONDS = 1.0
 _WRITE_SECONDS = 10.0
+_S3_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
 # obstore draws each delay between the first and twice the previous one. All five take 0.4 s on average, and a lookup has 1 s.
 _RETRIES: RetryConfig = {"max_retries": 5, "backoff": {"init_backoff": timedelta(milliseconds=40), "base": 2}}
 
@@ -61,7 +63,7 @@ class Bucket:
     """
 
     def __init__(self, url: str, clock: Clock) -> None:
-        """Create the client without connecting. Raises ConfigError if the URL is invalid."""
+        """Create the client without connecting. Raises ConfigError if the URL or a credential is malformed."""
         self._url = redact(url)
         self._clock = clock
         self._cooldowns = {ask: Cooldown(Random()) for ask in Ask}
@@ -158,6 +160,9 @@ def _open(url: str) -> ObjectStore:
     if url.startswith("gcs:"):  # fsspec's spelling, which obstore does not accept.
         url = url.replace("gcs:", "gs:", 1)
     store = from_url(url, retry_config=_RETRIES)
+    for name in _S3_VARIABLES if isinstance(store, S3Store) else ():
+        if not os.environ.get(name, "").isprintable():  # obstore would panic on the first request, or sign it wrongly.
+            raise ConfigError(f"{name} contains a line break or another control character", hint="Remove it from the secret.")
     parts = urlsplit(url)
     if (parts.password or parts.query) and not isinstance(store, HTTPStore):
         log.warning(

@@ -1,4 +1,4 @@
-"""An S3 server that answers 503 Slow Down."""
+"""Failures of an S3 store: 503 Slow Down, and malformed credentials."""
 
 import asyncio
 import threading
@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvferry.clock import ManualClock
-from kvferry.errors import KvferryError
+from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.cooldown import Cooldown
 
@@ -61,6 +61,16 @@ async def test_burst_of_failed_requests_pauses_briefly_and_the_next_failure_long
         assert not bucket.works(Ask.HAS)
         clock.advance(0.52 * limit)
         assert bucket.works(*Ask)
+
+
+@pytest.mark.parametrize(("name", "ending"), [("AWS_ACCESS_KEY_ID", "\r"), ("AWS_SESSION_TOKEN", "\n")])
+def test_credential_with_a_line_break_is_named_but_not_shown(server, monkeypatch, name, ending):
+    for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+        monkeypatch.setenv(variable, "s3cr")
+    monkeypatch.setenv(name, f"s3cr{ending}")
+    with pytest.raises(ConfigError, match=name) as caught:
+        Bucket("s3://bucket", ManualClock())
+    assert "s3cr" not in str(caught.value)
 
 
 def test_cooldown_grows_to_a_limit_with_jitter_and_success_resets_it():
