@@ -22,14 +22,15 @@ ROOT = Path(__file__).parents[2]
     ("name", "output"),
     [("transformers_prefix_cache", "64 of 95 tokens were cached"), ("weight_update", "the worker runs run-7/step-3")],
 )
-def test_torch_example(name, output, capsys):
+def test_torch_example(name, output, capsys, caplog):
     runpy.run_path(str(ROOT / "examples" / f"{name}.py"))
     assert capsys.readouterr().out.splitlines()[-1] == output
+    assert not caplog.text
 
 
 def test_handoff_example():
     ran = subprocess.run([sys.executable, ROOT / "examples/handoff.py"], capture_output=True, text=True, check=True)
-    assert ran.stdout == "received 98304 bytes over shm\n", ran.stderr
+    assert (ran.stdout, ran.stderr) == ("received 98304 bytes over shm\n", "")
 
 
 def test_sidecar_of_an_unclosed_client_ends_with_the_interpreter():

@@ -384,7 +384,8 @@ class TestEnds:
         pair.target.open(1)
         assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
         pair.target.endpoint.drop(pair.served)
-        assert pair.target.wait(EventKind.LINK_ENDED).link == pair.served
+        ended = pair.target.wait(EventKind.LINK_ENDED)
+        assert (ended.link, ended.status) == (pair.served, Status.CANCELLED)
         fill(pair.target.memory, 4)
         theirs = pair.target.memory.copy()
         for verb in Verb:
