@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.compat.patches import watch_prefix_cache_resets
 from kvferry.workers.vllm.compat.requests import has_succeeded, is_loading, may_reuse_kv, rehash_blocks, truncate_prompt
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, KVCacheBlocks, Request, Step
 from kvferry.workers.vllm.events import EventAggregator
 from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.handoff.leases import Renewals
 from kvferry.workers.vllm.identity.digest import Field, with_field
-from kvferry.workers.vllm.identity.hooks import intercept
 from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.ranks import EngineWeights, WeightReport
 from kvferry.workers.vllm.identity.weights import WeightIdentity
@@ -133,7 +133,7 @@ class SchedulerSide:
     def bind_pool(self, pool: BlockPool) -> None:
         """Bind vLLM's block pool."""
         self._pool = pool
-        intercept(pool, "reset_prefix_cache", self._reset_prefix_cache)
+        watch_prefix_cache_resets(pool, self._reset_prefix_cache)
 
     def add_request(self, request: Request) -> None:
         """Register a new request."""

@@ -76,8 +76,12 @@ _SCHEDULER = (
     *_need("vllm.v1.outputs:KVConnectorOutput.", "failed_recving kv_connector_worker_meta", "to learn how transfers ended"),
 )
 
+_FINGERPRINT = "to tell whether two instances compute the same KV"
 _WORKER = (
     *_need("vllm.distributed.parallel_state:", "get_tp_group get_pp_group get_pcp_group", "to place a rank"),
+    *_need("vllm.config:ModelConfig.", "hf_overrides hf_config_path model_class_overrides quantization_config", _FINGERPRINT),
+    *_need("vllm.config:", "CacheConfig.kv_cache_dtype_skip_layers AttentionConfig.use_non_causal", _FINGERPRINT),
+    *_need("vllm.config:ParallelConfig.", "cp_kv_cache_interleave_size worker_extension_cls enable_eplb", _FINGERPRINT),
     *_need("vllm.lora.worker_manager:", "WorkerLoRAManager._load_adapter(lora_request)", "to identify LoRA adapters"),
 )
 # Workers of other platforms may lack some of these hooks, and then have no such updates either.

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from kvferry.workers import hub
+from kvferry.workers.vllm.compat.patches import watch_adapter_loads
 from kvferry.workers.vllm.identity.digest import hash_values
-from kvferry.workers.vllm.identity.hooks import intercept
 from kvferry.workers.vllm.metadata import Adapter
 
 __all__ = ["Adapters"]
@@ -28,7 +28,7 @@ class Adapters:
         self._on_swap = on_swap
         self._digests: dict[int | tuple[str, str], str | None] = {}  # as last loaded, by ID and by (name, path)
         self._hashed: dict[str, tuple[object, str]] = {}  # by path: the files' status when they were hashed, and the digest
-        intercept(manager, "_load_adapter", self._load)
+        watch_adapter_loads(manager, self._load)
 
     def identify(self, adapter: Adapter) -> str | None:
         """Return the digest of the weights that a request for ``adapter`` runs with, or None if they are unknown."""

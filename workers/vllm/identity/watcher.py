@@ -10,8 +10,6 @@ worker call that can run such code. The weights are then unknown until the opera
 
 from __future__ import annotations
 
-import inspect
-import pkgutil
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -19,11 +17,11 @@ from typing import Any
 
 import torch
 
+from kvferry.workers.vllm.compat.patches import WeightHandlers, watch_weights
 from kvferry.workers.vllm.identity.adapters import Adapters
 from kvferry.workers.vllm.identity.checkpoints import Checkpoints
 from kvferry.workers.vllm.identity.checksums import is_readable, tensor_checksum
 from kvferry.workers.vllm.identity.digest import hash_values
-from kvferry.workers.vllm.identity.hooks import intercept
 from kvferry.workers.vllm.identity.ranks import WeightReport, WeightView
 from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, unknown
 from kvferry.workers.vllm.settings import parse_weight_version
@@ -33,7 +31,6 @@ __all__ = ["WeightWatcher"]
 
 # The weight transfer backends that pass every tensor through the model's load_weights.
 _OBSERVABLE_BACKENDS = frozenset({"ipc", "nccl", "sparse_nccl"})
-_MAY_WRITE_PARAMETERS = ("apply_model", "reset_weights")
 
 
 class WeightWatcher:
@@ -133,18 +130,16 @@ class WeightWatcher:
     # --- intercepted calls --------------------------------------------------------------------------------------------
 
     def _install(self, worker: Any) -> None:
-        handlers: dict[str, Callable[..., Any]] = {
-            **dict.fromkeys((*_MAY_WRITE_PARAMETERS, *_extension_methods(self._engine)), self._run_unobserved),
-            "sleep": self._sleep,
-            "wake_up": self._wake_up,
-            "reload_weights": self._reload,
-            "start_weight_update": self._start_session,
-            "finish_weight_update": self._finish_session,
-        }
-        for method, handler in handlers.items():
-            if hasattr(worker, method):
-                intercept(worker, method, handler)
-        intercept(self._model, "load_weights", self._load)
+        handlers = WeightHandlers(
+            load=self._load,
+            reload=self._reload,
+            start_update=self._start_session,
+            finish_update=self._finish_session,
+            sleep=self._sleep,
+            wake_up=self._wake_up,
+            run_unobserved=self._run_unobserved,
+        )
+        watch_weights(worker, handlers)
         worker.kvferry_set_weight_version = self.set_version
 
     @contextmanager
@@ -229,10 +224,3 @@ class WeightWatcher:
         else:
             self._replace_identity(unknown(f"the weights were loaded from a {type(tensor).__name__}, which cannot be read"))
         return weight
-
-
-def _extension_methods(engine: Any) -> list[str]:
-    """Return the RPCs that ``--worker-extension-cls`` adds to the worker."""
-    name = engine.parallel_config.worker_extension_cls
-    members = inspect.getmembers(pkgutil.resolve_name(name), inspect.isfunction) if name else []
-    return [method for method, _ in members if not method.startswith("_")]
