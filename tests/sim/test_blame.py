@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 from functools import partial
 from random import Random
 
@@ -123,15 +124,19 @@ def test_the_simulation_finds_a_planted_bug(name, monkeypatch):
             simulate(partial(check, seed))
 
 
-def test_a_decode_instance_that_waits_for_a_hung_prefill_is_not_hung():
+@pytest.mark.parametrize("max_wait_seconds", [math.inf, 7])
+def test_a_hung_prefill_is_ejected_and_not_the_decode_instance_that_waits_for_it(max_wait_seconds):
     async def scenario(world):
         await warm_up(world)
         for engine in world.engines.values():
-            engine.requires_key = True
+            engine.requires_key, engine.max_wait_seconds = True, max_wait_seconds
         await asyncio.sleep(3)
         world.engines["p0"].fault = "hung"
         async with allowing_blame(world, "p0"):
-            assert (await world.complete(seconds=30)).pair.key == ("d0", "d0")
+            await asyncio.gather(world.complete(seconds=30), asyncio.sleep(30))
+        assert world.list_unready() == ["p0"]
+        world.engines["p0"].fault = None
+        await asyncio.sleep(5)
 
     simulate(scenario, prefill=("p0",), decode=("d0",))
 

@@ -41,6 +41,7 @@ class Engine:
         self.fault, self.requires_key, self.has_metrics = None, False, True
         self.port = self.steps = self.running = self.fetched = 0
         self.models, self.broken_model = ["m", "adapter"], None
+        self.max_wait_seconds = math.inf  # For KV, after which it computes the prompt itself.
         self.prefilling = asyncio.Lock()
 
     async def wait(self, seconds=STEP_SECONDS, stopped_by=("hung", "frozen")):
@@ -59,7 +60,10 @@ class Engine:
     async def generate(self, body):
         params, prompt = body.get("kv_transfer_params", {}), None
         if params.get("do_remote_prefill"):
-            while "transfer_id" in params and params["transfer_id"] not in self.kept:
+            until = asyncio.get_running_loop().time() + self.max_wait_seconds
+            while (
+                "transfer_id" in params and params["transfer_id"] not in self.kept and asyncio.get_running_loop().time() < until
+            ):
                 await self.wait()
             prompt = self.kept.pop(params["remote_request_id"], None)
             self.fetched += prompt is not None

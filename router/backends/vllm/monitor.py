@@ -14,6 +14,7 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from pydantic_core import from_json, to_json
 
@@ -66,6 +67,7 @@ class Monitor(ProxyMonitor):
         self.num_aborted = 0.0
         self.progressed_after = self._scraped_at = -math.inf
         self._requests: set[object] = set()  # Those that wait for this engine alone.
+        self._adopted: asyncio.Task[Any] | None = None
         self._stall_seconds = stall_seconds
         self._pending_since = math.inf  # Since when the engine has had work without showing progress.
         self._next_scrape = -math.inf
@@ -74,6 +76,11 @@ class Monitor(ProxyMonitor):
         self._progress: list[bytes] = []
 
     def close(self) -> None:
+        if self._adopted is not None:
+            self._adopted.cancel()
+        self._unsubscribe()
+
+    def _unsubscribe(self) -> None:
         if self.mirror is not None:
             self.mirror.close()
             self.mirror = None
@@ -90,6 +97,15 @@ class Monitor(ProxyMonitor):
 
     def note_done(self, request: object) -> None:
         self._requests.discard(request)
+
+    def adopt(self, sending: asyncio.Task[Any]) -> bool:
+        """Keep a prefill that is no longer needed as a canary, if the router lacks the key for its own. Return whether it did."""
+        if not self.requires_key or (self._adopted and not self._adopted.done()):
+            return False
+        self._adopted = sending
+        self.note_request(request=sending)
+        sending.add_done_callback(self.note_done)
+        return True
 
     def note_connector(self, addresses: tuple[str, ...]) -> None:
         if addresses and addresses not in self.connectors:
@@ -182,7 +198,7 @@ class Monitor(ProxyMonitor):
             [source] = from_json(sources).values()
             endpoint = resolve_endpoint(source["endpoint"], self.client.name)
         if self.mirror is None or self.mirror.endpoint != endpoint:
-            self.close()
+            self._unsubscribe()
             self.mirror = CacheMirror(endpoint, self.cache) if endpoint else None
 
     def _read_metrics(self, text: bytes) -> None:
@@ -233,6 +249,8 @@ class Monitor(ProxyMonitor):
                 self._note_progress(started)
             elif overdue >= _EJECTION_SECONDS or (overdue < 0 and not self._requests):
                 self._pending_since = math.inf
+                if self._adopted is not None:
+                    self._adopted.cancel()
 
     async def _run_canary(self, headers: Mapping[str, str]) -> bool:
         """Request one token with the credentials in ``headers``, and return whether the engine generated it."""

@@ -67,7 +67,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._backend = backend
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
         self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
-        self._is_prefilling = self._has_kv = self._is_aborted = False
+        self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
         self._prefilled = asyncio.Event()
         self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
         self._num_aborted = self._monitors[self._decode].num_aborted
@@ -89,10 +89,8 @@ class _Attempt(ProxyAttempt[Monitor]):
             self._prefilled.set()
             self._monitors[self._prefill].note_done(self)
             sending.add_done_callback(_retrieve_error)
-            if claim:
-                sending.cancel()
-            elif not sending.done():
-                _ = self._backend.cluster.spawn(_linger(sending))
+            if not sending.done():
+                self._abandon(sending, is_named=claim is not None)
         self._has_kv = bool(actual)
         if self._params is None:
             self._params, self._request.aggregation_reason = actual, None if actual else "not_kept"
@@ -120,6 +118,15 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._monitors[self._decode].note_done(self)
         if held:
             self._backend.release(held)
+
+    def _abandon(self, sending: asyncio.Task[dict[str, Any]], *, is_named: bool) -> None:
+        """End a prefill request that has not responded. If decode has managed without it, its instance may be hung."""
+        if self._has_decoded and self._monitors[self._prefill].adopt(sending):
+            return
+        if is_named:
+            sending.cancel()
+        else:
+            _ = self._backend.cluster.spawn(_linger(sending))
 
     def _start_decode_clock(self) -> None:
         self._decoding_since = self._backend.cluster.clock.now()
@@ -206,6 +213,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         return self._has_kv and all(name in sent or name in harmless or value is None for name, value in self._body.items())
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
+        self._has_decoded = True
         if not self._has_output and self._params:
             self._report = self._backend.fetch_report(self._monitors[self._prefill], self._params)
             self._feedback.expect_report(self._report)
