@@ -2,6 +2,7 @@
 
 import math
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
@@ -52,18 +53,40 @@ class Pair:
             return self.decode.generate(*arguments, **fields)
 
 
-def assert_idle(*instances):
+def count_running(instance):
+    return instance.get("/v1/loads").json()["loads"][0]["num_running_reqs"]
+
+
+def generate_with_retraction(prefill, decode, *arguments, while_paused=lambda: None, **fields):
+    """Return the response to a request that a pause retracts from the decode instance."""
+    decode.post("/slow_down", forward_sleep_time=0.2)
+    with ThreadPoolExecutor(1) as pool:
+        response = pool.submit(Pair(prefill, decode).generate, *arguments, **fields)
+        try:
+            wait_until(lambda: count_running(decode), "decoding starts")
+            decode.post("/pause_generation", mode="retract").raise_for_status()
+            while_paused()
+        finally:
+            decode.post("/slow_down", forward_sleep_time=None)
+            decode.post("/continue_generation")
+    return response.result()
+
+
+def assert_idle(*instances, seconds=60):
     """Wait until no engine has a request or a used page, and no sidecar has a grant or a held block."""
 
-    def count_held(instance):
+    def list_held(instance):
         loads = instance.get("/v1/loads").json()["loads"]
-        queued = [value for load in loads for name, value in load["disaggregation"].items() if name.endswith("queue_reqs")]
-        used = [load[name] for load in loads for name in ("num_used_tokens", "num_running_reqs", "num_waiting_reqs")]
+        queued = [each for load in loads for each in load["disaggregation"].items() if each[0].endswith("queue_reqs")]
+        used = [(name, load[name]) for load in loads for name in ("num_used_tokens", "num_running_reqs", "num_waiting_reqs")]
         blocks = [
             line for line in instance.sidecar.get("/metrics").text.splitlines() if line.startswith("kvferry_sidecar_pool_blocks{")
         ]
-        held = [float(line.split()[-1]) for line in blocks if '"free"' not in line]
+        held = [line.rsplit(" ", 1) for line in blocks if '"free"' not in line and '"cached"' not in line]
         assert min(len(queued), len(held)) > 0
-        return sum(queued + used + held)
+        return {name: value for name, value in queued + used + held if float(value)}
 
-    wait_until(lambda: not any(map(count_held, instances)), "all blocks are returned", 60)
+    deadline = time.monotonic() + seconds
+    while any(held := list(map(list_held, instances))):
+        assert time.monotonic() < deadline, f"not all blocks are returned: {held}"
+        time.sleep(0.1)

@@ -1,6 +1,7 @@
 """Starts SGLang servers, sidecars and routers. Starting does not block, so start all that a test needs before waiting."""
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -25,6 +26,7 @@ CPU_ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
     "OMP_NUM_THREADS": "1",
+    "PYTHONDONTWRITEBYTECODE": "",  # Otherwise each server could compile SGLang anew.
 }
 CPU_ARGUMENTS = ("--device=cpu", "--attention-backend=torch_native", "--disable-overlap-schedule", "--sleep-on-idle")
 
@@ -38,6 +40,16 @@ def wait_until(condition, what, seconds=120):
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.1)
     return result
+
+
+def build_hicache_arguments(socket_dir):
+    backend = {"backend_name": "kvferry", "module_path": "kvferry.workers.sglang.hicache", "class_name": "KvferryStorage"}
+    backend |= {"interface_v1": 1, "socket_dir": str(socket_dir)}
+    return (
+        *("--enable-hierarchical-cache", "--hicache-ratio=2", "--hicache-io-backend=direct"),
+        *("--hicache-mem-layout=page_first_direct", "--hicache-storage-prefetch-policy=wait_complete"),
+        *("--hicache-storage-backend=dynamic", f"--hicache-storage-backend-extra-config={json.dumps(backend)}"),
+    )
 
 
 class Server:
@@ -112,12 +124,14 @@ class Servers(contextlib.ExitStack):
             environment["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(str(cores[rank % len(cores)]) for rank in range(tp_size))
         return self.start(name, command, port, CPU_ENVIRONMENT | environment)
 
-    def start_instance(self, name, mode, *arguments, backend="kvferry", router=None, **options):
+    def start_instance(self, name, mode, *arguments, backend="kvferry", router=None, has_store=False, **options):
         """Start a prefill or decode instance. With kvferry it has a ``sidecar``, which announces it to ``router``."""
         port, bootstrap_port, sidecar = next(ports), next(ports), None
         if backend == "kvferry":
             announced = [f"--directory={router.directory}", f"--engine-url={port}"] if router else []
-            sidecar = self.start_sidecar(name, "--pool-bytes=1MiB", "--grow-pool", "--verify=full", *announced)
+            store = ["--store-bytes=32MiB"] if has_store else []
+            sidecar = self.start_sidecar(name, "--pool-bytes=1MiB", "--grow-pool", "--verify=full", *announced, *store)
+            arguments += build_hicache_arguments(sidecar.socket_dir) if has_store else ()
             options["KVFERRY_SOCKET_DIR"] = str(sidecar.socket_dir)
         flags = {"mode": mode, "transfer-backend": backend, "bootstrap-port": bootstrap_port}
         if mode == "decode":

@@ -4,6 +4,7 @@ import json
 
 from tests.fakes.cluster import stream_events
 from tests.fakes.failover import merge
+from tests.sglang.checks import count_running
 from tests.sglang.servers import http, wait_until
 
 BODY = {
@@ -15,10 +16,6 @@ BODY = {
     "stream": True,
     "stream_options": {"include_usage": True},
 }
-
-
-def is_decoding(server):
-    return server.get("/v1/loads").json()["loads"][0]["num_running_reqs"] > 0
 
 
 def test_stream_is_unchanged_when_its_decode_instance_is_killed(servers):
@@ -36,7 +33,7 @@ def test_stream_is_unchanged_when_its_decode_instance_is_killed(servers):
             if line.startswith("data: {"):
                 events.append(json.loads(line[6:]))
                 if len(events) == 20:
-                    [victim] = wait_until(lambda: list(filter(is_decoding, decodes)), "an instance reports the request")
+                    [victim] = wait_until(lambda: list(filter(count_running, decodes)), "an instance reports the request")
                     victim.kill()
     assert merge(events) == expected
     assert "token_ids" not in expected

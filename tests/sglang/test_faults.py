@@ -14,6 +14,7 @@ from tests.sglang.checks import (
     PROMPTS,
     assert_idle,
     count_pages,
+    count_running,
     count_sent_bytes,
     generate_all,
     open_room,
@@ -54,15 +55,52 @@ def test_abort_on_one_side_ends_the_request_on_the_other(fleet, side):
     assert_recovered(fleet)
 
 
+def connect(server):
+    return socket.create_connection(("127.0.0.1", httpx.URL(server.url).port))
+
+
+def send(client, path, **fields):
+    body = json.dumps(fields)
+    client.sendall(f"POST {path} HTTP/1.1\r\nhost: test\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
+
+
+@pytest.mark.parametrize("point", ["first chunk", "last chunk", "decoding"])
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("path", ["/generate", "/v1/completions"])
+def test_kv_is_free_two_seconds_after_the_client_leaves(fleet, path, stream, point):
+    prompt, sampling, sent = (
+        PROMPTS[0][: 20 if point == "decoding" else 700],
+        {"ignore_eos": True},
+        count_sent_bytes(fleet.prefill),
+    )
+    body = {
+        "/generate": {"input_ids": prompt, "sampling_params": sampling | {"max_new_tokens": 300}},
+        "/v1/completions": {"model": "tiny", "prompt": prompt, "max_tokens": 300} | sampling,
+    }[path]
+    has_reached = {
+        "first chunk": lambda: fleet.decode.get("/v1/loads").json()["loads"][0]["num_used_tokens"],
+        "last chunk": lambda: count_sent_bytes(fleet.prefill) - sent >= 32 * PAGE_BYTES,
+        "decoding": lambda: count_running(fleet.decode),
+    }[point]
+    assert_idle(fleet.prefill, fleet.decode)
+    try:
+        for instance, seconds in (fleet.prefill, 0.1), (fleet.decode, 0.03):
+            instance.post("/slow_down", forward_sleep_time=seconds).raise_for_status()
+        with connect(fleet.router) as client:
+            send(client, path, **body, stream=stream, cache_salt=str(next(rooms)))
+            wait_until(has_reached, f"the request reaches its {point}")
+        assert_idle(fleet.prefill, fleet.decode, seconds=2)
+    finally:
+        for instance in fleet.prefill, fleet.decode:
+            instance.post("/slow_down", forward_sleep_time=None)
+
+
 def test_client_disconnect_aborts_a_request_that_waits_for_kv(fleet):
-    with socket.create_connection(("127.0.0.1", httpx.URL(fleet.router.url).port)) as client:
-
-        def send(tokens, **fields):
-            body = json.dumps({"input_ids": tokens, "stream": True, **fields})
-            client.sendall(f"POST /generate HTTP/1.1\r\nhost: test\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
-
-        with mid_transfer(fleet, send):
-            fleet.prefill.post("/pause_generation", mode="in_place").raise_for_status()
+    with (
+        connect(fleet.router) as client,
+        mid_transfer(fleet, lambda tokens, **fields: send(client, "/generate", input_ids=tokens, stream=True, **fields)),
+    ):
+        fleet.prefill.post("/pause_generation", mode="in_place").raise_for_status()
     try:
         assert_idle(fleet.decode)
     finally:

@@ -1,6 +1,5 @@
 """SGLang instances share prefixes through the store. A failed read is recomputed, so every test asserts the storage hits."""
 
-import json
 import random
 import time
 
@@ -8,7 +7,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from tests.sglang.servers import http, wait_until
+from tests.sglang.servers import build_hicache_arguments, http, wait_until
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 
 pytestmark = pytest.mark.timeout(1200)
@@ -22,16 +21,7 @@ def instances(servers):
     directory, started = servers.start_router("directory").directory, []
     for name in "ab":
         sidecar = servers.start_sidecar(name, f"--directory={directory}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
-        backend = {"backend_name": "kvferry", "module_path": "kvferry.workers.sglang.hicache", "class_name": "KvferryStorage"}
-        backend |= {"interface_v1": 1, "socket_dir": str(sidecar.socket_dir)}
-        server = servers.start_sglang(
-            name,
-            *("--enable-hierarchical-cache", "--hicache-ratio=2", "--hicache-io-backend=direct"),
-            *("--hicache-mem-layout=page_first_direct", "--hicache-storage-prefetch-policy=wait_complete"),
-            f"--admin-api-key={ADMIN_KEY}",
-            "--hicache-storage-backend=dynamic",
-            f"--hicache-storage-backend-extra-config={json.dumps(backend)}",
-        )
+        server = servers.start_sglang(name, *build_hicache_arguments(sidecar.socket_dir), f"--admin-api-key={ADMIN_KEY}")
         server.sidecar = sidecar
         started.append(server)
     return [server.wait() for server in started]

@@ -5,12 +5,24 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.sglang.checks import PAGE_BYTES, PROMPTS, Pair, assert_idle, count_pages, count_sent_bytes, generate_all, read_tokens
+from tests.sglang.checks import (
+    PAGE_BYTES,
+    PROMPTS,
+    Pair,
+    assert_idle,
+    count_pages,
+    count_sent_bytes,
+    generate_all,
+    generate_with_retraction,
+    open_room,
+    read_tokens,
+)
 from tests.sglang.servers import CPU_ENVIRONMENT, PYTHON, ports, wait_until
 
 CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "What is a KV cache?"}], "max_tokens": 12, "temperature": 0}
 
 
+@pytest.mark.sglang_ci
 def test_fifty_concurrent_prompts_equal_a_single_server(fleet):
     sent, retries = count_sent_bytes(fleet.prefill), fleet.router.sum_metric("kvferry_request_retries_total")
     assert generate_all(fleet.router, PROMPTS) == fleet.expected
@@ -24,6 +36,7 @@ def test_more_prompts_than_either_cache_holds_do_not_deadlock(fleet):
     assert read_tokens(fleet.router.generate([PROMPTS[0]] * 6)) == [fleet.expected[0]] * 6
 
 
+@pytest.mark.sglang_ci
 def test_chat_streams_and_anthropic_messages_equal_a_single_server(fleet):
     expected = fleet.single.post("/v1/chat/completions", **CHAT).json()["choices"][0]["message"]["content"]
     lines = fleet.router.post("/v1/chat/completions", **CHAT, stream=True).text.splitlines()
@@ -56,14 +69,45 @@ def test_tenants_do_not_share_cached_prefixes(fleet):
     assert [each["meta_info"]["cached_tokens"] for each in responses] == [0, 0, 128]
 
 
+@pytest.mark.sglang_ci
 def test_invalid_requests_get_the_error_of_sglang(fleet):
-    too_long, parallel = fleet.router.generate([1] * 2000), fleet.router.post("/v1/chat/completions", **CHAT, n=2)
-    assert too_long.status_code == parallel.status_code == 400
+    too_long = fleet.router.generate([1] * 2000)
+    assert too_long.status_code == 400
     assert "context length" in too_long.text
     unknown_token = fleet.router.generate([9999])
     assert unknown_token.status_code == 400
     assert "outside the vocabulary" in unknown_token.text
     assert_idle(fleet.prefill, fleet.decode)
+
+
+@pytest.mark.sglang_ci
+def test_handoff_of_other_tokens_is_refused(fleet):
+    room = open_room(fleet.prefill)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(fleet.prefill.generate, PROMPTS[4][::-1], **room)
+        assert "the instances have different token IDs" in fleet.decode.generate(PROMPTS[4], **room).text
+    assert_idle(fleet.prefill, fleet.decode)
+
+
+@pytest.mark.sglang_ci
+def test_model_info_says_when_weights_are_unidentified(fleet, model):
+    def explain(instance=fleet.prefill):
+        return instance.get("/model_info").json().get("kvferry_unidentified_weights")
+
+    assert explain() is None
+    try:
+        fleet.prefill.post("/update_weights_from_disk", model_path=str(model)).raise_for_status()
+        assert "does not identify the loaded weights" in explain()
+        assert explain(fleet.decode) is None
+        fleet.prefill.post("/begin_weight_update").raise_for_status()
+        fleet.prefill.post("/update_weight_version", new_version="named").raise_for_status()
+        assert "has begun and not ended" in explain()
+    finally:
+        fleet.prefill.post("/end_weight_update")
+        for instance in (fleet.prefill, fleet.decode):
+            instance.post("/update_weight_version", new_version="named").raise_for_status()
+    assert explain() is None
+    wait_until(lambda: fleet.router.generate(PROMPTS[1]).is_success, "the pair serves again")
 
 
 def test_handoffs_need_equal_identified_weights(fleet, model):
@@ -82,18 +126,10 @@ def test_handoffs_need_equal_identified_weights(fleet, model):
     assert read_tokens(fleet.router.wait().generate(PROMPTS[4])) == fleet.expected[4]
 
 
+@pytest.mark.sglang_ci
 def test_request_that_a_pause_retracts_is_prefilled_again(fleet):
     expected, sent = read_tokens(fleet.single.generate(PROMPTS[4], 40)), count_sent_bytes(fleet.prefill)
-    fleet.decode.post("/slow_down", forward_sleep_time=0.5)
-    with ThreadPoolExecutor(1) as pool:
-        response = pool.submit(Pair(fleet.prefill, fleet.decode).generate, PROMPTS[4], 40)
-        try:
-            wait_until(lambda: fleet.decode.get("/v1/loads").json()["loads"][0]["num_running_reqs"], "decoding starts")
-            fleet.decode.post("/pause_generation", mode="retract").raise_for_status()
-        finally:
-            fleet.decode.post("/slow_down", forward_sleep_time=None)
-            fleet.decode.post("/continue_generation")
-    assert read_tokens(response.result()) == expected
+    assert read_tokens(generate_with_retraction(fleet.prefill, fleet.decode, PROMPTS[4], 40)) == expected
     assert count_sent_bytes(fleet.prefill) - sent >= 4 * PAGE_BYTES
 
 

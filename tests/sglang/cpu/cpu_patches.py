@@ -2,13 +2,16 @@
 
 import multiprocessing
 import os
+from functools import partial
 from pathlib import Path
 
 
 def apply():
     skip_unused_models()
     patch_hicache()
+    patch_lora()
     patch_mooncake()
+    patch_routed_experts()
     if os.environ.get("OMP_NUM_THREADS") == "1":  # Forking is safe then, and saves importing SGLang in each process.
         multiprocessing.set_start_method("fork", force=True)
         multiprocessing.set_start_method = lambda *_, **__: None
@@ -20,13 +23,38 @@ def skip_unused_models():
     import sglang
 
     models = {path.stem for path in Path(sglang.__file__).parent.glob("srt/models/*.py")}
-    os.environ.setdefault("SGLANG_DISABLED_MODEL_ARCHS", ",".join(models - {"llama", "qwen3", "deepseek_v2"}))
+    os.environ.setdefault("SGLANG_DISABLED_MODEL_ARCHS", ",".join(models - {"llama", "qwen3", "qwen3_moe", "deepseek_v2"}))
+
+
+def patch_lora():
+    """The layers and the torch_native backend keep their indices in pinned memory."""
+    import torch
+    from sglang.srt.lora import layers
+    from sglang.srt.lora.backend import torch_backend
+
+    def create_unpinned(create, *arguments, pin_memory=False, **options):
+        return create(*arguments, **options)
+
+    class UnpinnedTorch:
+        def __getattr__(self, name):
+            return partial(create_unpinned, getattr(torch, name)) if name in ("tensor", "zeros") else getattr(torch, name)
+
+    layers.torch = torch_backend.torch = UnpinnedTorch()
+    torch.Tensor.pin_memory = lambda tensor: tensor
 
 
 def patch_mooncake():
     from sglang.srt.disaggregation.mooncake.conn import MooncakeKVSender
 
     MooncakeKVSender.supports_host_tensor_indices = False  # Such indices are in pinned memory.
+
+
+def patch_routed_experts():
+    """The captured experts are kept in pinned memory."""
+    import torch
+    from sglang.srt.state_capturer import base
+
+    base.ALLOC_MEMORY_FUNCS = {"cpu": lambda shape, dtype, **_: torch.empty(shape, dtype=dtype)}
 
 
 def patch_mla():
