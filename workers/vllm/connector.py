@@ -178,7 +178,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 vllm_config.scheduler_config.max_num_batched_tokens,
                 has_store=self._settings.store_dir is not None,
                 has_events=self._has_events,
-                can_wait=not self._is_staged,
+                can_wait=not (self._is_staged or vllm_config.scheduler_config.async_scheduling),
                 media=MediaHasher(vllm_config),
                 topology=topology,
                 hands_off=sibling is None,
