@@ -223,7 +223,7 @@ class _Attempt(ProxyAttempt[Monitor]):
                 self._note_handoff(None)
         await self._collect_report(output, last=last)
         if self._is_prefilling:
-            if b'"prompt_tokens"' in output and has_final_event(output):
+            if b'"prompt_tokens_details":{' in output or (b'"prompt_tokens"' in output and has_final_event(output)):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_USAGE_WAIT_SECONDS):
                         await self._prefilled.wait()
