@@ -136,7 +136,11 @@ async def test_usage_describes_the_prompt_as_prefill_saw_it_and_is_counted(path,
         prefill.body["usage"], final = build_usage(path, 192, 1), {"usage": build_usage(path, 0, 9)}
         decode.body = None if stream else final
         decode.events = {
-            "/v1/messages": [*OPENINGS["/v1/messages"], {"type": "message_delta", **final}, {"type": "message_stop"}],
+            "/v1/messages": [
+                *OPENINGS["/v1/messages"],
+                {"type": "message_delta", "delta": {"stop_reason": "end_turn"}, **final},
+                {"type": "message_stop"},
+            ],
             "/v1/responses": [{"type": "response.completed", "response": final}],
         }.get(path, [final])
         text = (await http.post(path, json=CHAT | {"stream": stream})).text

@@ -1,5 +1,6 @@
 """The router's SGLang backend over fake servers. tests/sglang checks the protocol against real ones."""
 
+import asyncio
 import contextlib
 import json
 import time
@@ -15,7 +16,7 @@ from tests.fakes.cluster import eventually, serving, stream_events
 class FakeSglang:
     def __init__(self, mode):
         self.mode, self.num_failures, self.bodies, self.headers = mode, 0, [], {}
-        self.result = {"text": mode}
+        self.result, self.seconds, self.cause = {"text": mode}, 0, "link down"
 
     async def handle(self, request):
         if request.method == "GET":
@@ -28,7 +29,8 @@ class FakeSglang:
         self.headers = request.headers
         self.bodies.append(body := await request.json())
         fails = len(self.bodies) <= self.num_failures
-        result = {"error": {"message": "KVTransferError: link down", "code": 500}} if fails else self.result
+        result = {"error": {"message": f"KVTransferError: {self.cause}", "code": 500}} if fails else self.result
+        await asyncio.sleep(self.seconds)
         if body.get("stream"):
             return web.Response(text=f"data: {json.dumps(result)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
         return web.json_response(result, status=500 if fails else 200)
@@ -87,6 +89,7 @@ async def test_decode_instance_never_serves_alone():
 async def test_abort_on_the_prefill_instance_is_not_retried(stream):
     async with serve_pair() as (cluster, prefill, decode):
         prefill.result, decode.num_failures = {"text": "", "meta_info": {"finish_reason": {"type": "abort"}}}, 1
+        prefill.seconds, decode.cause = 0.4, "the sender aborted or timed out"
         response = await cluster.http.post("/generate", json={"text": "a", "stream": stream})
         assert json.loads(response.text.removeprefix("data: ").removesuffix("data: [DONE]\n\n")) == prefill.result
         assert len(prefill.bodies) == 1

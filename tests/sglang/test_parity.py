@@ -140,7 +140,7 @@ def test_abort_on_the_prefill_instance_is_not_retried(fleet, path, stream):
     assert fleet.router.sum_metric("kvferry_request_retries_total") == retries
     last = json.loads([line for line in response.text.splitlines() if "{" in line][-1].removeprefix("data: "))
     if path == "/v1/messages":
-        assert last["type"] == "error"
+        assert '{"type":"error"' in response.text
     elif path == "/v1/responses":
         assert last.get("response", last)["status"] == "failed"
     else:

@@ -113,9 +113,10 @@ class _Attempt(ProxyAttempt[Monitor]):
         except PeerUnavailableError as error:
             if error.where.stage is not Stage.HANDOFF or self._prefilled is None or self._is_answered:
                 raise
-            names_abort = _ABORT_REASON in error.why
-            await asyncio.wait({self._prefilled}, timeout=_ABORT_SECONDS if names_abort else _UNEXPLAINED_SECONDS)
-            if not (names_abort and self._prefilled.done() and self._prefilled.result()):
+            await asyncio.wait(
+                {self._prefilled}, timeout=_ABORT_SECONDS if "abort" in error.why.lower() else _UNEXPLAINED_SECONDS
+            )
+            if not (_ABORT_REASON in error.why and self._prefilled.done() and self._prefilled.result()):
                 raise
             await self._report_abort(self._prefilled.result())
 
@@ -136,7 +137,7 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
         if not self._has_output and self._prefilled is not None:
-            if self._request.is_stream and (message := find_stream_error(output)):
+            if self._request.is_stream and (message := _find_opening_error(output)):
                 raise PeerUnavailableError("the instance failed", where=Where(peer=self._decode), why=message)
             if self._sglang_request.needs_prefill_output and not self._continuation:
                 await self._keep_prefill_output(self._prefilled)
@@ -152,6 +153,12 @@ class _Attempt(ProxyAttempt[Monitor]):
         if not (answer := await asyncio.shield(prefilled)):
             await asyncio.Future()
         self._sglang_request.prefill_output = PrefillOutput(answer, echoes=bool(self._call.body.get("echo")))
+
+
+def _find_opening_error(events: bytes) -> str | None:
+    """Return the failure in a stream's first events. The Anthropic API's error events have no status code."""
+    found = _TRANSFER_ERROR.search(events.partition(b"event: error\n")[2].decode(errors="replace"))
+    return found[0] if found else find_stream_error(events)
 
 
 @contextlib.contextmanager
