@@ -19,7 +19,7 @@ from kvferry.logs import shown
 from kvferry.router import steps
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Request
-from kvferry.router.blame import EngineError, RouterError, Scope, find_scope
+from kvferry.router.blame import EngineError, RouterError, Scope, StoppingError, find_scope
 from kvferry.router.cluster import Cluster
 from kvferry.router.failover import explain_failure, has_other_weights
 from kvferry.router.feedback import Feedback
@@ -38,6 +38,8 @@ T = TypeVar("T")
 
 # Outputs buffered for a slow client. At this limit the router stops reading from the engine.
 _MAX_BUFFERED = 64
+# A stream counts as lost after this much silence if its instance is also down. One that still flows is left to finish.
+_LOST_SECONDS = 2.0
 _PARTS: dict[Stage | None, Part] = {**{part.stage: part for part in Part}, Stage.HANDOFF: Part.DECODE}
 
 
@@ -307,9 +309,13 @@ class Run(Generic[T]):
             self._handle(steps.DeadlinePassed())
 
     def _leave_stalled(self, name: str, error: KvferryError) -> None:
-        """Retry elsewhere if possible, but only once, because the request itself may be what stalls engines."""
-        part = self.feedback.find_part(name)
-        if part is None or self._has_left_stalled or self._demand.only:
+        """Retry elsewhere if possible. A hung instance is left only once, because the request may be what hangs engines."""
+        part, is_down = self.feedback.find_part(name), isinstance(error, StoppingError)
+        if part is None or (self._has_left_stalled and not is_down) or self._demand.only:
+            return
+        if is_down and part is Part.DECODE and self._machine.is_mid_stream:
+            if self._now() - self.last_token_at >= _LOST_SECONDS and not self._outputs:
+                self._handle(steps.Failed(part, self._locate(error, part)))
             return
         excluded = {name, *self._failures.prefills, *self._failures.decodes, *self._failures.excluded}
         if self.pair and self._machine.is_mid_stream:
@@ -318,7 +324,7 @@ class Run(Generic[T]):
                 return
             excluded |= self._find_other_weights(self.pair.decode)
         if has_alternative(self._cluster.registry, self._demand, excluded):
-            self._has_left_stalled = True
+            self._has_left_stalled |= not is_down
             self._handle(steps.Failed(part, self._locate(error, part)))
 
     def _find_other_weights(self, instance: Instance) -> set[str]:

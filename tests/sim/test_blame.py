@@ -141,6 +141,21 @@ def test_a_hung_prefill_is_ejected_and_not_the_decode_instance_that_waits_for_it
     simulate(scenario, prefill=("p0",), decode=("d0",))
 
 
+@pytest.mark.parametrize(("name", "stream"), [("p0", True), ("d0", False), ("d0", True)])
+def test_requests_leave_an_instance_that_has_stopped_listening(name, stream):
+    async def scenario(world):
+        running = asyncio.create_task(world.complete("x" * 8, tokens=8, stream=stream, seconds=15))
+        await asyncio.sleep(1 if name == "p0" else 3)
+        world.engines[name].fault = "closed"
+        if name == "d0" and stream:  # The modelled streams have no token IDs to continue from.
+            with pytest.raises(PeerUnavailableError):
+                await running
+        else:
+            assert (await running).attempts == 2
+
+    simulate(scenario)
+
+
 def test_a_broken_adapter_does_not_affect_the_base_model():
     async def scenario(world):
         world.engines["d0"].fault, world.engines["d0"].broken_model = "erring", "adapter"

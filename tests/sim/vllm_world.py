@@ -33,7 +33,8 @@ class Engine:
     """A vLLM server. A prompt takes one step per character, and prefills run one at a time.
 
     ``fault`` is "dead", "hung" (the engine process only), "frozen" (the API server too), "failing" (HTTP 503),
-    "erring" (HTTP 500, for ``broken_model`` only if that is set) or None.
+    "closed" (it refuses connections and leaves the others open), "erring" (HTTP 500, for ``broken_model`` only if that
+    is set) or None.
     """
 
     def __init__(self, name, kept):
@@ -44,7 +45,7 @@ class Engine:
         self.max_wait_seconds = math.inf  # For KV, after which it computes the prompt itself.
         self.prefilling = asyncio.Lock()
 
-    async def wait(self, seconds=STEP_SECONDS, stopped_by=("hung", "frozen")):
+    async def wait(self, seconds=STEP_SECONDS, stopped_by=("hung", "frozen", "closed")):
         await asyncio.sleep(seconds)
         while self.fault in stopped_by:  # noqa: ASYNC110
             await asyncio.sleep(STEP_SECONDS)
@@ -102,6 +103,8 @@ class World:
     async def request(self, method, url, data, headers, allow_redirects):
         name, _, path = url.partition("/")
         engine, body = self.engines[name], json.loads(data or "{}")
+        if engine.fault == "closed":
+            raise aiohttp.ClientConnectionError
         await engine.wait(0.001, stopped_by=("frozen",))
         is_refused = engine.requires_key and path.startswith("v1") and "authorization" not in headers
         status = 401 if is_refused else engine.find_status(body) if data else 200

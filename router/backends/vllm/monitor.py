@@ -24,7 +24,7 @@ from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoin
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
-from kvferry.router.blame import HungError
+from kvferry.router.blame import HungError, StoppingError, recast
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM
 from kvferry.types import Role
@@ -73,6 +73,7 @@ class Monitor(ProxyMonitor):
         self._next_scrape = -math.inf
         self._can_pause, self._is_paused = True, False
         self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
+        self._is_down = False  # The last check failed outright.
         self._progress: list[bytes] = []
 
     def close(self) -> None:
@@ -143,9 +144,10 @@ class Monitor(ProxyMonitor):
             await self._check_paused()
         is_silent = self._cluster.registry.ledger.is_silent(self.client.name, now())
         is_overdue = is_silent or now() - self._pending_since >= self._stall_seconds / 2
-        is_frozen, self._is_frozen = self._is_frozen, False
-        if is_overdue and not (self._is_paused or is_frozen):
-            await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
+        is_frozen, was_down, self._is_frozen, self._is_down = self._is_frozen, self._is_down, False, False
+        if is_overdue and not (self._is_paused or is_frozen or was_down):
+            with contextlib.suppress(PeerUnavailableError):
+                await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
                 (health, _), (listing, _) = (
@@ -162,6 +164,11 @@ class Monitor(ProxyMonitor):
                     started = now()
                     self._read_metrics((await self.client.fetch("/metrics"))[1])
                     self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
+        except PeerUnavailableError as failure:
+            self._is_down = True
+            if was_down:  # A vLLM that has killed its engine on SIGTERM stops listening, but leaves its requests open forever.
+                self._cluster.report_stall(self.client.name, recast(failure, StoppingError))
+            raise
         except TimeoutError:
             self._is_frozen = True
             error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
