@@ -17,12 +17,14 @@ class Cutter:
 
     Attributes:
         fault: What follows them: "drop", "end", "crash", "garbage" or "hang". A URL that hangs stops responding altogether.
+        withheld: If set, it receives the prefill responses in place of the caller.
     """
 
     target: str
     cuts: list = field(default_factory=list)
     fault: str = "drop"
     hung: set = field(default_factory=set)
+    withheld: list | None = None
 
     @contextlib.asynccontextmanager
     async def listening(self, num_urls):
@@ -41,9 +43,14 @@ class Cutter:
         if request.match_info["instance"] in self.hung:
             await asyncio.Future()
         url, headers = f"{self.target}/{request.match_info['path']}", {"content-type": "application/json"}
+        headers |= {name: value for name, value in request.headers.items() if name.lower() == "authorization"}
         async with self._session.request(request.method, url, data=await request.read(), headers=headers) as source:
             if source.content_type != "text/event-stream":
-                return web.Response(body=await source.read(), status=source.status, content_type=source.content_type)
+                body = await source.read()
+                if self.withheld is not None and b'"remote_request_id"' in body:
+                    self.withheld.append(body)
+                    await asyncio.Future()
+                return web.Response(body=body, status=source.status, content_type=source.content_type)
             response = web.StreamResponse(headers={"content-type": source.content_type})
             num_left = self.cuts.pop(0) if self.cuts else -1
             await response.prepare(request)
