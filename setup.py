@@ -38,6 +38,7 @@ def read_boolean(variable: str) -> bool:
 
 ROOT = Path(__file__).parent
 NATIVE = Path("kvferry/transfer/native")  # through the symlink, because an sdist contains only kvferry/
+NANOBIND = Path(nanobind.include_dir()).parent
 SANITIZE = os.environ.get("KVFERRY_SANITIZE", "")
 REQUIRED = read_boolean("KVFERRY_REQUIRE_CORE") or bool(SANITIZE)
 # nanobind supports the stable ABI from Python 3.12 on, so one wheel serves all later versions.
@@ -56,7 +57,6 @@ def has_header(name: str) -> bool:
 
 
 def make_extension() -> Extension:
-    library = Path(nanobind.source_dir())
     flags = ["-std=c++17", "-O3", "-g0", "-fvisibility=hidden", "-Wall", "-Wextra", "-Wno-missing-field-initializers"]
     flags += ["-fno-strict-aliasing"]
     if STABLE_ABI:
@@ -67,7 +67,7 @@ def make_extension() -> Extension:
         "kvferry.transfer.native._core",
         sources=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).glob("*.cpp")),
         depends=sorted(str(path.relative_to(ROOT)) for path in (ROOT / NATIVE).glob("*.hpp")),
-        include_dirs=[str(library.parent / "include"), str(library.parent / "ext" / "robin_map" / "include")],
+        include_dirs=[str(NANOBIND / "include"), str(NANOBIND / "ext" / "robin_map" / "include")],
         define_macros=[
             (name, "1" if has_header(header) else "0")
             for name, header in (("KVFERRY_XXHASH", "xxhash.h"), ("KVFERRY_VERBS", "infiniband/verbs.h"))
@@ -98,7 +98,7 @@ class BuildCore(build_ext):
         options = (self.compiler.compiler_so_cxx, ext.extra_compile_args, ext.define_macros, ext.include_dirs)
         self.build_temp = f"build/native/{zlib.crc32(repr(options).encode()):08x}"
         # Add nanobind's source only now, because the declared sources are copied into the sdist.
-        ext.sources = [*ext.sources, str(Path(nanobind.source_dir(), "nb_combined.cpp"))]
+        ext.sources = [*ext.sources, str(NANOBIND / "src/nb_combined.cpp")]
         self.compiler.compile = self._parallelize(self.compiler.compile, ext.depends)
         Path(self.get_ext_fullpath(ext.name)).unlink(missing_ok=True)
         try:

@@ -1,18 +1,25 @@
 # The interpreter that a wheel is built and tested for.
 WHEEL_PYTHON ?= $(BIN)/python
 DEPLOY_TOOLS := kubernetes-helm=4.2.0 kubernetes-server=1.34.3 etcd=3.4.16
+COMPOSE_TOOL := docker-compose=5.5.1
 
 PACKAGES.test-chart := $(PACKAGES.test) libcap2-bin
 PACKAGES.test-deploy := $(PACKAGES.test-chart) $(PACKAGES.setup-vllm)
+PACKAGES.test-images := $(PACKAGES.test) buildah mmdebstrap
+PACKAGES.test-wheel := redis-server
+PACKAGES.test-oldest := $(PACKAGES.test-wheel)
 PACKAGES.system-packages += $(PACKAGES.test-deploy)
 
-.PHONY: wheel test-wheel test-chart test-deploy test-objects
+.PHONY: wheel test-wheel test-oldest test-chart test-deploy test-images test-objects
 
-wheel: setup ## build a wheel in dist/; WHEEL_PYTHON=python3.12 builds the one for Python 3.12 and newer
+wheel: setup ## build a manylinux_2_28 wheel in dist/; WHEEL_PYTHON=python3.12 builds the one for Python 3.12 and newer
 	scripts/build-wheel $(WHEEL_PYTHON)
 
-test-wheel: setup ## build a wheel, install it outside the checkout and serve a request
+test-wheel: setup ## build a wheel, install it with the newest dependencies and serve requests
 	KVFERRY_TEST_PYTHON='$(WHEEL_PYTHON)' $(PYTEST) tests/wheel $(ARGS)
+
+test-oldest: setup ## the same with the lower bound of every dependency; downloads several GB for torch
+	KVFERRY_TEST_PYTHON='$(WHEEL_PYTHON)' KVFERRY_TEST_VERSIONS=oldest $(PYTEST) tests/wheel $(ARGS)
 
 test-chart: setup ## install the Helm chart into a local kube-apiserver; as root, also run its pods without engines
 	scripts/install-tool $(DEPLOY_TOOLS)
@@ -20,9 +27,14 @@ test-chart: setup ## install the Helm chart into a local kube-apiserver; as root
 
 test-deploy: setup-vllm ## test-chart, and serve requests with the commands of the chart and the compose files; needs root
 	@[ "$$(id -u)" = 0 ] || { echo 'make test-deploy needs root, to create namespaces and change users.' >&2; exit 1; }
-	scripts/install-tool $(DEPLOY_TOOLS) docker-compose=5.5.1
+	scripts/install-tool $(DEPLOY_TOOLS) $(COMPOSE_TOOL)
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(PYTEST) tests/deploy/test_chart.py \
 		tests/deploy/test_pods.py tests/deploy/test_containers.py tests/deploy/test_compose.py $(ARGS)
+
+test-images: setup ## build the router, sidecar and worker images with Buildah and serve a hand-off from them; needs root
+	@[ "$$(id -u)" = 0 ] || { echo 'make test-images needs root, to create namespaces and change users.' >&2; exit 1; }
+	scripts/install-tool $(COMPOSE_TOOL)
+	TORCH_INDEX='$(TORCH_INDEX)' $(PYTEST) tests/deploy/test_images.py $(ARGS)
 
 test-objects: setup ## test the object tier against SeaweedFS
 	scripts/install-tool seaweedfs=4.18
