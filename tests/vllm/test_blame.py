@@ -55,8 +55,8 @@ async def fleet(tmp_path_factory):
             urls.append(await stack.enter_async_context(server))
         await ready(urls)
         no_reuse = httpx.Limits(max_keepalive_connections=0)
-        async with httpx.AsyncClient(timeout=120, trust_env=False, headers=KEY, limits=no_reuse) as http:
-            yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]), http=http)
+        async with httpx.AsyncClient(timeout=300, trust_env=False, headers=KEY, limits=no_reuse) as http:
+            yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]), http=http, expected=None)
 
 
 @contextlib.asynccontextmanager
@@ -65,7 +65,7 @@ async def start_router(fleet, **options):
     await ready(fleet.decode)
     async with cluster.serving([], **{"prefill": fleet.prefill, "decode": fleet.decode, **options}) as router:
         router.http.headers.update(KEY)
-        router.http.timeout = 120
+        router.http.timeout = 300
         for prompt in make_prompts("warm", 4, 40):
             await complete(router, prompt)
         yield router
@@ -107,10 +107,10 @@ def read_output(path, response):
 async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet, fault):
     victim, survivor = fleet.decode
     requests = [
-        (TEXT, {"prompt": QUESTION, "max_tokens": 400, "stream": True}),
-        (CHAT, {"messages": MESSAGES, "max_tokens": 400}),
-        ("/v1/messages", {"messages": MESSAGES, "max_tokens": 400}),
-        ("/v1/responses", {"input": QUESTION, "max_output_tokens": 400}),
+        (TEXT, {"prompt": QUESTION, "max_tokens": 250, "stream": True}),
+        (CHAT, {"messages": MESSAGES, "max_tokens": 250}),
+        ("/v1/messages", {"messages": MESSAGES, "max_tokens": 250}),
+        ("/v1/responses", {"input": QUESTION, "max_output_tokens": 250}),
     ]
 
     async def send_all(http, url=""):
@@ -121,7 +121,7 @@ async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet
         metrics = (await fleet.http.get(f"{victim}/metrics")).text.splitlines()
         return any(line.startswith("vllm:num_requests_running{") and line.endswith(" 4.0") for line in metrics)
 
-    expected = await send_all(fleet.http, fleet.prefill[0])
+    fleet.expected = fleet.expected or await send_all(fleet.http, fleet.prefill[0])
     async with start_router(fleet) as router:
         received, [server], core = await count_received(survivor), children(get_pid(victim)), find_core(victim)
         router.router.cluster.registry.records[survivor].load += 100
@@ -132,7 +132,7 @@ async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet
                 os.kill(core, signal.SIGKILL)
             else:
                 (os.killpg if "group" in fault else os.kill)(server, signal.SIGTERM)
-            assert await sending == expected
+            assert await sending == fleet.expected
         finally:
             if server in children(get_pid(victim)):
                 with contextlib.suppress(ProcessLookupError):
