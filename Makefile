@@ -51,6 +51,7 @@ PACKAGES.test-slow := $(PACKAGES.test)
 PACKAGES.test-rdma := $(PACKAGES.test) perftest rdma-core
 PACKAGES.setup-vllm := libnuma1
 PACKAGES.test-vllm := $(PACKAGES.test) $(PACKAGES.setup-vllm)
+PACKAGES.test-vllm-cpu := $(PACKAGES.test-vllm)
 PACKAGES.demo := $(if $(USES_VLLM),$(PACKAGES.setup-vllm))
 PACKAGES.chaos := $(PACKAGES.demo)
 PACKAGES.system-packages := $(PACKAGES.test-slow) $(PACKAGES.test-rdma) $(PACKAGES.test-vllm)

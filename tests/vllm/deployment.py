@@ -12,7 +12,11 @@ from tests.vllm.fleet import Server, expected_tokens, make_prompts
 from tests.vllm.servers import minimal_config, ready, serving
 
 LENGTHS = (2, 32, 33, 128, 129, 200, 300)
-AS_ON_GPU = {"kv_connector": "ConnectorAsOnGpu", "kv_connector_module_path": "tests.vllm.as_on_gpu"}
+AS_ON_GPU = {
+    "kv_connector": "ConnectorAsOnGpu",
+    "kv_connector_module_path": "tests.vllm.as_on_gpu",
+    "kv_load_failure_policy": "recompute",
+}
 
 
 class Instance(Server):

@@ -11,7 +11,7 @@ from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.device_pair import device_pair
 
-pytestmark = [pytest.mark.slow, pytest.mark.vllm_ci, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(900)]
 
 NUM_BLOCKS, BLOCK_TOKENS = 80, 32
 BLOCK_BYTES = 3 * 2 * 2 * BLOCK_TOKENS * 32 * 4

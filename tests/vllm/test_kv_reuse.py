@@ -21,7 +21,6 @@ from tests.vllm.fleet import edited_copy, expected_tokens, make_adapter, make_pr
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.vllm_ci,
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.timeout(900),
     pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),

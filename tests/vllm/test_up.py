@@ -19,7 +19,6 @@ from tests.vllm.fleet import Server, expected_tokens, make_prompts
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.vllm_ci,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
 ]

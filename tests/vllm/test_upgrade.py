@@ -7,8 +7,8 @@ import pytest
 
 from tests import released
 from tests.integration.daemons import Daemon, directory_server, eventually
-from tests.tiny_models import tiny_llama
-from tests.vllm.conftest import PYTHON
+from tests.tiny_models import tiny_gemma3, tiny_llama
+from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
 from tests.vllm.servers import kvferry_of, minimal_config, ready, serving
@@ -16,17 +16,20 @@ from tests.vllm.servers import kvferry_of, minimal_config, ready, serving
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
 
-async def test_released_and_current_instances_hand_off_both_ways(tmp_path):
-    model, socket = tiny_llama(tmp_path / "model", head_dim=32), tmp_path / "directory.sock"
-    versions = (("old", released.check_out(tmp_path / "released"), kvferry_of), ("new", (), minimal_config))
+@pytest.mark.parametrize(("commit", "has_windows"), [("0a052db", False), ("7078a28", True)])
+async def test_released_and_current_instances_hand_off_both_ways(tmp_path, commit, has_windows):
+    """The released connectors run on vLLM 0.32 at most."""
+    model = tiny_gemma3(tmp_path / "model", window=97) if has_windows else tiny_llama(tmp_path / "model", head_dim=32)
+    socket, checkout = tmp_path / "directory.sock", released.check_out(tmp_path / "released", commit)
+    versions = (("old", checkout, kvferry_of, OTHER_PYTHON or PYTHON), ("new", (), minimal_config, PYTHON))
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         servers, urls = [], []
-        for name, within, configure in versions:
+        for name, within, configure, python in versions:
             sidecar = Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=POOL_BYTES, within=within)
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(directory)
             log = tmp_path / f"{name}.serve.log"
-            urls.append(await stack.enter_async_context(serving(model, log, configure(sidecar), within=within)))
+            urls.append(await stack.enter_async_context(serving(model, log, configure(sidecar), within=within, python=python)))
             http = httpx.AsyncClient(base_url=urls[-1], timeout=120, trust_env=False, headers={"connection": "close"})
             servers.append(Server(await stack.enter_async_context(http), log, sidecar))
         await ready(urls)
@@ -41,7 +44,8 @@ async def test_released_and_current_instances_hand_off_both_ways(tmp_path):
                 assert await decode.generate([prompt], kv_transfer_params=params | overrides) == [expected]
             return f"{params['remote_host']}:{params['remote_port']}"
 
-        assert await hand_off(old, new, {"received": 1}) != old.sidecar.info.control, "the released connector listens itself"
+        is_relayed = await hand_off(old, new, {"received": 1}) == old.sidecar.info.control
+        assert is_relayed == (commit != "0a052db"), "the first release's connector listens itself"
         assert await hand_off(new, old, {"received": 1}) == new.sidecar.info.control
         await hand_off(old, new, {"lost": 1}, remote_request_id="unknown")  # recomputed under the minimal configuration
 

@@ -14,10 +14,12 @@ STAGES = (
     "lint",
     "setup-vllm",
     "test-fallback",
-    "sanitize",
-    "test-ui",
     "test-wheel",
+    "test-ui",
+    "test-chart",
     "test-vllm",
+    "test-vllm-cpu",
+    "test-sglang",
 )
 
 
