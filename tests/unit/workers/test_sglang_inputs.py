@@ -77,3 +77,11 @@ def test_weight_status_reaches_only_its_own_server(tmp_path):
             rank.publish(stale, in_session=in_session)
         assert [bool(reader.explain(version)) for version in "ab"] == expected
         assert WeightStatus(str(tmp_path), 2).explain("a") is None
+
+
+def test_hashed_tensors_no_longer_share_memory_with_their_file():
+    loaded = Loaded()
+    mapped = loaded.embedding_layers["embed_tokens.lora_A"]
+    label(loaded=loaded)
+    mapped += 1
+    assert loaded.embedding_layers["embed_tokens.lora_A"].item() == 0
