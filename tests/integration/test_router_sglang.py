@@ -33,6 +33,8 @@ class FakeSglang:
         await asyncio.sleep(self.seconds)
         if body.get("stream"):
             return web.Response(text=f"data: {json.dumps(result)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
+        if fails and request.path == "/v1/responses":
+            return web.json_response({"error": {"message": f"500: {result['error']['message']}", "code": 400}}, status=400)
         return web.json_response(result, status=500 if fails else 200)
 
 
@@ -121,3 +123,9 @@ async def test_server_information_omits_the_command_line():
         for path in ("/server_info", "/get_server_info"):
             response = await cluster.http.get(path)
             assert (response.json()["page_size"], "secret" in response.text) == (16, False)
+
+
+async def test_failed_transfer_that_the_responses_api_reports_as_400_is_retried():
+    async with serve_pair() as (cluster, _, decode):
+        decode.num_failures = 1
+        assert (await cluster.http.post("/v1/responses", json={"input": "a"})).status_code == 200

@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import re
 import secrets
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from dataclasses import replace
+
+import aiohttp
 
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Stage, UnknownModelError, Where
 from kvferry.router import steps
@@ -27,6 +29,7 @@ __all__ = ["SPLIT_PATHS", "SglangRequest"]
 SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
 
 _TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
+_WRAPPED_TRANSFER_ERROR = re.compile(rb'\{"error": ?\{"message": ?"500: [^"]*KVTransferError')
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
 _DECODE_ERROR_SECONDS = 0.25
 # An abort on the prefill instance reaches the decode instance as a failed transfer, before the prefill instance has responded.
@@ -122,6 +125,17 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     def abort(self, why: str) -> None:
         """Do nothing, because SGLang aborts a request whose connection has closed."""
+
+    @contextlib.asynccontextmanager
+    async def _open(self, name: str, body: bytes | None) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Also recognize a failed transfer on ``/v1/responses``, which wraps the scheduler's 500 in a 400."""
+        try:
+            async with super()._open(name, body) as response:
+                yield response
+        except InvalidRequestError:
+            if name not in self._refusals or not _WRAPPED_TRANSFER_ERROR.match(refusal := self._refusals[name][0]):
+                raise
+            raise PeerUnavailableError("the instance failed", why=refusal.decode(errors="replace")) from None
 
     async def _report_abort(self, answer: bytes) -> None:
         """End the request as a single server would after ``/abort_request``. A retry would undo the operator's abort."""
