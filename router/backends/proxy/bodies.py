@@ -12,9 +12,20 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 
-__all__ = ["edit_events", "find_stream_error", "has_final_event", "measure_prompt", "parse", "read", "serialize_prompt", "write"]
+__all__ = [
+    "edit_events",
+    "find_stream_error",
+    "has_final_event",
+    "is_set",
+    "measure_prompt",
+    "parse",
+    "read",
+    "serialize_prompt",
+    "write",
+]
 
 _PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids", "text", "input_ids")
+_FALSE = frozenset({"", "0", "f", "false", "n", "no", "off"})
 _INLINE_MEDIA = re.compile(rb'"data(?::[\w/+.-]{1,64};base64,|":")[^"]*')
 # The size of an image or a sound says little about its tokens, so each counts as this much text at most.
 _MEDIA_BYTES = 4096
@@ -54,6 +65,12 @@ def read(raw: bytes) -> dict[str, Any]:
     if not isinstance(body, dict):
         raise InvalidRequestError("the body must be a JSON object")
     return body
+
+
+def is_set(body: Mapping[str, Any], flag: str) -> bool:
+    """Return the value of a boolean field as the engines read it. They also accept strings such as "false"."""
+    value = body.get(flag)
+    return value.lower() not in _FALSE if isinstance(value, str) else bool(value)
 
 
 def measure_prompt(body: Mapping[str, Any]) -> tuple[int, int]:

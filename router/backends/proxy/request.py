@@ -20,7 +20,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.router import steps
 from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, measure_prompt
+from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_set, measure_prompt
 from kvferry.router.backends.proxy.client import filter_headers, quote_response
 from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
@@ -175,7 +175,7 @@ class ProxyRequest(ABC, Generic[B]):
             only=owner,
             prompt_tokens=num_tokens,
             prompt_bytes=num_bytes,
-            streams=bool(self.call.body.get("stream")),
+            streams=is_set(self.call.body, "stream"),
         )
 
 
@@ -204,7 +204,7 @@ class ProxyAttempt(ABC, Generic[M]):
 
     def progressed_at(self) -> float:
         """A non-streaming response has no output until it is complete, so the engine's progress counts instead."""
-        is_silent = self._is_decoding and not self._call.body.get("stream")
+        is_silent = self._is_decoding and not is_set(self._call.body, "stream")
         return self._monitors[self._decode].progressed_at if is_silent else -math.inf
 
     async def diagnose(self, part: steps.Part, error: KvferryError) -> KvferryError:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.router.backends.proxy.bodies import edit_events, parse, write
+from kvferry.router.backends.proxy.bodies import edit_events, is_set, parse, write
 
 __all__ = ["PrefillOutput", "build_aborted", "is_aborted", "is_needed"]
 
@@ -21,7 +21,7 @@ _ABORTED = re.compile(rb'"finish_reason": ?(?:"abort"|\{"type": ?"abort")')
 def is_needed(body: Mapping[str, Any]) -> bool:
     """Return whether a request asks for details that may concern the prompt or the first token."""
     details = (value for name, value in body.items() if name.startswith("return_") and name != "return_token_ids")
-    return any(details) or bool(body.get("echo") and body.get("logprobs"))
+    return any(details) or bool(is_set(body, "echo") and body.get("logprobs"))
 
 
 class PrefillOutput:
@@ -100,7 +100,7 @@ def build_aborted(path: str, request: Mapping[str, Any], response: bytes) -> byt
     else:
         chunks = _abort_generation(body) if path == "/generate" else _abort_choices(body, request)
         stream = b"".join(b"data: %b\n\n" % write(each) for each in chunks) + _DONE
-    return stream if request.get("stream") else write(body)
+    return stream if is_set(request, "stream") else write(body)
 
 
 def _abort_generation(body: Any) -> list[Any]:
@@ -120,6 +120,6 @@ def _abort_choices(body: dict[str, Any], request: Mapping[str, Any]) -> list[Any
     for choice in body["choices"]:
         choice["finish_reason"] = "abort"
         chunks.append(identity | {"choices": [{"delta" if name == "message" else name: each for name, each in choice.items()}]})
-    if (request.get("stream_options") or {}).get("include_usage"):
+    if is_set(request.get("stream_options") or {}, "include_usage"):
         chunks.append(identity | {"choices": [], "usage": body["usage"]})
     return chunks

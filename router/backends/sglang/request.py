@@ -13,7 +13,7 @@ import aiohttp
 
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Stage, UnknownModelError, Where
 from kvferry.router import steps
-from kvferry.router.backends.proxy.bodies import find_stream_error, serialize_prompt, write
+from kvferry.router.backends.proxy.bodies import find_stream_error, is_set, serialize_prompt, write
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyAttempt, ProxyRequest
 from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.sglang import bodies
@@ -145,7 +145,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         # A stream that has started cannot take a new response, and the Anthropic API has no stop reason for an abort.
         if self._continuation or self._call.path == "/v1/messages":
             raise InvalidRequestError("the request was aborted on the prefill instance", where=Where(peer=self._prefill))
-        request.status, request.is_stream = 200, bool(self._call.body.get("stream"))
+        request.status, request.is_stream = 200, is_set(self._call.body, "stream")
         request.headers = {"content-type": "text/event-stream; charset=utf-8" if request.is_stream else "application/json"}
         await self._run.emit(steps.Decoded(last=True), build_aborted(self._call.path, self._call.body, answer))
 
@@ -166,7 +166,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         """Wait for the prefill instance's response. If it failed, its error decides what happens to the request."""
         if not (answer := await asyncio.shield(prefilled)):
             await asyncio.Future()
-        self._sglang_request.prefill_output = PrefillOutput(answer, echoes=bool(self._call.body.get("echo")))
+        self._sglang_request.prefill_output = PrefillOutput(answer, echoes=is_set(self._call.body, "echo"))
 
 
 def _find_opening_error(events: bytes) -> str | None:

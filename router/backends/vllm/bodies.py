@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy.bodies import parse, read, serialize_prompt, write
+from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.types import RequestId
 
@@ -87,7 +87,7 @@ def has_several_prompts(body: Mapping[str, Any]) -> bool:
     prompt = body.get("prompt")
     batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
     several = any(body.get(field) not in (None, 1) for field in ("n", "best_of"))
-    return batch or several or bool(body.get("use_beam_search")) or body.get("prompt_embeds") is not None
+    return batch or several or is_set(body, "use_beam_search") or body.get("prompt_embeds") is not None
 
 
 def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
@@ -97,9 +97,10 @@ def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
     if has_several_prompts(body):
         return "several_prompts"
     # vLLM ignores cached KV when it computes prompt logprobs. echo implies them, in a chat even without logprobs.
-    if body.get("prompt_logprobs") is not None or (body.get("echo") and ("messages" in body or body.get("logprobs") is not None)):
+    echoes_logprobs = is_set(body, "echo") and ("messages" in body or body.get("logprobs") is not None)
+    if echoes_logprobs or body.get("prompt_logprobs") is not None:
         return "prompt_logprobs"
-    return "stateful" if body.get("background") or body.get("previous_response_id") else None
+    return "stateful" if is_set(body, "background") or body.get("previous_response_id") else None
 
 
 def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> bytes:

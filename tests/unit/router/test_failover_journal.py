@@ -1,6 +1,7 @@
 """Ordinary tokens of each engine stay on the socket fast path while their IDs are recorded."""
 
 import pytest
+from pydantic import TypeAdapter
 
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.sglang.bodies import DIALECT as SGLANG
@@ -43,3 +44,10 @@ def test_event_that_exists_only_for_its_token_ids_is_dropped():
     assert journal.record(event) == b""
     assert not journal.forward(lambda _: True, frame(event))
     assert Journal({"return_token_ids": True}, VLLM).record(event) == event
+
+
+@pytest.mark.parametrize("value", ["false", "No", "0", "OFF", "f", "n", 0, False, "true", "yes", "1", 1, True])
+def test_flags_are_read_as_the_engines_read_them(value):
+    expected, event = TypeAdapter(bool).validate_python(value), b'data: {"choices":[{"text":"a",%b%b}]}\n\n' % (OPEN, IDS)
+    assert (Journal({"return_token_ids": value}, VLLM).record(event) == event) is expected
+    assert (VLLM.find_obstacle("/v1/completions", {"prompt": "a", "stream": value}) is None) is expected

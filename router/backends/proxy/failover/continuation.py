@@ -15,6 +15,7 @@ from itertools import combinations
 from typing import Any
 
 from kvferry.errors import InvalidRequestError, ProtocolError
+from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
 from kvferry.router.backends.proxy.failover.transcript import PARSED, Transcript, format_event, get_text, is_parsed, parse_event
 
@@ -53,7 +54,7 @@ class Continuation:
         self._detokenize = detokenize
         self._is_chat = transcript.identity["object"] != "text_completion"
         self._stops = list_stops(body) if dialect.holds_back_text else []
-        self._includes_stop = bool(body.get("include_stop_str_in_output"))
+        self._includes_stop = is_set(body, "include_stop_str_in_output")
         self._max_held_chars = 0 if self._includes_stop else max(map(len, self._stops), default=1) - 1
         self._min_tokens = int(float(body.get("min_tokens") or 0))
         self._held = ""
@@ -66,8 +67,9 @@ class Continuation:
         transcript, original = self._transcript, self._body
         if transcript.tail:
             await self._find_seam()
-        has_logprobs = original.get("logprobs") if self._is_chat else original.get("logprobs") is not None
-        if not has_logprobs and not original.get("return_token_ids"):  # The client has seen nothing of the tokens after the seam.
+        has_logprobs = is_set(original, "logprobs") if self._is_chat else original.get("logprobs") is not None
+        # The client has seen nothing of the tokens after the seam.
+        if not has_logprobs and not is_set(original, "return_token_ids"):
             del transcript.tokens[self._position :]
         self.prompt = transcript.prompt + transcript.tokens[: self._position]
         body = {name: value for name, value in original.items() if name not in _DROPPED_FIELDS}
@@ -188,7 +190,7 @@ class Continuation:
         choice |= {"delta": {"content": text}} if self._is_chat else {"text": text}
         if choice.get("logprobs"):
             self._trim_logprobs(choice["logprobs"], slice(len(repeated), len(ids)))
-        for name in ("prompt_token_ids",) if self._body.get("return_token_ids") else ("prompt_token_ids", "token_ids"):
+        for name in ("prompt_token_ids",) if is_set(self._body, "return_token_ids") else ("prompt_token_ids", "token_ids"):
             if self._dialect.omits_ids:
                 choice.pop(name, None)
             elif name in choice:

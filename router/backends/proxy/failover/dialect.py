@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvferry.router.backends.proxy.bodies import is_set
+
 __all__ = ["Dialect", "list_stops"]
 
 _MAX_STOP_CHARS = 256
@@ -38,7 +40,7 @@ class Dialect:
 
     def find_obstacle(self, path: str, body: Mapping[str, Any]) -> str | None:
         """Return why a request cannot fail over, or None if it can. The engine has not validated ``body`` yet."""
-        if path not in self.paths or not body.get("stream"):
+        if path not in self.paths or not is_set(body, "stream"):
             return "this route does not stream token IDs"
         for name, neutral in (*_NEUTRAL.items(), *self.neutral.items()):
             if name in body and body[name] not in (None, [], {}, neutral):

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.proxy.failover.dialect import Dialect, list_stops
 
 __all__ = ["Journal"]
@@ -44,7 +45,7 @@ class Journal:
         self._num_first_left = _NUM_FIRST_EVENTS
         max_stop_chars = max(map(len, list_stops(body)), default=0)
         self.recent: deque[bytes] = deque(maxlen=_NUM_RECENT_EVENTS + _MAX_TOKENS_PER_CHAR * max_stop_chars)
-        self._hides_ids = not body.get("return_token_ids")
+        self._hides_ids = not is_set(body, "return_token_ids")
         self._no_ids, self._no_prompt_ids = (b"" if dialect.omits_ids else key[:-1] + b"null" for key in (_IDS, _PROMPT_IDS))
 
     def record(self, event: bytes) -> bytes:

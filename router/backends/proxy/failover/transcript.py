@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.router.backends.proxy.bodies import parse, write
+from kvferry.router.backends.proxy.bodies import is_set, parse, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
 
@@ -43,7 +43,7 @@ class Transcript:
         self.is_finished = self.is_done = self._owes_usage = False
         self._dialect = dialect
         try:
-            self._owes_usage = bool((body.get("stream_options") or {}).get("include_usage"))
+            self._owes_usage = is_set(body.get("stream_options") or {}, "include_usage")
             self._load(journal)
         except (ValueError, LookupError, TypeError, AttributeError):
             self.obstacle, self.is_finished = "the engine did not return token IDs", False
