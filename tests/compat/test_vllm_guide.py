@@ -60,7 +60,7 @@ PARSE = """
 import json, sys
 from tests.compat import probe
 probe.prepare()
-print(json.dumps([probe.to_plain(probe.parse_command(line.split())) for line in sys.argv[1:]]))
+print(json.dumps([probe.to_plain(probe.parse_command(tuple(line.split()))) for line in sys.argv[1:]]))
 """
 
 

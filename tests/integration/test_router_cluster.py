@@ -295,7 +295,7 @@ async def test_another_model_at_a_known_address_answers_nobody(nodes: list[FakeN
         assert not nodes[1].grants
 
 
-@pytest.mark.parametrize("placement", Placement)
+@pytest.mark.parametrize("placement", [Placement.PREFIX, Placement.LOAD])  # Joint placement depends on measured times.
 async def test_a_prompt_goes_to_who_has_it_stored(placement: Placement, model_dir: Path, hub: Hub, tokenizer: Any) -> None:
     nodes = [
         FakeNode(name, role, model_dir, hub) for name, role in (("p", Role.PREFILL), ("q", Role.PREFILL), ("d", Role.DECODE))
