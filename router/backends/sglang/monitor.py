@@ -78,7 +78,7 @@ class Monitor(ProxyMonitor):
             raise FingerprintMismatchError("the weights are unidentified", where=self._where, why=self._unidentified)
 
     async def diagnose_handoff(self, error: KvferryError, pair: Pair, monitors: Sequence[Self]) -> KvferryError:
-        """Narrow a refused hand-off down to the request, to its adapter or to a weight update that is under way."""
+        """Narrow a refused hand-off down to the request, to its adapter or to a weight update in progress."""
         if _OTHER_TOKENS in error.why:
             return recast(error, UnexplainedError)
         if _OTHER_WEIGHTS not in error.why:
