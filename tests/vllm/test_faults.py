@@ -19,9 +19,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
 async def test_a_role_by_which_vllm_reuses_blocks_too_early_is_refused(tmp_path: Path) -> None:
-    """Where it schedules a step ahead, as on GPUs."""
+    """With several steps in flight, on a cache that is not staged."""
     daemon = Daemon("d", tmp_path, f"unix:{tmp_path}/nobody.sock", pool_bytes=POOL_BYTES)
-    engine = Engine(PYTHON, tiny_llama(tmp_path / "model"), daemon, "kv_producer", 32, as_on_gpu=True, socket_dir="/nowhere")
+    model, overrides = tiny_llama(tmp_path / "model"), {"pipeline_parallel_size": 2}
+    engine = Engine(PYTHON, model, daemon, "kv_producer", 32, overrides=overrides, socket_dir="/nowhere")
     try:
         with pytest.raises(AssertionError, match='Set "kv_role": "kv_both"'):
             await engine.start()
@@ -49,7 +50,7 @@ async def test_engines_that_do_not_fit_and_a_daemon_that_comes_late(tmp_path: Pa
         prefill, late = await engine("prefill", "kv_producer", right, 32)
         others = {
             "revision": (await engine("other-revision", "kv_consumer", wrong, 32))[0],
-            "64 tokens a block": (await engine("other-blocks", "kv_consumer", right, 64))[0],
+            "--block-size: 32 here, 64 there": (await engine("other-blocks", "kv_consumer", right, 64))[0],
         }
         late.kill()
         await asyncio.gather(prefill.start(), *(other.start() for other in others.values()))

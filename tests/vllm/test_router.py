@@ -118,9 +118,10 @@ def descendants(pid: int) -> list[int]:
     return [each for child in children(pid) for each in (child, *descendants(child))]
 
 
-async def keeps_a_prompt(http: httpx.AsyncClient, stores: str) -> bool:
-    """Return whether the admin page at ``stores`` shows cached blocks in the prefill instance's store."""
-    state = (await http.get(f"{stores}/state.json")).json()
+async def keeps_a_prompt(http: httpx.AsyncClient, link: str) -> bool:
+    """Return whether the dashboard at ``link``, which ends in its key, shows cached blocks in the prefill instance's store."""
+    url, key = link.split("#key=")
+    state = (await http.get(f"{url}/state.json", headers={"Authorization": f"Bearer {key}"})).json()
     nodes = {node["node"]: node for node in state["nodes"]}
     return bool(nodes["prefill-0.store0"]["pool"]["cached"])
 
@@ -137,11 +138,11 @@ async def test_up_starts_all_of_it_and_leaves_nothing(tmp_path: Path) -> None:
     try:
         async with asyncio.timeout(START_SECONDS):
             greeting = (await process.stdout.readuntil(b"/v1\n")).decode()
-            stores = (await process.stdout.readuntil(b"/admin\n")).decode().split()[-1]
+            link = (await process.stdout.readline()).decode().split()[-1]
         async with httpx.AsyncClient(base_url=greeting.split()[-1].removesuffix("/v1"), timeout=60, trust_env=False) as http:
             assert len((await tokens_of(http, [[*range(200)]]))[0]) == 12
             assert "kvferry_undivided_requests_total{" not in (await http.get("/metrics")).text
-            await eventually(lambda: keeps_a_prompt(http, stores), "the store beside it has the prompt")
+            await eventually(lambda: keeps_a_prompt(http, link), "the store beside it has the prompt")
             lines = {pid: command_line(pid) for pid in children(process.pid)}
             [server] = [pid for pid, line in lines.items() if "kvferry.cli.vllm_server" in line and "/prefill-0" in line[-2]]
             engines = descendants(server)
