@@ -19,12 +19,14 @@ ABSTRACT = {"AttentionSpec", "UniformTypeKVCacheSpecs", "_HiSparseAuxiliaryManag
 SCRIPT = """
 import json, logging, sys
 from unittest.mock import patch
+from vllm.config import kv_transfer
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core.single_type_kv_cache_manager import SingleTypeKVCacheManager
 from vllm.v1.worker.gpu_worker import Worker
 from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import find_missing
 from kvferry.workers.vllm.compat import check
+from kvferry.workers.vllm_plugin import register
 
 def list_subclasses(base):
     return [name for each in base.__subclasses__() for name in (each.__name__, *list_subclasses(each))]
@@ -48,6 +50,11 @@ with patch.object(check, "version", return_value="0.99.0"):
         check.check_worker(object.__new__(Worker))
     except ConfigError as error:
         found["error"] = str(error)
+if hasattr(kv_transfer, "KVCacheAccess"):
+    settings = [{"kv_connector_extra_config": {"gpudirect": value}} for value in (False, True)]
+    configs = [kv_transfer.KVTransferConfig(kv_connector="KvferryConnector", kv_role="kv_both", **each) for each in settings]
+    register()
+    found["access"] = [[flag.name for flag in config.kv_cache_access()] for config in configs]
 with open(sys.argv[1], "w") as file:
     json.dump(found, file)
 """
@@ -73,6 +80,12 @@ def test_the_installed_release_has_all_that_is_used(found):
 def test_a_newer_release_runs_with_one_warning(found):
     [warning] = found["warnings"]
     assert "not 0.99.0" in warning
+
+
+def test_gpudirect_asks_for_a_cache_that_can_be_registered(found):
+    if "access" not in found:
+        pytest.skip("this vLLM has no extensible cache")
+    assert found["access"] == [[], ["REGISTERS", "LEGACY_IPC"]]
 
 
 def test_a_missing_weight_hook_is_named(found):
