@@ -231,8 +231,7 @@ async def pair(
         return {"socket_dir": str(daemon.socket_dir), "keep_seconds": KEEP_SECONDS}
 
     async with processes(folder, pool_bytes=POOL_BYTES) as daemons:
-        own_roles = ("kv_both", "kv_both") if as_on_gpu else ("kv_producer", "kv_consumer")
-        roles = zip((daemons.source, daemons.target), own_roles, strict=True)
+        roles = zip((daemons.source, daemons.target), ("kv_producer", "kv_consumer"), strict=True)
         prefill, decode = (
             Engine(python, model, daemon, role, block_tokens, attention=attention, as_on_gpu=as_on_gpu, **own(daemon))
             for daemon, role in roles
