@@ -104,7 +104,9 @@ class Client:
         """Return the exception for a connection failure or a server error. ``is_internal`` means that its status is 500."""
         if _ENGINE_DEAD.search(why):
             return EngineCrashedError(why)
-        return (EngineError if is_internal else PeerUnavailableError)("the instance failed", where=Where(peer=self.name), why=why)
+        if is_internal:  # Whether the request or the instance is at fault is decided later.
+            return EngineError("the engine returned an internal error", where=Where(peer=self.name), why=why)
+        return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
 
     async def detokenize(self, headers: Mapping[str, str], fields: Mapping[str, Any], tokens: list[int]) -> str:
         """Return the text of ``tokens``. Raises PeerUnavailableError, or InvalidRequestError if the server refuses."""
