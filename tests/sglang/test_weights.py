@@ -1,11 +1,10 @@
 """SGLang loads weights that the Python client has published."""
 
-import torch
 from transformers import AutoModelForCausalLM
 
 import kvferry
-from tests.sglang.checks import PROMPTS, read_tokens
 from tests.sglang.servers import http
+from tests.sglang.weight_updates import check_tokens, update
 from tests.tiny_models import tiny_llama
 
 
@@ -14,26 +13,15 @@ def test_all_ranks_load_published_weights_or_none_does(servers, model, tmp_path)
     server = servers.start_sglang("engine", tp_size=2, KVFERRY_SOCKET_DIR=str(sidecar.socket_dir))
     old, new = map(AutoModelForCausalLM.from_pretrained, (model, tiny_llama(tmp_path, seed=1)))
 
-    def update(version, **payload):
-        server.post("/begin_weight_update").raise_for_status()
-        response = server.post("/plugin_weight_update", handler="kvferry", payload=payload, weight_version=version)
-        server.post("/end_weight_update").raise_for_status()
-        return response.json()
-
-    def check_tokens(reference):
-        tokens = read_tokens(server.generate(PROMPTS[4]))
-        assert tokens == reference(torch.tensor([PROMPTS[4] + tokens])).logits[0, -9:-1].argmax(-1).tolist()
-        return tokens
-
     with kvferry.Client() as trainer:
         handle = trainer.publish_weights("step-1", new.state_dict())
         assert http.post(f"{server.wait().url}/plugin_weight_update", json={"handler": "kvferry"}).status_code in (401, 403)
-        assert "invalid weights handle" in update("step-1")["message"]
+        assert "invalid weights handle" in update(server, "step-1")["message"]
         with kvferry.Client(address=sidecar.socket_dir, local_rank=1) as other, other.open_weights(handle):
-            assert "local_rank" in update("step-1", handle=handle)["message"]  # Only the second rank cannot fetch.
-        before = check_tokens(old)
-        assert update("step-1", handle=handle)["received_tensor_counts"] == [len(new.state_dict())] * 2
-        assert check_tokens(new) != before
-        assert update("step-2", handle=trainer.publish_weights("step-2", old.state_dict()))["success"]
-        check_tokens(old)
+            assert "local_rank" in update(server, "step-1", handle=handle)["message"]  # Only the second rank cannot fetch.
+        before = check_tokens(server, old)
+        assert update(server, "step-1", handle=handle)["received_tensor_counts"] == [len(new.state_dict())] * 2
+        assert check_tokens(server, new) != before
+        assert update(server, "step-2", handle=trainer.publish_weights("step-2", old.state_dict()))["success"]
+        check_tokens(server, old)
     assert server.get("/model_info").json()["weight_version"] == "step-2"
