@@ -38,6 +38,7 @@ __all__ = [
     "Piece",
     "PinPrompt",
     "PoolPurpose",
+    "Prefetch",
     "PrefillOutput",
     "PrefillWork",
     "PromptKeys",
@@ -235,6 +236,9 @@ class OpenRank:
         num_shards: Number of KV head shards per rank.
         wants_store: Whether the rank would use a store pool.
         dp_rank: Distinguishes the data-parallel engines of one API server.
+        num_store_ranks: Number of ranks that share the rank's store pool, or 0 for a pool of its own.
+        store_rank: The local rank of the first of them.
+        store_obstacle: Why the engine cannot use a store, if it cannot.
     """
 
     kind: str
@@ -245,6 +249,9 @@ class OpenRank:
     wants_store: bool
     pp_size: int = 1
     dp_rank: int = 0
+    num_store_ranks: int = 0
+    store_rank: int = 0
+    store_obstacle: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,11 +262,13 @@ class RankPools:
         transfer: The transfer pool's subdirectory of the socket directory. Empty for the directory itself.
         store: The store pool's subdirectory. Empty if there is no store.
         connector: The HOST:PORT at which the sidecar serves ConnectorService. Empty if it has no TCP control address.
+        is_store_shared: Whether the store pool is the shared one that the rank asked for.
     """
 
     transfer: str
     store: str
     connector: str
+    is_store_shared: bool = False
 
 
 class PoolPurpose(Enum):
@@ -271,12 +280,16 @@ class PoolPurpose(Enum):
 
 @dataclass(frozen=True, slots=True)
 class OpenPool:
-    """Asks a sidecar for one pool of a client. A weights pool grows to ``min_bytes``."""
+    """Asks a sidecar for one pool of a client. A weights pool grows to ``min_bytes``.
+
+    A store pool can be shared by ``num_ranks`` ranks, which all name the first. 0 is a pool of its own.
+    """
 
     purpose: PoolPurpose
     local_rank: int
     rank: int
     min_bytes: int = 0
+    num_ranks: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +310,16 @@ class Lease:
     keys: tuple[BlockKey, ...]
     namespace: Namespace = NO_NAMESPACE
     source: str = ""
+    retention_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Prefetch:
+    """Starts to restore the prefix of ``keys`` for a request that is about to arrive. ``skip_peer_fetch`` limits it to disk."""
+
+    keys: tuple[BlockKey, ...]
+    namespace: Namespace = NO_NAMESPACE
+    skip_peer_fetch: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,12 +327,14 @@ class Attached:
     """The pool assigned to an attached worker: ``layout.blocks`` blocks at the start of an arena of ``arena_bytes``.
 
     ``attachment`` is the sequence number of the attachment within this daemon incarnation. The memory socket echoes it.
+    In a shared pool, ``membership`` names the engine's holds for as long as any of its workers stays attached.
     """
 
     address: NodeAddress
     layout: Layout
     arena_bytes: int
     attachment: int
+    membership: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,6 +347,8 @@ class Acquire:
         engine_hashes: The last 8 bytes of each block's hash in the engine's KV events, if it publishes any.
         skip_restore: The worker already has all the blocks, so only a prefix in memory is reused, and no lookup is counted.
         skip_peer_fetch: The router chose to recompute whatever this host does not store.
+        retention_seconds: How long to protect the cached blocks from eviction after their release.
+        token_ids: The hashed tokens as little-endian uint32, for the keys of :attr:`WorkerInfo.shards`.
     """
 
     owner: OwnerId
@@ -332,6 +359,8 @@ class Acquire:
     engine_hashes: tuple[bytes, ...] = ()
     skip_restore: bool = False
     skip_peer_fetch: bool = False
+    retention_seconds: float = 0.0
+    token_ids: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,11 +379,15 @@ class Extend:
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """Marks blocks of ``owner`` as completely written and caches each under its key."""
+    """Marks blocks of ``owner`` as completely written and caches each under its key.
+
+    ``after`` is the key that precedes the owner's first block, if its blocks continue another prefix.
+    """
 
     owner: OwnerId
     blocks: tuple[BlockId, ...]
     keys: tuple[BlockKey, ...]
+    after: BlockKey | None = None
 
 
 @dataclass(frozen=True, slots=True)

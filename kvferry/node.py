@@ -26,10 +26,19 @@ __all__ = [
     "ReadCount",
     "Refusal",
     "RefusalCount",
+    "ShardFormat",
     "TierUse",
     "WorkerInfo",
     "ranges_of",
 ]
+
+
+@dataclass(frozen=True, slots=True)
+class ShardFormat:
+    """The format of a pool that holds one rank's part of each block."""
+
+    layout: Layout
+    fingerprint: Fingerprint
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +51,8 @@ class WorkerInfo:
         model_dir: Model directory on the worker's host.
         context: Maximum sequence length in tokens, prompt and completion together.
         pci_address: The address of the worker's GPU, such as ``0000:1b:00.0``. Only its own sidecar uses it, to select NICs.
+        engine_id: Set to share a store pool with other workers. Those with equal values also share their holds. Not announced.
+        shards: The formats in which each rank stored its part of these blocks while it had a pool of its own. Not announced.
     """
 
     role: Role
@@ -52,6 +63,8 @@ class WorkerInfo:
     layout: Layout
     fingerprint: Fingerprint
     pci_address: str = field(default="", compare=False)
+    engine_id: str = field(default="", compare=False)
+    shards: tuple[ShardFormat, ...] = field(default=(), compare=False)
 
     @property
     def gives_blocks(self) -> bool:
@@ -99,6 +112,7 @@ class NodeInfo:
             engine that spans several.
         rack: The sidecar's topology label, if any. Set only on the primary pool.
         key_salt: The extra key in the block keys of the worker's latest request, which names its weights.
+        store_error: Why the attached engine cannot use the store that this sidecar was given. Set only on the primary pool.
     """
 
     address: NodeAddress
@@ -110,6 +124,7 @@ class NodeInfo:
     sidecar: str = ""
     rack: str = ""
     key_salt: str = ""
+    store_error: str = ""
 
     @property
     def state(self) -> NodeState:

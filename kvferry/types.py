@@ -27,6 +27,8 @@ __all__ = [
     "Verify",
     "decode_owner",
     "is_probe",
+    "member_owner",
+    "membership_of",
     "prefill_owner",
     "request_of",
 ]
@@ -61,6 +63,17 @@ def prefill_owner(request: RequestId) -> OwnerId:
 def decode_owner(request: RequestId) -> OwnerId:
     """Return the owner ID under which the decode side of ``request`` holds blocks."""
     return OwnerId(f"{request}/decode")
+
+
+def member_owner(request: RequestId, membership: int) -> OwnerId:
+    """Return the owner ID under which an engine holds the blocks of ``request`` in a store pool. 0 is a pool of its own."""
+    return OwnerId(f"{request}/prefill@{membership}") if membership else prefill_owner(request)
+
+
+def membership_of(owner: OwnerId) -> int:
+    """Return the membership that :func:`member_owner` put in an owner ID, or 0."""
+    side, _, number = owner.rpartition("/")[2].partition("@")
+    return int(number) if side == "prefill" and number.isdecimal() and len(number) <= 20 else 0
 
 
 def request_of(owner: OwnerId) -> RequestId:

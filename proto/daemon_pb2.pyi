@@ -99,6 +99,129 @@ HANDOFF_OUTCOME_FAILED: HandoffOutcome.ValueType  # 2
 Global___HandoffOutcome: _TypeAlias = HandoffOutcome  # noqa: Y015
 
 @_typing.final
+class PrefetchRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    SKIP_PEER_FETCH_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    skip_peer_fetch: _builtins.bool
+    """Read only this host's disk."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Block keys in token order."""
+
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        namespace: _builtins.str = ...,
+        skip_peer_fetch: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "namespace", b"namespace", "skip_peer_fetch", b"skip_peer_fetch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrefetchRequest: _TypeAlias = PrefetchRequest  # noqa: Y015
+
+@_typing.final
+class PrefetchResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrefetchResponse: _TypeAlias = PrefetchResponse  # noqa: Y015
+
+@_typing.final
+class ProbeBlocksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProbeBlocksRequest: _TypeAlias = ProbeBlocksRequest  # noqa: Y015
+
+@_typing.final
+class ProbeBlocksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORED_FIELD_NUMBER: _builtins.int
+    stored: _builtins.bytes
+    """One byte per key: 1 if its block is in memory or on disk, otherwise 0."""
+    def __init__(
+        self,
+        *,
+        stored: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stored", b"stored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProbeBlocksResponse: _TypeAlias = ProbeBlocksResponse  # noqa: Y015
+
+@_typing.final
+class DeleteBlocksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteBlocksRequest: _TypeAlias = DeleteBlocksRequest  # noqa: Y015
+
+@_typing.final
+class DeleteBlocksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    blocks: _builtins.int
+    def __init__(
+        self,
+        *,
+        blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteBlocksResponse: _TypeAlias = DeleteBlocksResponse  # noqa: Y015
+
+@_typing.final
 class OpenPoolRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -106,12 +229,15 @@ class OpenPoolRequest(_message.Message):
     LOCAL_RANK_FIELD_NUMBER: _builtins.int
     RANK_FIELD_NUMBER: _builtins.int
     MIN_BYTES_FIELD_NUMBER: _builtins.int
+    NUM_RANKS_FIELD_NUMBER: _builtins.int
     purpose: Global___PoolPurpose.ValueType
     local_rank: _builtins.int
     """The client's index among those that share this sidecar."""
     rank: _builtins.int
     min_bytes: _builtins.int
     """The size to which a weights pool grows at the next Attach. Growing empties it."""
+    num_ranks: _builtins.int
+    """Number of ranks that share this store pool, which gets --store-bytes for each. They all name the first. 0 means 1."""
     def __init__(
         self,
         *,
@@ -119,10 +245,11 @@ class OpenPoolRequest(_message.Message):
         local_rank: _builtins.int = ...,
         rank: _builtins.int = ...,
         min_bytes: _builtins.int = ...,
+        num_ranks: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_rank", b"local_rank", "min_bytes", b"min_bytes", "purpose", b"purpose", "rank", b"rank"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_rank", b"local_rank", "min_bytes", b"min_bytes", "num_ranks", b"num_ranks", "purpose", b"purpose", "rank", b"rank"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -170,10 +297,13 @@ class LeaseRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
+    RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     namespace: _builtins.str
     source: _builtins.str
     """If set, the gRPC target of a pool from which missing blocks are read at background priority."""
+    retention_seconds: _builtins.float
+    """As in AcquireRequest."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -183,10 +313,11 @@ class LeaseRequest(_message.Message):
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         namespace: _builtins.str = ...,
         source: _builtins.str = ...,
+        retention_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "namespace", b"namespace", "owner", b"owner", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -320,6 +451,9 @@ class OpenRankRequest(_message.Message):
     WANTS_STORE_FIELD_NUMBER: _builtins.int
     PP_SIZE_FIELD_NUMBER: _builtins.int
     DP_RANK_FIELD_NUMBER: _builtins.int
+    NUM_STORE_RANKS_FIELD_NUMBER: _builtins.int
+    STORE_RANK_FIELD_NUMBER: _builtins.int
+    STORE_OBSTACLE_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The engine's protocol, such as "vllm"."""
     local_rank: _builtins.int
@@ -332,6 +466,12 @@ class OpenRankRequest(_message.Message):
     pp_size: _builtins.int
     """Number of pipeline stages. 0 means 1."""
     dp_rank: _builtins.int
+    num_store_ranks: _builtins.int
+    """Number of ranks that share the rank's store pool, which gets --store-bytes for each. 0 means a pool of its own."""
+    store_rank: _builtins.int
+    """The local rank of the first of them."""
+    store_obstacle: _builtins.str
+    """Why the engine cannot use a store, if it cannot."""
     def __init__(
         self,
         *,
@@ -343,10 +483,13 @@ class OpenRankRequest(_message.Message):
         wants_store: _builtins.bool = ...,
         pp_size: _builtins.int = ...,
         dp_rank: _builtins.int = ...,
+        num_store_ranks: _builtins.int = ...,
+        store_rank: _builtins.int = ...,
+        store_obstacle: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "pp_size", b"pp_size", "rank", b"rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "num_store_ranks", b"num_store_ranks", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -359,22 +502,26 @@ class OpenRankResponse(_message.Message):
     TRANSFER_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     CONNECTOR_FIELD_NUMBER: _builtins.int
+    IS_STORE_SHARED_FIELD_NUMBER: _builtins.int
     transfer: _builtins.str
     """The transfer pool's subdirectory of the socket directory. Empty for the directory itself."""
     store: _builtins.str
     """The store pool's subdirectory. Empty if there is no store."""
     connector: _builtins.str
     """HOST:PORT of the sidecar's ConnectorService. Empty if it has no TCP control address."""
+    is_store_shared: _builtins.bool
+    """The store pool is the shared one that the request asked for."""
     def __init__(
         self,
         *,
         transfer: _builtins.str = ...,
         store: _builtins.str = ...,
         connector: _builtins.str = ...,
+        is_store_shared: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connector", b"connector", "store", b"store", "transfer", b"transfer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connector", b"connector", "is_store_shared", b"is_store_shared", "store", b"store", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1730,22 +1877,56 @@ class AttachRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WORKER_FIELD_NUMBER: _builtins.int
+    ENGINE_ID_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    engine_id: _builtins.str
+    """Set to share a store pool with other workers of the same format. Workers with equal values also share their holds."""
     @_builtins.property
     def worker(self) -> _types_pb2.WorkerInfo:
         """With a target, the daemon sizes the pool and allocates its blocks. Without one, the engine does both, as vLLM does."""
+
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardFormat]:
+        """The formats in which each rank stored its part of these blocks while it had a pool of its own."""
 
     def __init__(
         self,
         *,
         worker: _types_pb2.WorkerInfo | None = ...,
+        engine_id: _builtins.str = ...,
+        shards: _abc.Iterable[Global___ShardFormat] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["worker", b"worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["engine_id", b"engine_id", "shards", b"shards", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AttachRequest: _TypeAlias = AttachRequest  # noqa: Y015
+
+@_typing.final
+class ShardFormat(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LAYOUT_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def layout(self) -> _types_pb2.Layout: ...
+    @_builtins.property
+    def fingerprint(self) -> _types_pb2.Fingerprint: ...
+    def __init__(
+        self,
+        *,
+        layout: _types_pb2.Layout | None = ...,
+        fingerprint: _types_pb2.Fingerprint | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "layout", b"layout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "layout", b"layout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardFormat: _TypeAlias = ShardFormat  # noqa: Y015
 
 @_typing.final
 class AttachResponse(_message.Message):
@@ -1755,9 +1936,12 @@ class AttachResponse(_message.Message):
     LAYOUT_FIELD_NUMBER: _builtins.int
     ARENA_BYTES_FIELD_NUMBER: _builtins.int
     ATTACHMENT_FIELD_NUMBER: _builtins.int
+    MEMBERSHIP_FIELD_NUMBER: _builtins.int
     arena_bytes: _builtins.int
     attachment: _builtins.int
     """The session's sequence number in this incarnation. The memory socket echoes it."""
+    membership: _builtins.int
+    """With an engine_id, the number that names the engine's holds for as long as any of its workers stays attached."""
     @_builtins.property
     def address(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
@@ -1769,10 +1953,11 @@ class AttachResponse(_message.Message):
         layout: _types_pb2.Layout | None = ...,
         arena_bytes: _builtins.int = ...,
         attachment: _builtins.int = ...,
+        membership: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "layout", b"layout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "arena_bytes", b"arena_bytes", "attachment", b"attachment", "layout", b"layout", "membership", b"membership"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1790,6 +1975,8 @@ class AcquireRequest(_message.Message):
     ENGINE_HASHES_FIELD_NUMBER: _builtins.int
     SKIP_RESTORE_FIELD_NUMBER: _builtins.int
     SKIP_PEER_FETCH_FIELD_NUMBER: _builtins.int
+    RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
+    TOKEN_IDS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     blocks: _builtins.int
     namespace: _builtins.str
@@ -1800,6 +1987,10 @@ class AcquireRequest(_message.Message):
     """The worker already has all the blocks, so reuse only a prefix in memory, and count no lookup."""
     skip_peer_fetch: _builtins.bool
     """The router chose to recompute whatever this host does not store."""
+    retention_seconds: _builtins.float
+    """Protect the cached blocks from eviction for this long after their release."""
+    token_ids: _builtins.bytes
+    """The hashed tokens as little-endian uint32, from which the sidecar derives the keys of the attached ShardFormats."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -1817,10 +2008,12 @@ class AcquireRequest(_message.Message):
         engine_hashes: _abc.Iterable[_builtins.bytes] | None = ...,
         skip_restore: _builtins.bool = ...,
         skip_peer_fetch: _builtins.bool = ...,
+        retention_seconds: _builtins.float = ...,
+        token_ids: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "engine_hashes", b"engine_hashes", "key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner", "skip_peer_fetch", b"skip_peer_fetch", "skip_restore", b"skip_restore"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "engine_hashes", b"engine_hashes", "key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "skip_peer_fetch", b"skip_peer_fetch", "skip_restore", b"skip_restore", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1898,7 +2091,10 @@ class SealRequest(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
+    after: _builtins.bytes
+    """The key that precedes the owner's first block, if its blocks continue another prefix."""
     @_builtins.property
     def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1909,10 +2105,11 @@ class SealRequest(_message.Message):
         owner: _builtins.str = ...,
         blocks: _abc.Iterable[_builtins.int] | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        after: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "keys", b"keys", "owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "blocks", b"blocks", "keys", b"keys", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -111,6 +111,11 @@ class DaemonServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.FetchBlocksRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.FetchBlocksResponse.FromString,
                 _registered_method=True)
+        self.Prefetch = channel.unary_unary(
+                '/kvferry.v1.DaemonService/Prefetch',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchResponse.FromString,
+                _registered_method=True)
 
 
 class DaemonServiceServicer(object):
@@ -225,6 +230,13 @@ class DaemonServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Prefetch(self, request, context):
+        """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DaemonServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -302,6 +314,11 @@ def add_DaemonServiceServicer_to_server(servicer, server):
                     servicer.FetchBlocks,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.FetchBlocksRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.FetchBlocksResponse.SerializeToString,
+            ),
+            'Prefetch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Prefetch,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -721,6 +738,33 @@ class DaemonService(object):
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def Prefetch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/Prefetch',
+            kvferry_dot_proto_dot_daemon__pb2.PrefetchRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.PrefetchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class AttachmentServiceStub(object):
     """The API for the local worker, served only on each pool's Unix socket.
@@ -806,6 +850,16 @@ class AttachmentServiceStub(object):
                 '/kvferry.v1.AttachmentService/Commit',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.CommitRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.CommitResponse.FromString,
+                _registered_method=True)
+        self.ProbeBlocks = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/ProbeBlocks',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.ProbeBlocksRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ProbeBlocksResponse.FromString,
+                _registered_method=True)
+        self.DeleteBlocks = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/DeleteBlocks',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksResponse.FromString,
                 _registered_method=True)
 
 
@@ -922,6 +976,20 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ProbeBlocks(self, request, context):
+        """Report for each key whether this host has its block. Nothing is held or restored.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteBlocks(self, request, context):
+        """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AttachmentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -999,6 +1067,16 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.Commit,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.CommitRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.CommitResponse.SerializeToString,
+            ),
+            'ProbeBlocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ProbeBlocks,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ProbeBlocksRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.ProbeBlocksResponse.SerializeToString,
+            ),
+            'DeleteBlocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteBlocks,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1407,6 +1485,60 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/Commit',
             kvferry_dot_proto_dot_daemon__pb2.CommitRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.CommitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ProbeBlocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/ProbeBlocks',
+            kvferry_dot_proto_dot_daemon__pb2.ProbeBlocksRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.ProbeBlocksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteBlocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/DeleteBlocks',
+            kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.DeleteBlocksResponse.FromString,
             options,
             channel_credentials,
             insecure,

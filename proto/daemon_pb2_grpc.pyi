@@ -69,6 +69,8 @@ class DaemonServiceStub:
     """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy."""
     FetchBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.FetchBlocksRequest, _daemon_pb2.FetchBlocksResponse]
     """Read blocks from the calling node at background priority, and cache them."""
+    Prefetch: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.PrefetchRequest, _daemon_pb2.PrefetchResponse]
+    """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
 
 @_typing.type_check_only
 class DaemonServiceAsyncStub(DaemonServiceStub):
@@ -111,6 +113,8 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """Copy a cached prefix to another node at background priority. Streams the progress; cancellation stops the copy."""
     FetchBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.FetchBlocksRequest, _daemon_pb2.FetchBlocksResponse]  # type: ignore[assignment]
     """Read blocks from the calling node at background priority, and cache them."""
+    Prefetch: _aio.UnaryUnaryMultiCallable[_daemon_pb2.PrefetchRequest, _daemon_pb2.PrefetchResponse]  # type: ignore[assignment]
+    """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
 
 class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
     """The control API for routers, peers and operators. No message carries KV. The metadata key kvferry-route-bin selects a pool;
@@ -241,6 +245,14 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_daemon_pb2.FetchBlocksResponse, _abc.Awaitable[_daemon_pb2.FetchBlocksResponse]]:
         """Read blocks from the calling node at background priority, and cache them."""
 
+    @_abc_1.abstractmethod
+    def Prefetch(
+        self,
+        request: _daemon_pb2.PrefetchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.PrefetchResponse, _abc.Awaitable[_daemon_pb2.PrefetchResponse]]:
+        """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
+
 def add_DaemonServiceServicer_to_server(servicer: DaemonServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class AttachmentServiceStub:
@@ -288,6 +300,10 @@ class AttachmentServiceStub:
     """Hold one block per key for writing, reusing the prefix that is in memory. Nothing is restored."""
     Commit: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.CommitRequest, _daemon_pb2.CommitResponse]
     """Cache the written blocks under their keys, all at once, and release the owner's blocks."""
+    ProbeBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ProbeBlocksRequest, _daemon_pb2.ProbeBlocksResponse]
+    """Report for each key whether this host has its block. Nothing is held or restored."""
+    DeleteBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.DeleteBlocksRequest, _daemon_pb2.DeleteBlocksResponse]
+    """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
 
 @_typing.type_check_only
 class AttachmentServiceAsyncStub(AttachmentServiceStub):
@@ -332,6 +348,10 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """Hold one block per key for writing, reusing the prefix that is in memory. Nothing is restored."""
     Commit: _aio.UnaryUnaryMultiCallable[_daemon_pb2.CommitRequest, _daemon_pb2.CommitResponse]  # type: ignore[assignment]
     """Cache the written blocks under their keys, all at once, and release the owner's blocks."""
+    ProbeBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ProbeBlocksRequest, _daemon_pb2.ProbeBlocksResponse]  # type: ignore[assignment]
+    """Report for each key whether this host has its block. Nothing is held or restored."""
+    DeleteBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.DeleteBlocksRequest, _daemon_pb2.DeleteBlocksResponse]  # type: ignore[assignment]
+    """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
 
 class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
     """The API for the local worker, served only on each pool's Unix socket."""
@@ -463,5 +483,21 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.CommitResponse, _abc.Awaitable[_daemon_pb2.CommitResponse]]:
         """Cache the written blocks under their keys, all at once, and release the owner's blocks."""
+
+    @_abc_1.abstractmethod
+    def ProbeBlocks(
+        self,
+        request: _daemon_pb2.ProbeBlocksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.ProbeBlocksResponse, _abc.Awaitable[_daemon_pb2.ProbeBlocksResponse]]:
+        """Report for each key whether this host has its block. Nothing is held or restored."""
+
+    @_abc_1.abstractmethod
+    def DeleteBlocks(
+        self,
+        request: _daemon_pb2.DeleteBlocksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.DeleteBlocksResponse, _abc.Awaitable[_daemon_pb2.DeleteBlocksResponse]]:
+        """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
 
 def add_AttachmentServiceServicer_to_server(servicer: AttachmentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -328,6 +328,7 @@ class NodeInfo(_message.Message):
     SIDECAR_FIELD_NUMBER: _builtins.int
     RACK_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
+    STORE_ERROR_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     draining: _builtins.bool
     """The node rejects new work, finishes the work in flight, and then exits."""
@@ -337,6 +338,8 @@ class NodeInfo(_message.Message):
     """The sidecar's topology label, if any. Set only on the primary pool."""
     key_salt: _builtins.str
     """The extra key in the block keys of the worker's latest request, which names its weights."""
+    store_error: _builtins.str
+    """Why the attached engine cannot use the store that this sidecar was given. Set only on the primary pool."""
     @_builtins.property
     def address(self) -> Global___NodeAddress: ...
     @_builtins.property
@@ -359,10 +362,11 @@ class NodeInfo(_message.Message):
         sidecar: _builtins.str = ...,
         rack: _builtins.str = ...,
         key_salt: _builtins.str = ...,
+        store_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "endpoint", b"endpoint", "engine", b"engine", "worker", b"worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "rack", b"rack", "sidecar", b"sidecar", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "control", b"control", "draining", b"draining", "endpoint", b"endpoint", "engine", b"engine", "key_salt", b"key_salt", "rack", b"rack", "sidecar", b"sidecar", "store_error", b"store_error", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

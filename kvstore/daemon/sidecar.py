@@ -1,9 +1,10 @@
 """The sidecar: one identity, control address, data address and drain for all pools of an engine on this host.
 
 The primary pool exists from the start. It has the sidecar's node name and socket directory, and serves the reference worker or
-an engine's first local rank. OpenRank adds the transfer pools ``rankN`` and the store pools ``storeN``. Such a pool is announced
-as the node ``NODE.POOL`` with the control target ``HOST:PORT#POOL``, and has its sockets in the subdirectory ``POOL``.
-OpenPool adds a store pool alone, or a pool ``weightsN``, which is neither announced nor drained.
+an engine's first local rank. OpenRank adds a transfer pool ``rankN`` for each further rank, and a store pool ``storeN`` for the
+ranks from N on. Such a pool is announced as the node ``NODE.POOL`` with the control target ``HOST:PORT#POOL``, and has its
+sockets in the subdirectory ``POOL``. OpenPool adds a store pool alone, or a pool ``weightsN``, which is neither announced nor
+drained.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ import asyncio
 import logging
 import mmap
 import secrets
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from kvferry import logs, open_files
 from kvferry.clock import SystemClock
@@ -43,22 +44,17 @@ from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_tiers
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
-from kvferry.kvstore.disk.files import DiskFolder
 from kvferry.kvstore.pool.key_links import RankGroup
 from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.node import EngineInfo, NodeInfo, Port
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.framed import serve_framed
-from kvferry.transfer.regions import Bytes
 from kvferry.transfer.send.rate_limit import RateLimiter
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Eviction, Incarnation, NodeAddress, NodeId
-
-if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["Sidecar"]
 
@@ -147,21 +143,28 @@ class Sidecar:
         """Serve OpenRank. Pools are created on first use and kept, so a restarted engine finds its store."""
         config, primary = self._config, self._pools[_PRIMARY].node
         transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
-        store = f"store{request.local_rank}" if config.store_bytes and request.wants_store else ""
+        first = request.store_rank if request.num_store_ranks else request.local_rank
+        store = f"store{first}" if config.store_bytes and request.wants_store else ""
         self._require_serving()
         async with self._opening:
             nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes  # Attach grows the former.
             pool = await self._ensure_pool(TransferPool, transfer, replace(_without_tiers(config), pool_bytes=nbytes))
             pool.node.require_vacant()
             if store:
-                links = cast("CachePool", (await self._ensure_store(store, request)).node).links
-                links.join(self._store_ranks, request.local_rank, request.tp_size * request.pp_size)
+                num_ranks = request.tp_size * request.pp_size
+                rank = request.dp_rank * num_ranks + request.rank - (request.local_rank - first)
+                opened = await self._ensure_store(store, rank, first, request.num_store_ranks or 1)
+                per_pool = min(request.num_store_ranks or 1, request.tp_size)
+                cast("CachePool", opened.node).links.join(self._store_ranks, first // per_pool, num_ranks // per_pool)
         if transfer == _PRIMARY:
             self._first_rank = request
+            if config.store_bytes and request.store_obstacle:
+                log.warning("the engine cannot use the KV store, because %s", request.store_obstacle)
             if not config.store_bytes and (config.disk_dir or config.object_url):
                 log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
         await self._connector.register(request, cast("TransferPool", pool.node), pool.sockets.engine)
-        return RankPools(transfer, store, "" if primary.control.startswith("unix:") else primary.control)
+        connector = "" if primary.control.startswith("unix:") else primary.control
+        return RankPools(transfer, store, connector, is_store_shared=bool(store and request.num_store_ranks))
 
     async def _open_pool(self, request: OpenPool, _: rpc.Call) -> OpenedPool:
         """Serve OpenPool."""
@@ -173,10 +176,11 @@ class Sidecar:
                 pool = await self._ensure_pool(CachePool, name, growing)
                 pool.node.min_bytes = request.min_bytes
             elif config.store_bytes:
-                pool = await self._ensure_store(name, request)
+                pool = await self._ensure_store(name, request.rank, request.local_rank, request.num_ranks or 1)
             else:
                 raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
-        pool.node.require_vacant()
+        if not request.num_ranks:
+            pool.node.require_vacant()
         store = pool.node.store_or_none
         if store is None or not store.counts().cached:
             return OpenedPool(name, pool.node.control)
@@ -191,14 +195,18 @@ class Sidecar:
         nodes = [pool.node for name, pool in self._pools.items() if not _holds_weights(name)]
         return any(node.pushes.num_in_flight or node.incoming.is_busy for node in nodes)
 
-    async def _ensure_store(self, name: str, rank: OpenRank | OpenPool) -> _Pool:
-        config = self._config
-        disk_dir = config.disk_dir and _choose_disk_dir(config.disk_dir, rank)
-        return await self._ensure_pool(CachePool, name, replace(config, pool_bytes=config.store_bytes, disk_dir=disk_dir))
+    async def _ensure_store(self, name: str, rank: int, local_rank: int, num_ranks: int) -> _Pool:
+        """Return the store pool of ``num_ranks`` ranks, with the memory and disks of all. The arguments describe the first."""
+        config = replace(self._config, pool_bytes=self._config.store_bytes * num_ranks)
+        disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
+        pool = await self._ensure_pool(CachePool, name, config, disk_dirs)
+        if pool.node.arena_bytes < config.pool_bytes:
+            log.warning("%s was sized for fewer ranks; restart the sidecar to give it --store-bytes for each", pool.node.address)
+        return pool
 
-    async def _ensure_pool(self, kind: type[BasePool], name: str, config: DaemonConfig) -> _Pool:
+    async def _ensure_pool(self, kind: type[BasePool], name: str, config: DaemonConfig, disk_dirs: Sequence[Path] = ()) -> _Pool:
         if name not in self._pools:
-            pool = await self._create_pool(kind, name, replace(config, node=f"{config.node}.{name}"))
+            pool = await self._create_pool(kind, name, replace(config, node=f"{config.node}.{name}"), disk_dirs)
             if not self._tasks:  # Shutdown began during the allocation.
                 raise PeerUnavailableError(f"{config.node} is stopping", where=Where(stage=Stage.ATTACH))
             self._spawn(*pool.loops)
@@ -207,7 +215,9 @@ class Sidecar:
             await asyncio.shield(self._serve_pool(name, pool))
         return self._pools[name]
 
-    async def _create_pool(self, kind: Callable[..., BasePool], name: str, config: DaemonConfig) -> _Pool:
+    async def _create_pool(
+        self, kind: Callable[..., BasePool], name: str, config: DaemonConfig, disk_dirs: Sequence[Path] = ()
+    ) -> _Pool:
         async with AsyncExitStack() as stack:
             sockets = stack.enter_context(closing(SocketDir(resolve_socket_dir(config.socket_dir) / name)))
             memory = stack.enter_context(closing(await self._allocate(config)))
@@ -220,7 +230,10 @@ class Sidecar:
 
             can_grow = config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES
             if config.disk_dir or config.object_url:  # A tier holds a view of the arena.
-                kind, can_grow = partial(kind, open_tiers=partial(open_tiers, config, memory.arena.array, stack)), False
+                kind, can_grow = (
+                    partial(kind, open_tiers=partial(open_tiers, config, memory.arena.array, stack, disk_dirs=disk_dirs)),
+                    False,
+                )
             node: BasePool = kind(
                 NodeAddress(NodeId(config.node), self._incarnation),
                 DataEndpoint(host=self._host, unix=str(sockets.data), tcp=self._data_port.advertised),
@@ -294,6 +307,7 @@ class Sidecar:
         info = replace(info, rack=config.rack)
         if not (rank and worker and worker.gives_blocks):
             return info
+        info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")
         if rank.rank or not (config.role or config.engine_url):
             # Another node announces this engine. Mark the pool as an additional one, or routers would wait for its worker.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
@@ -307,37 +321,9 @@ class Sidecar:
         self._tasks.update(self._group.create_task(run()) for run in loops)
 
 
-def open_tiers(
-    config: DaemonConfig, arena: Bytes, stack: AsyncExitStack, node: CachePool
-) -> tuple[DiskTier | None, ObjectTier | None]:
-    """Open the tiers that ``config`` names, until ``stack`` is closed. Raises ConfigError if one cannot be used."""
-    disk = objects = None
-    if config.disk_dir is not None:
-        disk = DiskTier(node, arena, DiskFolder(config.disk_dir), config.disk_bytes, config.disk_write)
-        stack.push_async_callback(disk.close)
-    if config.object_url:
-        try:
-            from kvferry.kvstore.daemon.tiers.objects import ObjectTier  # optional dependency
-            from kvferry.kvstore.objects.bucket import Bucket
-        except ModuleNotFoundError as error:
-            hint = "Install it: pip install 'kvferry[object]'."
-            raise ConfigError("--object-url needs the obstore package", why=str(error), hint=hint) from error
-        objects = ObjectTier(node, arena, Bucket(config.object_url, node.clock), node.clock)
-        stack.push_async_callback(objects.close)
-    return disk, objects
-
-
 def _holds_weights(pool: str) -> bool:
     return pool.startswith(PoolPurpose.WEIGHTS.value)
 
 
 def _without_tiers(config: DaemonConfig) -> DaemonConfig:
     return replace(config, disk_dir=None, object_url="", quota=())
-
-
-def _choose_disk_dir(base: Path, rank: OpenRank | OpenPool) -> Path:
-    """Return a rank's disk directory: ``base`` with ``{rank}`` replaced, or else a subdirectory for all but the first rank."""
-    if "{rank}" in str(base):
-        first = rank.dp_rank * rank.pp_size * rank.tp_size if isinstance(rank, OpenRank) else 0
-        return Path(str(base).replace("{rank}", str(first + rank.rank)))
-    return base / f"rank{rank.local_rank}" if rank.local_rank else base

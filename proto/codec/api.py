@@ -32,6 +32,7 @@ from kvferry.control import (
     OpenPool,
     OpenRank,
     PinPrompt,
+    Prefetch,
     PrefillOutput,
     PrefillWork,
     PromptKeys,
@@ -52,7 +53,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, Replica
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
-from kvferry.proto.codec import blocks, client, daemon, directory, shared, worker
+from kvferry.proto.codec import blocks, client, daemon, directory, shared, store, worker
 from kvferry.proto.codec.rpc import Rpc, Wire
 from kvferry.stored import LocateBlocks, LocatedBlocks, Lookup, MapBlocks, StoredPrompts, TierMap
 from kvferry.types import BlockId, NodeAddress, OwnerId, RequestId
@@ -70,6 +71,7 @@ __all__ = [
     "COPY_PROMPT",
     "DECLINE",
     "DECODE",
+    "DELETE_BLOCKS",
     "DRAIN",
     "EVICT_PROMPT",
     "EXTEND",
@@ -92,7 +94,9 @@ __all__ = [
     "OPEN_POOL",
     "OPEN_RANK",
     "PIN_PROMPT",
+    "PREFETCH",
     "PREFILL",
+    "PROBE_BLOCKS",
     "PULL",
     "PUSH",
     "READ_BLOCKS",
@@ -263,18 +267,14 @@ OPEN_RANK: Rpc[OpenRank, RankPools] = Rpc(
     Wire(
         daemon_pb2.OpenRankResponse,
         lambda pools: daemon_pb2.OpenRankResponse(**asdict(pools)),
-        lambda message: RankPools(message.transfer, message.store, message.connector),
+        lambda message: RankPools(message.transfer, message.store, message.connector, message.is_store_shared),
     ),
     stage=Stage.ATTACH,
 )
 ATTACH: Rpc[WorkerInfo, Attached] = Rpc(
     _ATTACHMENT,
     "Attach",
-    Wire(
-        daemon_pb2.AttachRequest,
-        lambda info: daemon_pb2.AttachRequest(worker=shared.write_worker_info(info)),
-        lambda message: shared.read_worker_info(message.worker),
-    ),
+    store.ATTACH,
     Wire(daemon_pb2.AttachResponse, daemon.write_attached, daemon.read_attached),
     stage=Stage.ATTACH,
     streams_out=True,
@@ -364,6 +364,9 @@ OPEN_POOL: Rpc[OpenPool, OpenedPool] = Rpc(_ATTACHMENT, "OpenPool", client.OPEN_
 LEASE: Rpc[Lease, tuple[BlockId, ...]] = Rpc(_ATTACHMENT, "Lease", client.LEASE, client.LEASED)
 RESERVE: Rpc[Acquire, Acquired] = Rpc(_ATTACHMENT, "Reserve", client.RESERVE, client.RESERVED)
 COMMIT: Rpc[Seal, Empty] = Rpc(_ATTACHMENT, "Commit", client.COMMIT, _empty(daemon_pb2.CommitResponse))
+PROBE_BLOCKS: Rpc[tuple[BlockKey, ...], bytes] = Rpc(_ATTACHMENT, "ProbeBlocks", store.PROBE, store.PROBED)
+DELETE_BLOCKS: Rpc[tuple[BlockKey, ...], int] = Rpc(_ATTACHMENT, "DeleteBlocks", store.DELETE, store.DELETED)
+PREFETCH: Rpc[Prefetch, Empty] = Rpc(_DAEMON, "Prefetch", store.PREFETCH, _empty(daemon_pb2.PrefetchResponse))
 PULL: Rpc[Pull, Pulled] = Rpc(_CONNECTOR, "Pull", client.PULL, client.PULLED, stage=Stage.HANDOFF)
 HAND_OVER: Rpc[HandOver, HandoffReport] = Rpc(
     _CONNECTOR,

@@ -20,6 +20,7 @@ from kvferry.proto.codec.shared import (
     write_report,
     write_ticket,
 )
+from kvferry.proto.codec.store import MAX_STORE_RANKS, read_retention
 from kvferry.types import BlockId, OwnerId, RequestId
 
 __all__ = ["COMMIT", "LEASE", "LEASED", "OPENED_POOL", "OPEN_POOL", "PULL", "PULLED", "RESERVE", "RESERVED"]
@@ -29,11 +30,16 @@ _PURPOSES = {PoolPurpose.STORE: daemon_pb2.POOL_PURPOSE_STORE, PoolPurpose.WEIGH
 
 def _write_open_pool(value: OpenPool) -> daemon_pb2.OpenPoolRequest:
     purpose = _PURPOSES[value.purpose]
-    return daemon_pb2.OpenPoolRequest(purpose=purpose, local_rank=value.local_rank, rank=value.rank, min_bytes=value.min_bytes)
+    return daemon_pb2.OpenPoolRequest(
+        purpose=purpose, local_rank=value.local_rank, rank=value.rank, min_bytes=value.min_bytes, num_ranks=value.num_ranks
+    )
 
 
 def _read_open_pool(message: daemon_pb2.OpenPoolRequest) -> OpenPool:
-    return OpenPool(inverse(_PURPOSES, message.purpose, "purpose"), message.local_rank, message.rank, message.min_bytes)
+    if message.num_ranks > MAX_STORE_RANKS:
+        raise ValueError(f"expected at most {MAX_STORE_RANKS} ranks in a store pool")
+    purpose = inverse(_PURPOSES, message.purpose, "purpose")
+    return OpenPool(purpose, message.local_rank, message.rank, message.min_bytes, message.num_ranks)
 
 
 def _write_opened_pool(value: OpenedPool) -> daemon_pb2.OpenPoolResponse:
@@ -52,7 +58,8 @@ def _read_opened_pool(message: daemon_pb2.OpenPoolResponse) -> OpenedPool:
 
 
 def _read_lease(message: daemon_pb2.LeaseRequest) -> Lease:
-    return Lease(OwnerId(read_name(message.owner)), read_keys(message.keys), Namespace(message.namespace), message.source)
+    owner, retention = OwnerId(read_name(message.owner)), read_retention(message.retention_seconds)
+    return Lease(owner, read_keys(message.keys), Namespace(message.namespace), message.source, retention)
 
 
 def _read_reserve(message: daemon_pb2.ReserveRequest) -> Acquire:
@@ -98,7 +105,13 @@ OPEN_POOL = Wire(daemon_pb2.OpenPoolRequest, _write_open_pool, _read_open_pool)
 OPENED_POOL = Wire(daemon_pb2.OpenPoolResponse, _write_opened_pool, _read_opened_pool)
 LEASE: Wire[Lease] = Wire(
     daemon_pb2.LeaseRequest,
-    lambda value: daemon_pb2.LeaseRequest(owner=value.owner, keys=value.keys, namespace=value.namespace, source=value.source),
+    lambda value: daemon_pb2.LeaseRequest(
+        owner=value.owner,
+        keys=value.keys,
+        namespace=value.namespace,
+        source=value.source,
+        retention_seconds=value.retention_seconds,
+    ),
     _read_lease,
 )
 LEASED: Wire[tuple[BlockId, ...]] = Wire(

@@ -50,6 +50,7 @@ from kvferry.proto.codec.shared import (
     write_report,
     write_ticket,
 )
+from kvferry.proto.codec.store import MAX_STORE_RANKS, read_retention
 from kvferry.types import BlockId, BlockState, Epoch, GrantId, NodeId, OwnerId, Path, PoolCounts, RequestId
 
 __all__ = [
@@ -99,6 +100,7 @@ __all__ = [
     "write_take_over",
 ]
 
+_MAX_OBSTACLE_CHARACTERS = 512  # It is announced with the node.
 _OUTCOMES = {
     HandoffOutcome.COMPLETE: daemon_pb2.HANDOFF_OUTCOME_COMPLETE,
     HandoffOutcome.FAILED: daemon_pb2.HANDOFF_OUTCOME_FAILED,
@@ -365,6 +367,8 @@ def read_open_rank(message: daemon_pb2.OpenRankRequest) -> OpenRank:
     num_ranks = message.tp_size * pp_size
     if message.rank >= num_ranks or message.local_rank > message.dp_rank * num_ranks + message.rank or not message.num_shards:
         raise ValueError("expected rank < tp_size * pp_size, local_rank <= the global rank, and at least one shard")
+    if message.store_rank > message.local_rank or message.num_store_ranks > MAX_STORE_RANKS:
+        raise ValueError(f"expected store_rank <= local_rank, and at most {MAX_STORE_RANKS} ranks in a store pool")
     kind = read_name(message.kind)
     return OpenRank(
         kind,
@@ -375,6 +379,9 @@ def read_open_rank(message: daemon_pb2.OpenRankRequest) -> OpenRank:
         message.wants_store,
         pp_size=pp_size,
         dp_rank=message.dp_rank,
+        num_store_ranks=message.num_store_ranks,
+        store_rank=message.store_rank,
+        store_obstacle=message.store_obstacle[:_MAX_OBSTACLE_CHARACTERS],
     )
 
 
@@ -384,11 +391,13 @@ def write_attached(value: Attached) -> daemon_pb2.AttachResponse:
         layout=write_layout(value.layout),
         arena_bytes=value.arena_bytes,
         attachment=value.attachment,
+        membership=value.membership,
     )
 
 
 def read_attached(message: daemon_pb2.AttachResponse) -> Attached:
-    return Attached(read_address(message.address), read_layout(message.layout), message.arena_bytes, message.attachment)
+    address, layout = read_address(message.address), read_layout(message.layout)
+    return Attached(address, layout, message.arena_bytes, message.attachment, message.membership)
 
 
 def write_acquire(value: Acquire) -> daemon_pb2.AcquireRequest:
@@ -401,6 +410,8 @@ def write_acquire(value: Acquire) -> daemon_pb2.AcquireRequest:
         engine_hashes=value.engine_hashes,
         skip_restore=value.skip_restore,
         skip_peer_fetch=value.skip_peer_fetch,
+        retention_seconds=value.retention_seconds,
+        token_ids=value.token_ids,
     )
 
 
@@ -414,6 +425,8 @@ def read_acquire(message: daemon_pb2.AcquireRequest) -> Acquire:
         tuple(message.engine_hashes),
         message.skip_restore,
         message.skip_peer_fetch,
+        read_retention(message.retention_seconds),
+        message.token_ids,
     )
 
 
@@ -442,13 +455,14 @@ def read_extended(message: daemon_pb2.ExtendResponse) -> tuple[BlockId, ...]:
 
 
 def write_seal(value: Seal) -> daemon_pb2.SealRequest:
-    return daemon_pb2.SealRequest(owner=value.owner, blocks=value.blocks, keys=value.keys)
+    return daemon_pb2.SealRequest(owner=value.owner, blocks=value.blocks, keys=value.keys, after=value.after)
 
 
 def read_seal(message: daemon_pb2.SealRequest) -> Seal:
     if len(message.blocks) != len(message.keys):
         raise ValueError("the numbers of blocks and keys must be equal")
-    return Seal(_owner(message.owner), read_blocks(message.blocks), _keys(message.keys))
+    after = _keys([message.after])[0] if message.after else None
+    return Seal(_owner(message.owner), read_blocks(message.blocks), _keys(message.keys), after)
 
 
 def write_await_grant(value: AwaitGrant) -> daemon_pb2.AwaitGrantRequest:

@@ -243,6 +243,7 @@ def write_node_info(value: NodeInfo) -> types_pb2.NodeInfo:
         sidecar=value.sidecar,
         rack=value.rack,
         key_salt=value.key_salt,
+        store_error=value.store_error,
     )
 
 
@@ -259,6 +260,7 @@ def read_node_info(raw: bytes) -> NodeInfo:
         sidecar=read_name(message.sidecar),
         rack=read_name(message.rack),
         key_salt=message.key_salt,
+        store_error=message.store_error,
     )
 
 

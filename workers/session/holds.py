@@ -11,7 +11,7 @@ from kvferry.control import Acquire, Lease, Seal
 from kvferry.errors import KvferryError, OutOfBlocksError, OverloadedError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.proto.codec import api, rpc
-from kvferry.types import BlockId, RequestId, prefill_owner
+from kvferry.types import BlockId, RequestId, member_owner
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.tasks import Tasks
 
@@ -41,7 +41,7 @@ class Hold:
         self._tasks = tasks
         self._attachment = attachment
         self._namespace = namespace
-        self._owner = prefill_owner(request or RequestId(f"client-{secrets.token_hex(8)}"))
+        self._owner = member_owner(request or RequestId(f"client-{secrets.token_hex(8)}"), attachment.attached.membership)
         self._call: asyncio.Task[Any] | None = None  # the latest call that a release could overtake
         self._may_hold = False
 

@@ -38,6 +38,7 @@ from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter
 from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.pools.members import Members
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.daemon.replication.copying import count_missing, read, receiving
@@ -120,6 +121,11 @@ class PoolServices:
         return Empty()
 
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
+        if self._cache is not None and worker.engine_id and not worker.gives_blocks:
+            async with self._cache.members.attached(worker) as (session, attached):
+                yield attached
+                await asyncio.shield(session.over)
+            return
         session, attached = await self._node.attach(worker)
         try:
             yield attached
@@ -145,6 +151,7 @@ class CacheServices:
     def __init__(self, node: CachePool, directory: Directory, channels: Channels, random: Random) -> None:
         self._node = node
         self._channels = channels
+        self.members = Members(node, self._release)
         self.migration = Migration(node, directory, random)
         self._replicator = replicator = Replicator(node, directory, random)
         peers = PeerReader(node, directory, channels, node.clock, random)
@@ -181,6 +188,10 @@ class CacheServices:
         self._restorer.give_up(owner)
         self._node.costs.forget(owner)
 
+    def _release(self, owner: OwnerId) -> None:
+        self.forget(owner)
+        self._node.pushes.release(owner, self._node.last_generation)
+
     async def _open_grant(self, request: OpenGrant, _: rpc.Call) -> Ticket:
         node = self._node
         worker, store = node.worker, node.generation.store
@@ -212,6 +223,7 @@ class CacheServices:
             self._node.session.on_end(self._node.costs.worker_left)
             self._node.costs.begin(request.owner, self._node.clock.now())
             self._node.lookups.answered(request.owner, request.namespace, request.keys)
+        self.members.require(request.owner)
         self._node.links.salt = request.key_salt
         self._node.links.record(request.owner, request.keys, request.engine_hashes)
         return acquired
@@ -223,7 +235,7 @@ class CacheServices:
         if any(len(key) != KEY_BYTES for key in request.keys):  # One bad key would make the directory reject the inventory.
             why = f"every block key must have {KEY_BYTES} bytes"
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
-        self._node.generation.store.seal(request.owner, request.blocks, request.keys)
+        self._node.generation.store.seal(request.owner, request.blocks, request.keys, request.after)
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
 
@@ -237,12 +249,14 @@ class CacheServices:
         if request.source:
             await self._pull(request)
         held = await self._restorer.acquire(wanted, hits_only=True)
+        self.members.require(request.owner)
         # The statistics are recorded after the response, while the client copies.
         asyncio.get_running_loop().call_soon(node.lookups.answered, request.owner, request.namespace, request.keys)
         return held.blocks
 
     async def _reserve(self, request: Acquire, _: rpc.Call) -> Acquired:
         self._node.require_allocator(engine=False)
+        self.members.require(request.owner)
         self._node.links.salt = request.key_salt
         return self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
 

@@ -19,7 +19,7 @@ from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import OwnThreads
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
-from kvferry.kvstore.daemon.tiers.restorer import ProgressCallback, ignore_progress
+from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, ignore_progress
 from kvferry.kvstore.disk.files import DiskFiles, DiskFolder
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import describe, tenant_of

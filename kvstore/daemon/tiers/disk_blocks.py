@@ -15,7 +15,7 @@ from typing import TypeVar
 from kvferry import logs
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.tiers.restorer import BATCH_BYTES, ProgressCallback, SlotBuffer, fill, ignore_progress
+from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, ProgressCallback, SlotBuffer, fill, ignore_progress
 from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.index import DiskIndex

@@ -23,7 +23,7 @@ from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import OwnThreads
 from kvferry.kvstore.daemon.tiers.costs import Cost
-from kvferry.kvstore.daemon.tiers.restorer import BATCH_BYTES, SlotBuffer, fill
+from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, name_of, sound
 from kvferry.kvstore.objects.window import MIN_UPLOADS, UploadWindow

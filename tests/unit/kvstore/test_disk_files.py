@@ -16,7 +16,7 @@ import pytest
 
 from kvferry.errors import ConfigError
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.tiers.restorer import SlotBuffer
+from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
 from kvferry.kvstore.disk.records import Record, describe
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout

@@ -24,7 +24,7 @@ from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
 from kvferry.kvstore.daemon.tiers import disk as disk_tier
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.daemon.tiers.restorer import SlotBuffer, ignore_progress
+from kvferry.kvstore.daemon.tiers.slots import SlotBuffer, ignore_progress
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
 from kvferry.kvstore.disk.records import Record
 from kvferry.layout import DType, Layout

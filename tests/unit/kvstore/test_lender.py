@@ -20,7 +20,7 @@ from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.replication import read_server as lender_module
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Replicator
-from kvferry.kvstore.daemon.tiers.restorer import ProgressCallback
+from kvferry.kvstore.daemon.tiers.slots import ProgressCallback
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.transport import TrafficClass

@@ -24,7 +24,7 @@ from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
 from kvferry.kvstore.daemon.tiers import objects as tier_module
 from kvferry.kvstore.daemon.tiers.objects import ObjectTier
-from kvferry.kvstore.daemon.tiers.restorer import SlotBuffer
+from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.objects import bucket as bucket_module
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS

@@ -27,6 +27,8 @@ __all__ = ["Kind", "has", "kinds", "plain", "schema"]
 LAYOUT = Layout(layers=3, tensors=2, heads=4, head_dim=8, dtype=DType.BFLOAT16, block_tokens=16, blocks=9)
 # Fields whose text or number has to be one of few.
 _SPECIAL: dict[str, Any] = {
+    "SealRequest.after": bytes(range(16)),
+    "store_rank": 1,
     "dtype": "bfloat16",
     "stage": "handoff",
     "reason": "stale_grant",
@@ -40,6 +42,9 @@ _SPECIAL: dict[str, Any] = {
     "TakeOverRequest.keys": b"a key of 16 byte",
     "LeaseRequest.keys": b"a key of 16 byte",
     "ReserveRequest.keys": b"a key of 16 byte",
+    "ProbeBlocksRequest.keys": b"a key of 16 byte",
+    "DeleteBlocksRequest.keys": b"a key of 16 byte",
+    "PrefetchRequest.keys": b"a key of 16 byte",
     "CommitRequest.keys": b"a key of 16 byte",
     "FetchBlocksRequest.keys": b"a key of 16 byte",
 }

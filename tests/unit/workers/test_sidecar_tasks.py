@@ -35,7 +35,7 @@ async def test_copies_stop_before_a_timeout_ends_the_session(monkeypatch):
         events.append("closed")
 
     monkeypatch.setattr("kvferry.proto.codec.rpc.call", time_out)
-    pool = SimpleNamespace(address="pool", close=close)
+    pool = SimpleNamespace(address="pool", membership=0, close=close)
     attachment = Attachment(pool, None, None, pool, on_timeout=lambda: events.append("stopped"))
     with pytest.raises(PeerUnavailableError, match="Seal timed out"):
         await Hold(Tasks(asyncio.get_running_loop()), attachment, ()).seal()

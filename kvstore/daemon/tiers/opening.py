@@ -1,0 +1,53 @@
+"""Opens the lower tiers of a store pool."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvferry.config import DaemonConfig
+from kvferry.errors import ConfigError
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.disk.files import DiskFolder
+from kvferry.transfer.regions import Bytes
+
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+
+__all__ = ["list_disk_dirs", "open_tiers"]
+
+
+def open_tiers(
+    config: DaemonConfig, arena: Bytes, stack: AsyncExitStack, node: CachePool, disk_dirs: Sequence[Path] = ()
+) -> tuple[DiskTier | None, ObjectTier | None]:
+    """Open the tiers that ``config`` names, until ``stack`` is closed. Raises ConfigError if one cannot be used.
+
+    ``disk_dirs`` replaces ``config.disk_dir`` for a pool that several ranks share.
+    """
+    disk = objects = None
+    if config.disk_dir is not None:
+        disk = DiskTier(node, arena, DiskFolder((*disk_dirs, config.disk_dir)[0]), config.disk_bytes, config.disk_write)
+        stack.push_async_callback(disk.close)
+    if config.object_url:
+        try:
+            from kvferry.kvstore.daemon.tiers.objects import ObjectTier  # optional dependency
+            from kvferry.kvstore.objects.bucket import Bucket
+        except ModuleNotFoundError as error:
+            hint = "Install it: pip install 'kvferry[object]'."
+            raise ConfigError("--object-url needs the obstore package", why=str(error), hint=hint) from error
+        objects = ObjectTier(node, arena, Bucket(config.object_url, node.clock), node.clock)
+        stack.push_async_callback(objects.close)
+    return disk, objects
+
+
+def list_disk_dirs(base: Path, rank: int, local_ranks: Sequence[int]) -> list[Path]:
+    """Return the disk directory of each local rank, where the first has the index ``rank`` in its deployment.
+
+    That is ``base`` with ``{rank}`` replaced, or else a subdirectory for all but local rank 0.
+    """
+    if "{rank}" in str(base):
+        return [Path(str(base).replace("{rank}", str(rank + each - local_ranks[0]))) for each in local_ranks]
+    return [base / f"rank{each}" if each else base for each in local_ranks]
