@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum
 from typing import TYPE_CHECKING
 
 from kvferry.control import OpenGrant
@@ -21,7 +22,17 @@ if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.disk import DiskTier
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
-__all__ = ["CachePool"]
+__all__ = ["CachePool", "PrefetchOutcome"]
+
+
+class PrefetchOutcome(Enum):
+    """How a Prefetch call ended. The values are metric labels."""
+
+    RESTORED = "restored"
+    CACHED = "cached"
+    MISSED = "missed"
+    SKIPPED = "skipped"
+    ABORTED = "aborted"
 
 
 @dataclass(eq=False, kw_only=True)
@@ -35,6 +46,7 @@ class CachePool(BasePool):
         self.costs = CostModel()
         self.reads = ReadCounters()
         self.replicas = 0
+        self.prefetches = dict.fromkeys(PrefetchOutcome, 0)
         self.links = KeyLinks(self._is_stored)
         self.disk, self.objects = self.open_tiers(self)
 

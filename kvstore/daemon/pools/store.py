@@ -33,6 +33,7 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
 from kvferry.kvstore.daemon.pools.ledger import GrantLedger, GrantNumbers, Windows
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.chains import stored_prefix
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.layout import Layout
 from kvferry.node import Holding
@@ -223,6 +224,11 @@ class Store:
         """Return the block cached under each key, or None for a miss."""
         with self._lock:
             return self._pool.find(keys)
+
+    def count_prefix(self, keys: Sequence[BlockKey]) -> int:
+        """Return the length of the stored prefix of ``keys``."""
+        with self._lock:
+            return len(stored_prefix(self._pool.stored(), keys))
 
     def lease(
         self,

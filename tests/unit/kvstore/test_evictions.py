@@ -10,8 +10,8 @@ import pytest
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.rpc import services as evictions_module
-from kvferry.kvstore.daemon.rpc.services import EvictionFeed
+from kvferry.kvstore.daemon.rpc import evictions as evictions_module
+from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import BlockPool

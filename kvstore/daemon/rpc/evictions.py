@@ -1,0 +1,49 @@
+"""The stream that tells a worker which blocks its pool has lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.disk.tiers import Tiers
+from kvferry.kvstore.pool.journal import Removed
+
+__all__ = ["EvictionFeed"]
+
+_POLL_SECONDS = 1.0
+# 72 KiB in one message.
+_MAX_KEYS = 4096
+
+
+class EvictionFeed:
+    """Serves AwaitEvictions, with a delay of about one second.
+
+    ``stored`` returns the node's memory and disk contents, or None before the first worker.
+    """
+
+    def __init__(self, stored: Callable[[], Store | Tiers | None]) -> None:
+        self._stored = stored
+
+    async def follow(self) -> AsyncIterator[tuple[BlockKey, ...]]:
+        """Yield an empty batch, then batches of keys that were evicted since and have not been cached again.
+
+        The stream ends if it cannot stay complete: the pool generation changed, the disk failed, or the journal overflowed.
+        """
+        stored = self._stored()
+        if stored is None:
+            return
+        reader = stored.from_now() if isinstance(stored, Tiers) else stored
+        position = reader.position
+        yield ()
+        while self._stored() is stored:
+            changes = reader.changes(position)
+            if changes.anew:
+                return
+            position = changes.position
+            latest = {event.key: event for event in changes.events}
+            gone = tuple(key for key, event in latest.items() if isinstance(event, Removed))
+            for first in range(0, len(gone), _MAX_KEYS):
+                yield gone[first : first + _MAX_KEYS]
+            await asyncio.sleep(_POLL_SECONDS)

@@ -1,0 +1,84 @@
+"""Restores a prefix in the background while its request waits in a queue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import count
+
+from kvferry.control import Acquire, Prefetch
+from kvferry.errors import KvferryError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.pools.cache import CachePool, PrefetchOutcome
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.tiers.restorer import Restorer
+from kvferry.types import OwnerId
+
+__all__ = ["Prefetcher"]
+
+# A quarter of the restorer's limit, so that requests can still restore.
+_MAX_AT_ONCE = 4
+# Fraction of the blocks that requests could allocate.
+_MAX_FRACTION = 0.5
+
+
+class Prefetcher:
+    """Serves Prefetch through ``restorer``, where a request for the same prefix joins the restore. Event loop only."""
+
+    def __init__(self, node: CachePool, restorer: Restorer) -> None:
+        self._node = node
+        self._restorer = restorer
+        self._running: dict[asyncio.Task[None], Acquire] = {}
+        self._group: asyncio.TaskGroup | None = None
+        self._numbers = count(1)
+
+    async def run(self) -> None:
+        """Accept prefetches until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            self._group = group
+            try:
+                await asyncio.Future[None]()
+            finally:
+                self._group = None
+
+    def submit(self, request: Prefetch) -> None:
+        """Start to restore as much of the prefix as the limits allow. A prefetch is a hint, so this never fails."""
+        node, store, keys = self._node, self._node.store_or_none, request.keys
+        if self._group is None or store is None or not node.serves(store) or not node.lifecycle.takes_work:
+            node.prefetches[PrefetchOutcome.SKIPPED] += 1
+            return
+        num_cached = store.count_prefix(keys)
+        if num_cached == len(keys):
+            node.prefetches[PrefetchOutcome.CACHED] += 1
+            return
+        keys = keys[: max(0, int(store.available * _MAX_FRACTION) - sum(each.blocks for each in self._running.values()))]
+        is_running = any(each.keys[: len(keys)] == keys for each in self._running.values())
+        if is_running or len(keys) <= num_cached or len(self._running) >= _MAX_AT_ONCE:
+            node.prefetches[PrefetchOutcome.SKIPPED] += 1
+            return
+        owner = OwnerId(f"prefetch-{next(self._numbers)}/restoring")
+        wanted = Acquire(owner, keys, len(keys), request.namespace, skip_peer_fetch=request.skip_peer_fetch)
+        task = self._group.create_task(self._restore(store, wanted, num_cached))
+        self._running[task] = wanted
+        task.add_done_callback(self._running.pop)
+
+    async def make_room(self, keys: Sequence[BlockKey], num_blocks: int) -> None:
+        """Abort all prefetches if a request for ``num_blocks`` blocks that start with ``keys`` may not fit beside them."""
+        if not self._running:
+            return
+        store, tasks = self._node.generation.store, list(self._running)
+        if num_blocks + sum(each.blocks for each in self._running.values() if each.keys[0] not in keys[:1]) > store.available:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _restore(self, store: Store, wanted: Acquire, num_cached: int) -> None:
+        outcome = PrefetchOutcome.ABORTED
+        try:
+            held = await self._restorer.acquire(wanted, hits_only=True)
+            outcome = PrefetchOutcome.RESTORED if held.cached_blocks > num_cached else PrefetchOutcome.MISSED
+        except KvferryError:  # The worker has left, or the keys are invalid. The request itself reports that.
+            pass
+        finally:
+            store.release(wanted.owner)
+            self._node.prefetches[outcome] += 1
