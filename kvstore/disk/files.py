@@ -21,6 +21,7 @@ import xxhash
 
 from kvferry import logs
 from kvferry.errors import ConfigError
+from kvferry.kvstore.disk.formats import list_formats
 from kvferry.kvstore.disk.records import (
     DESCRIPTION_BYTES,
     NO_RECORD,
@@ -32,7 +33,7 @@ from kvferry.kvstore.disk.records import (
     read_records,
 )
 
-__all__ = ["Bytes", "DiskFiles", "DiskFolder", "open_direct"]
+__all__ = ["Bytes", "DiskFiles", "DiskFolder", "measure_slot", "open_direct", "read_verified"]
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +68,7 @@ class DiskFolder:
                 why="another daemon is using the directory" if taken else str(error),
                 hint="Give each daemon a --disk-dir of its own.",
             ) from error
-        if why := _check_format(path):
+        if why := next(filter(None, map(_check_format, list_formats(path))), None):
             os.close(self._fd)
             hint = "The files were not modified. Upgrade kvferry, choose another --disk-dir, or delete them to discard the cache."
             raise ConfigError(f"cannot open the disk tier in {path}", why=why, hint=hint)
@@ -92,7 +93,7 @@ class DiskFiles:
     def __init__(self, folder: Path, description: bytes, block_bytes: int, nbytes: int) -> None:
         if why := _check_format(folder):
             raise OSError(errno.ENOTSUP, why)
-        self.slot_bytes = -(-block_bytes // _ALIGNMENT) * _ALIGNMENT
+        self.slot_bytes = measure_slot(block_bytes)
         self.slots = nbytes // (self.slot_bytes + RECORD_BYTES)
         self._block_bytes = block_bytes
         self._index = os.open(folder / "index", os.O_RDWR | os.O_CREAT, 0o600)
@@ -118,8 +119,7 @@ class DiskFiles:
 
     def checksum(self, memory: Bytes, place: int) -> int:
         """Return the checksum of the block in slot ``place`` of the buffer ``memory``."""
-        start = place * self.slot_bytes
-        return xxhash.xxh3_64_intdigest(memory[start : start + self._block_bytes].data)
+        return _checksum(memory, place * self.slot_bytes, self._block_bytes)
 
     def forget(self, records: Sequence[Record]) -> None:
         """Erase these records from the index file."""
@@ -146,22 +146,13 @@ class DiskFiles:
 
         The corrupt block's record is erased. A read error counts as corruption; if the whole disk has failed, the erase raises.
         """
-        blocks = list(enumerate(records))
-        try:
-            self._fill(memory, _coalesce(blocks))
-        except OSError:
-            with contextlib.suppress(OSError):  # The checksums below find the block at which this stopped.
-                self._fill(memory, ((place, record.slot, 1) for place, record in blocks))
-        for place, record in enumerate(records):
-            if self.checksum(memory, place) != record.checksum:
-                self.forget([record])
-                return place
-        return len(records)
+        first = min(self.read_into(memory, list(enumerate(records))), default=len(records))
+        self.forget(records[first : first + 1])
+        return first
 
-    def _fill(self, memory: Bytes, runs: Iterable[tuple[int, int, int]]) -> None:
-        for place, first, count in runs:
-            part = memory[place * self.slot_bytes : (place + count) * self.slot_bytes]
-            _read(self._content, part.data, first * self.slot_bytes)
+    def read_into(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> list[int]:
+        """Read blocks into the given slots of ``memory``, and return the slots whose block is corrupt or unreadable."""
+        return read_verified(self._content, memory, blocks, self._block_bytes)
 
     def _prepare(self, header: bytes) -> None:
         """Resize and preallocate the files. If the header matches, slots within the new size keep their blocks."""
@@ -180,15 +171,40 @@ class DiskFiles:
         _write(self._index, header, 0)
 
 
-def open_direct(path: Path) -> tuple[int, bool]:
+def measure_slot(block_bytes: int) -> int:
+    """Return the size of the slot that holds a block of ``block_bytes``."""
+    return -(-block_bytes // _ALIGNMENT) * _ALIGNMENT
+
+
+def read_verified(fd: int, memory: Bytes, blocks: Sequence[tuple[int, Record]], block_bytes: int) -> list[int]:
+    """Read blocks from a ``blocks`` file into the given slots of ``memory``, and return the slots that fail their checksum."""
+    slot_bytes = measure_slot(block_bytes)
+
+    def fill(runs: Iterable[tuple[int, int, int]]) -> None:
+        for place, first, count in runs:
+            _read(fd, memory[place * slot_bytes : (place + count) * slot_bytes].data, first * slot_bytes)
+
+    try:
+        fill(_coalesce(blocks))
+    except OSError:
+        for place, record in blocks:
+            with contextlib.suppress(OSError):  # The checksums below find the unreadable blocks.
+                fill([(place, record.slot, 1)])
+    return [place for place, record in blocks if _checksum(memory, place * slot_bytes, block_bytes) != record.checksum]
+
+
+def open_direct(path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> tuple[int, bool]:
     """Open or create a file, with O_DIRECT if the file system supports it. Returns the descriptor and whether it does."""
-    flags = os.O_RDWR | os.O_CREAT
     try:
         return os.open(path, flags | os.O_DIRECT, 0o600), True
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
     return os.open(path, flags, 0o600), False
+
+
+def _checksum(memory: Bytes, start: int, nbytes: int) -> int:
+    return xxhash.xxh3_64_intdigest(memory[start : start + nbytes].data)
 
 
 def _check_format(folder: Path) -> str | None:

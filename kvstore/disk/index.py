@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
+from enum import IntEnum
 from types import MappingProxyType
 
 from kvferry.keys import BlockKey
@@ -16,7 +17,17 @@ from kvferry.kvstore.disk.records import NOBODY, Record
 from kvferry.kvstore.pool.deadlines import Deadlines
 from kvferry.kvstore.pool.journal import Journal, Removal, Stored
 
-__all__ = ["DiskIndex"]
+__all__ = ["DiskIndex", "Keep"]
+
+_LEVEL_SHIFT = 64  # Sequence numbers have 64 bits.
+
+
+class Keep(IntEnum):
+    """How strongly the disk keeps a prefix. A block is evicted only if none of a lower level can be."""
+
+    NORMAL = 0
+    RETAINED = 1
+    PINNED = 2
 
 
 class DiskIndex:
@@ -37,6 +48,7 @@ class DiskIndex:
         self._num_children: Counter[BlockKey] = Counter()  # Includes parents that are not on disk.
         # Leaves in LRU order: one queue per tenant with a quota, and one under None for all other tenants.
         self._leaves: dict[int | None, Deadlines[BlockKey]] = {tenant: Deadlines() for tenant in (None, *quotas)}
+        self._kept: dict[BlockKey, Keep] = {}
         self._quotas = quotas
         self._blocks = dict.fromkeys(quotas, 0)
         self._sequence = 0
@@ -93,8 +105,16 @@ class DiskIndex:
         if record is not None:
             self._sequence += 1
             self._used[key] = self._sequence
-            if key not in self._num_children:
-                self._get_leaves(record).set(key, self._sequence)
+            self._queue_if_leaf(record)
+
+    def keep(self, key: BlockKey, level: Keep) -> None:
+        """Set the level of the prefix that ends at ``key``, which need not be on disk yet."""
+        if level:
+            self._kept[key] = level
+        else:
+            self._kept.pop(key, None)
+        if (record := self._records.get(key)) is not None:
+            self._queue_if_leaf(record)
 
     def place(self, block: Stored, checksum: int, tenant: int = NOBODY) -> Record | None:
         """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
@@ -182,8 +202,7 @@ class DiskIndex:
         self._used[record.key] = record.turn
         if record.tenant in self._blocks:
             self._blocks[record.tenant] += 1
-        if record.key not in self._num_children:
-            self._get_leaves(record).set(record.key, record.turn)
+        self._queue_if_leaf(record)
         if record.parent is not None:
             self._add_child(record.parent)
 
@@ -199,6 +218,10 @@ class DiskIndex:
         if record.parent is not None:
             self._remove_child(record.parent)
         return record
+
+    def _queue_if_leaf(self, record: Record) -> None:
+        if (key := record.key) not in self._num_children:
+            self._get_leaves(record).set(key, (self._kept.get(key, 0) << _LEVEL_SHIFT) + self._used[key])
 
     def _get_leaves(self, record: Record) -> Deadlines[BlockKey]:
         """Return the eviction queue for the record's tenant."""
@@ -219,7 +242,7 @@ class DiskIndex:
         if not self._num_children[parent]:
             del self._num_children[parent]
             if parent in self._records:
-                self._get_leaves(self._records[parent]).set(parent, self._used[parent])
+                self._queue_if_leaf(self._records[parent])
 
 
 def _require(condition: bool, what: str) -> None:

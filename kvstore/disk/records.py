@@ -27,6 +27,7 @@ __all__ = [
     "describe",
     "described_differences",
     "find_newer_format",
+    "is_header",
     "make_header",
     "read_records",
     "tenant_of",
@@ -104,6 +105,11 @@ def make_header(description: bytes) -> bytes:
             if len(encoded := json.dumps(value).encode()) > _MAX_VALUE_BYTES:
                 section[name] = f"blake2b:{hashlib.blake2b(encoded, digest_size=16).hexdigest()}"
     return json.dumps(parts, sort_keys=True).encode().ljust(DESCRIPTION_BYTES)
+
+
+def is_header(header: bytes) -> bool:
+    """Return whether ``header`` describes a format, as opposed to being corrupt."""
+    return bool(_flatten(header))
 
 
 def find_newer_format(header: bytes) -> str | None:

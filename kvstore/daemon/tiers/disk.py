@@ -10,7 +10,8 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from pathlib import Path
 
 from kvferry import logs
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
@@ -21,7 +22,7 @@ from kvferry.kvstore.daemon.threads import OwnThreads
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, ignore_progress
 from kvferry.kvstore.disk.files import DiskFiles, DiskFolder
-from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.index import DiskIndex, Keep
 from kvferry.kvstore.disk.records import describe, tenant_of
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import prompts
@@ -51,6 +52,9 @@ class DiskTier:
         self._node = node
         self._arena = arena
         self._path = folder.path
+        self.directories = (folder.path,)
+        self._kept: dict[BlockKey, Keep] = {}
+        self._kept_in: Store | None = None
         self._folder_lock = contextlib.ExitStack()
         self._folder_lock.callback(folder.close)
         self._nbytes = nbytes
@@ -85,6 +89,32 @@ class DiskTier:
     def index(self) -> DiskIndex | None:
         """Return the disk index, or None before the first worker and during a disk failure."""
         return None if self._is_disabled or self._blocks is None else self._blocks.index
+
+    async def find_format_dir(self) -> Path | None:
+        """Wait until the current generation's files are open, and return their directory. None if the disk is out of service."""
+
+        async def do_nothing(_: DiskBlocks) -> int:
+            return 0
+
+        return None if self._is_disabled or self._is_stalled or await self._submit(do_nothing) is None else self._path
+
+    def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
+        """Set the level of the prefixes that end at ``keys``, until the pool generation changes."""
+        if self._kept_in is not (store := self._node.store_or_none):
+            self._kept, self._kept_in = {}, store
+        for key in keys:
+            if level:
+                self._kept[key] = level
+            else:
+                self._kept.pop(key, None)
+            if self._blocks is not None and self._store is store:
+                self._blocks.index.keep(key, level)
+
+    async def delete(self, keys: Collection[BlockKey]) -> int | None:
+        """Remove ``keys`` and their descendants from disk unless they are in memory. Returns the count, or None on failure."""
+        if self._is_disabled or self._is_stalled:
+            return None
+        return await self._submit(lambda blocks: blocks.delete(keys), is_urgent=True)
 
     async def evict(self, digits: str) -> int:
         """Evict a prefix from memory and disk, and return the number of blocks.
@@ -210,6 +240,8 @@ class DiskTier:
             await self._discard_blocks()
             self._blocks = await asyncio.get_running_loop().run_in_executor(self._threads, self._open, store)
             self._store, self._is_disabled = store, False
+            for key, level in self._kept.items() if self._kept_in is store else ():
+                self._blocks.index.keep(key, level)
         return self._blocks
 
     def _open(self, store: Store) -> DiskBlocks:

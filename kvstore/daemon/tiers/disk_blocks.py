@@ -156,6 +156,13 @@ class DiskBlocks:
         finally:
             await self._delete_records(obsolete)
 
+    async def delete(self, keys: Collection[BlockKey]) -> int:
+        """Remove ``keys`` and their descendants from disk unless they are in memory, and return the number removed."""
+        obsolete = self._apply_journal()
+        gone = self._store.ask(lambda pool, _: self.index.forget_from(keys, pool.stored()))
+        await self._delete_records(obsolete + gone)
+        return len(gone)
+
     def _find_evictable(self, digits: str) -> tuple[BlockKey | None, Collection[BlockKey]]:
         """Return the prefix's first unshared key, and the keys that are only on disk. Takes seconds per million blocks."""
         records, stored = self.index.records(), self._store.ask(lambda pool, _: prompts.copied(pool))

@@ -1,0 +1,145 @@
+"""Shares a directory's space between the formats that it holds. A format is one fingerprint and layout.
+
+The first format is in the directory itself and each further one in a subdirectory, all as version 1 files. One is *active*. The
+others only shrink, from their last slot backwards. The modification time of an index is the time of its last use.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import logging
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvferry import logs
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, RECORD_BYTES, described_differences, is_header, make_header
+
+__all__ = ["MAX_INACTIVE", "FormatSpace", "find_format", "list_formats"]
+
+log = logging.getLogger(__name__)
+
+MAX_INACTIVE = 15
+"""Number of inactive formats that a directory keeps. Every weight update creates one."""
+
+_PREFIX = "format-"
+_FILES = ("index", "blocks", "pins")
+
+
+def list_formats(directory: Path) -> list[Path]:
+    """Return the paths at which ``directory`` may hold a format, starting with itself."""
+    return [directory, *sorted(path for path in directory.glob(_PREFIX + "[0-9a-f]" * 16) if path.is_dir())]
+
+
+def find_format(directory: Path, description: bytes) -> Path | None:
+    """Return the path of the files that match the result of ``describe``, or None."""
+    header = make_header(description)
+    return next((path for path in list_formats(directory) if not described_differences(header, _read_header(path))), None)
+
+
+class FormatSpace:
+    """Activates a format in a locked directory, and takes space for it from the others. Raises OSError if the disk fails.
+
+    Attributes:
+        path: Where the active format's files are, or are to be created.
+    """
+
+    def __init__(self, directory: Path, description: bytes, nbytes: int) -> None:
+        self._directory = directory
+        self._nbytes = nbytes
+        found = find_format(directory, description)
+        others = (_Inactive.measure(path) for path in list_formats(directory) if path != found)
+        self._inactive = sorted(others, key=lambda other: other.used_at)
+        for other in list(self._inactive):
+            self._shrink(other, other.count_used_slots())
+        for other in self._inactive[:-MAX_INACTIVE]:
+            self._shrink(other, 0)
+        name = _PREFIX + hashlib.blake2b(make_header(description), digest_size=8).hexdigest()
+        self.path = found or (directory / name if (directory / "index").exists() else directory)
+        self.path.mkdir(mode=0o700, exist_ok=True)
+        self.reclaim(min(nbytes, _Inactive.measure(self.path).nbytes))  # The limit may have been lowered.
+
+    @property
+    def free_bytes(self) -> int:
+        """The space that the inactive formats leave to the active one."""
+        return self._nbytes - sum(other.nbytes for other in self._inactive)
+
+    def reclaim(self, nbytes: int) -> None:
+        """Shrink the inactive formats, least recently used first, until :attr:`free_bytes` reaches ``nbytes``."""
+        while self._inactive and (missing := nbytes - self.free_bytes) > 0:
+            oldest = self._inactive[0]
+            self._shrink(oldest, max(0, oldest.nbytes - missing) // (oldest.slot_bytes + RECORD_BYTES))
+
+    def touch(self) -> None:
+        """Mark the active format as the most recently used one."""
+        now = time.time_ns()
+        os.utime(self.path / "index", ns=(now, now))
+
+    def _shrink(self, other: _Inactive, slots: int) -> None:
+        if slots:
+            other.truncate(slots)
+            return
+        self._inactive.remove(other)
+        if other.slots:
+            log.info("removing an inactive format from the disk tier: %s", logs.shown(folder=other.path))
+        for name in _FILES:
+            with contextlib.suppress(FileNotFoundError):
+                os.truncate(other.path / name, 0)  # Frees the space even if a reader has the file open.
+                (other.path / name).unlink()
+        if other.path != self._directory:
+            with contextlib.suppress(OSError):  # Files that the tier did not write stay.
+                other.path.rmdir()
+
+
+@dataclass(eq=False)
+class _Inactive:
+    """The files of a format that is not in use. ``used_at`` is in nanoseconds."""
+
+    path: Path
+    slots: int
+    slot_bytes: int
+    used_at: int
+
+    @classmethod
+    def measure(cls, path: Path) -> _Inactive:
+        """Derive the slot size from the file sizes, because a header may hold only digests of the layout's values.
+
+        ``index`` shrinks first and grows last, so a crash can only make the result too large, which cuts off no block.
+        """
+        try:
+            index, blocks = (path / "index").stat(), (path / "blocks").stat()
+        except FileNotFoundError:
+            return cls(path, 0, 0, 0)
+        slots = max(0, index.st_size - DESCRIPTION_BYTES) // RECORD_BYTES
+        return cls(path, slots, -(-blocks.st_size // max(1, slots)), index.st_mtime_ns)
+
+    @property
+    def nbytes(self) -> int:
+        return self.slots * (self.slot_bytes + RECORD_BYTES)
+
+    def count_used_slots(self) -> int:
+        """Return the number of slots up to the last one that has a record. Files with a corrupt header have none."""
+        if not self.slots:
+            return 0
+        data = (self.path / "index").read_bytes()
+        if not is_header(data[:DESCRIPTION_BYTES]):
+            log.warning("discarding the disk cache, whose index header is corrupt: %s", logs.shown(folder=self.path))
+            return 0
+        return -(-(len(data.rstrip(b"\0")) - DESCRIPTION_BYTES) // RECORD_BYTES)
+
+    def truncate(self, slots: int) -> None:
+        if slots < self.slots:
+            os.truncate(self.path / "index", DESCRIPTION_BYTES + slots * RECORD_BYTES)
+            os.utime(self.path / "index", ns=(self.used_at, self.used_at))
+            os.truncate(self.path / "blocks", slots * self.slot_bytes)
+            self.slots = slots
+
+
+def _read_header(path: Path) -> bytes:
+    try:
+        with (path / "index").open("rb") as index:
+            return index.read(DESCRIPTION_BYTES)
+    except FileNotFoundError:
+        return b""
