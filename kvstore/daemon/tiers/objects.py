@@ -88,35 +88,59 @@ class ObjectTier:
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
         keys = keys[: len(keys) // RUN_BLOCKS * RUN_BLOCKS]
-        computing = self._node.costs.computing()
-        if not self._cost.pays(computing):
-            return stored
-        break_even = max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
-        if len(keys) < stored + break_even or self._reading.locked():  # A running restore could use up this request's time.
+        min_blocks = self.find_min_blocks(len(keys), stored)
+        if min_blocks is None or self._reading.locked():  # A running restore could use up this request's time.
             return stored
         async with self._reading:
-            pool = self._current()
-            if pool is None or not self._bucket.works(Ask.HAS, Ask.READ):
+            if (pool := self._current()) is None:
                 return stored
             owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
             started = self._clock.now()
-            deadline = started + _READ_SECONDS
-            min_blocks = -(-(stored + break_even) // RUN_BLOCKS) * RUN_BLOCKS
             try:
                 exists = await self._bucket.has(name_of(pool.folder, keys[:min_blocks]))
                 if not exists or not self._node.serves(pool.store):  # A new generation may own the arena by now.
                     return stored
-                read = partial(self._read, pool, keys, deadline=deadline)
+                read = partial(self._read, pool, keys, deadline=started + _READ_SECONDS)
                 restored = await fill(pool.store, self._arena, owner, keys, stored, read, namespace=namespace)
             except KvferryError:  # The bucket logs its errors.
                 return stored
             finally:
                 pool.store.release(owner, wanted=True)
-            pool.restored += len(restored)
-            now = self._clock.now()
-            if restored or now >= deadline:
-                self._cost.took(max(1, len(restored)), max(0.0, now - started - _LATENCY_SECONDS))
+            self.record_restore(pool.store, len(restored), started)
             return restored.stop
+
+    def find_min_blocks(self, num_keys: int, stored: int) -> int | None:
+        """Return how many of a prefix's blocks the bucket must have for a restore to pay off, or None if none can."""
+        computing = self._node.costs.computing()
+        if not self._cost.pays(computing) or not self._bucket.works(Ask.HAS, Ask.READ):
+            return None
+        break_even = max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
+        min_blocks = -(-(stored + break_even) // RUN_BLOCKS) * RUN_BLOCKS
+        return min_blocks if min_blocks <= num_keys else None
+
+    def record_restore(self, store: Store, num_blocks: int, started: float) -> None:
+        """Count a restore into ``store`` that has just ended, and update the estimate of the bucket's speed."""
+        if (pool := self._current()) is not None and pool.store is store:
+            pool.restored += num_blocks
+        seconds = self._clock.now() - started
+        if num_blocks or seconds >= _READ_SECONDS:
+            self._cost.took(max(1, num_blocks), max(0.0, seconds - _LATENCY_SECONDS))
+
+    async def has_run(self, folder: str, keys: Sequence[BlockKey]) -> bool:
+        """Return whether another format's ``folder`` has the run that ends ``keys``. A failing bucket has none."""
+        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+            return await self._bucket.has(name_of(folder, keys))
+        return False
+
+    async def read_run(self, folder: str, keys: Sequence[BlockKey], block_bytes: int, started: float) -> Bytes | None:
+        """Download and verify a run of another format. Return None if it is missing, corrupt or late, and never delete it."""
+        name, seconds = name_of(folder, keys), started + _READ_SECONDS - self._clock.now()
+        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+            data = await self._bucket.read(name, seconds) if seconds > 0 and self._bucket.works(Ask.READ) else None
+            if data is None or await self._in_thread(lambda: sound(data, keys, block_bytes)):
+                return data
+            log.warning("skipping a corrupt object: %s", shown(name=name))
+        return None
 
     async def count_stored(self, keys: Sequence[BlockKey]) -> int:
         """Estimate by binary search how many leading blocks the bucket has. A slow or failing bucket gives a lower bound."""

@@ -16,6 +16,7 @@ from kvferry.control import Acquire, Acquired
 from kvferry.errors import CancelledByCallerError, Stage, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
 from kvferry.kvstore.pool.chains import stored_prefix
 from kvferry.types import OwnerId, request_of
 
@@ -39,12 +40,16 @@ class Source(Protocol):
 
 
 class Restorer:
-    """Serves Acquire, trying ``sources`` in order for missing blocks. ``local`` is the one on this host. Event loop only."""
+    """Serves Acquire, trying ``sources`` in order for missing blocks, and then what single ranks stored. Event loop only.
+
+    ``local`` is the source on this host.
+    """
 
     def __init__(self, node: CachePool, sources: Sequence[Source], local: Source | None = None) -> None:
         self._node = node
         self._sources = sources
         self._local = local
+        self._shards = ShardSource(node)
         self._leases: dict[OwnerId, OwnerId] = {}  # for each waiting owner, the lease on its cached prefix
         self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # by lease
         self._in_flight: dict[BlockKey, asyncio.Future[None]] = {}  # by the first key being restored
@@ -102,12 +107,15 @@ class Restorer:
         while (stored := self._hold(lease, keys)) > before and self._has_room(request, stored):
             other = self._in_flight.get(keys[stored])
             if other is None:
-                await self._try_sources(lease, request, stored)
-                return
+                stored = await self._try_sources(lease, request, stored)
+                break
             await asyncio.wait({other})
             before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
+        # Each request tries this itself, because the restore that it waited for may have had no tokens, like a prefetch.
+        if self._has_room(request, stored) and await self._shards.bring(request, stored) > stored:
+            self._hold(lease, keys)
 
-    async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int) -> None:
+    async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int) -> int:
         keys, namespace, first = request.keys, request.namespace, request.keys[stored]
         done = self._in_flight[first] = asyncio.get_running_loop().create_future()
         try:
@@ -118,6 +126,7 @@ class Restorer:
                     stored = self._hold(lease, keys)
             if not request.skip_peer_fetch:  # Otherwise waiting requests must still try the other sources.
                 done.set_result(None)
+            return stored
         finally:
             del self._in_flight[first]
             done.cancel()

@@ -1,0 +1,63 @@
+"""Computes the keys under which each rank stored a request's blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import partial
+
+import numpy as np
+
+from kvferry.control import Acquire
+from kvferry.keys import BlockKey, Fingerprint, block_keys
+from kvferry.kvstore.daemon.threads import in_own_thread
+
+__all__ = ["Chains"]
+
+_MAX_INLINE_TOKENS = 2048  # Longer prompts are hashed on a thread, so that the event loop keeps serving hand-offs.
+_TOKEN = np.dtype("<u4")
+
+
+class Chains:
+    """The keys of one request under the ranks' ``fingerprints``. The request's own keys are for ``pool``.
+
+    ``num_blocks`` is the number of leading blocks whose keys can be computed for every rank.
+    """
+
+    def __init__(self, request: Acquire, pool: Fingerprint, fingerprints: Collection[Fingerprint], block_tokens: int) -> None:
+        self._request = request
+        self._pool = pool
+        self._others = set(fingerprints) - {pool}
+        self._block_tokens = block_tokens
+        self._keys: dict[Fingerprint, Sequence[BlockKey]] = {**dict.fromkeys(self._others, ()), pool: request.keys}
+        num_hashable = len(request.token_ids) // _TOKEN.itemsize // block_tokens
+        self.num_blocks = min(len(request.keys), num_hashable) if self._others else len(request.keys)
+
+    def __getitem__(self, fingerprint: Fingerprint) -> Sequence[BlockKey]:
+        return self._keys[fingerprint]
+
+    async def compute(self, fingerprint: Fingerprint, num_blocks: int) -> Sequence[BlockKey]:
+        """Return the first ``num_blocks`` keys under ``fingerprint``, hashing no more than those."""
+        if len(self._keys[fingerprint]) < num_blocks:
+            self._keys[fingerprint] = await self._hash(fingerprint, num_blocks)
+        return self._keys[fingerprint][:num_blocks]
+
+    async def compute_all(self) -> Sequence[BlockKey]:
+        """Compute every chain, and return the leading keys of the request whose blocks they identify.
+
+        That excludes keys with further inputs, such as an adapter or an image, for which the ranks' KV would be wrong.
+        """
+        keys = self._request.keys[: self.num_blocks]
+        if not self._others:
+            return keys
+        plain = await self._hash(self._pool, len(keys))
+        keys = keys[: next((index for index, key in enumerate(keys) if key != plain[index]), len(keys))]
+        for fingerprint in self._others:
+            await self.compute(fingerprint, len(keys))
+        return keys
+
+    async def _hash(self, fingerprint: Fingerprint, num_blocks: int) -> Sequence[BlockKey]:
+        request, num_tokens = self._request, num_blocks * self._block_tokens
+        tokens = np.frombuffer(request.token_ids, _TOKEN, num_tokens).astype(np.uint32, copy=False).data
+        salt = [request.key_salt.encode()] if request.key_salt else []
+        work = partial(block_keys, request.namespace, fingerprint, self._block_tokens, tokens, salt)
+        return work() if num_tokens <= _MAX_INLINE_TOKENS else await in_own_thread(work)

@@ -1,0 +1,47 @@
+"""Plans how whole blocks are assembled from the slots in which each tensor-parallel rank stored its heads. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import product
+
+from kvferry.errors import LayoutMismatchError
+from kvferry.layout import Axis, Layout, Shard
+from kvferry.node import ShardFormat
+from kvferry.transfer.plan import Plan, plan, require_compatible
+from kvferry.types import BlockId
+
+__all__ = ["group_replicas", "plan_slot"]
+
+
+def group_replicas(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[ShardFormat]]:
+    """Group the formats that hold the same layers and heads. A whole block needs one format of each group.
+
+    The result is empty if there is nothing to convert, because ``shards`` has no format but ``whole`` itself.
+
+    Raises:
+        LayoutMismatchError: The shards do not add up to blocks of ``whole``.
+    """
+    layout, groups = whole.layout, dict[Shard, list[ShardFormat]]()
+    for shard in dict.fromkeys(replace(each, layout=replace(each.layout, blocks=layout.blocks)) for each in shards):
+        require_compatible(layout, shard.layout, "a rank's store")
+        if shard.layout.block_tokens != layout.block_tokens:
+            raise LayoutMismatchError(f"a rank's blocks have {shard.layout.block_tokens} tokens, not {layout.block_tokens}")
+        if shard != whole and (common := shard.layout.shard & layout.shard):
+            groups.setdefault(common, []).append(shard)
+    if groups and sorted(cell for group in groups for cell in product(*group)) != list(product(*layout.shard)):
+        raise LayoutMismatchError(f"the ranks do not hold each of {layout.shard} exactly once")
+    return list(groups.values())
+
+
+def plan_slot(shard: Layout, whole: Layout) -> Plan:
+    """Return the copies from a slot with one rank's part of a block to a slot with the whole block."""
+    return plan(_describe_slot(shard), (BlockId(0),), _describe_slot(whole), (BlockId(0),))
+
+
+def _describe_slot(layout: Layout) -> Layout:
+    """Return the layout of one block on disk or in an object."""
+    if layout.layer_dims:
+        return replace(layout, blocks=1, windows=(), layer_order=tuple(range(layout.layers)))
+    return replace(layout, blocks=1, windows=(), order=(Axis.BLOCK, *(axis for axis in layout.order if axis is not Axis.BLOCK)))

@@ -1,0 +1,99 @@
+"""Finds the ranks' disk tiers and objects, and reads their parts into whole blocks. It never modifies them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import mmap
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+
+from kvferry.errors import LayoutMismatchError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.shards.plan import group_replicas, plan_slot
+from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
+from kvferry.kvstore.disk.inactive import InactiveFormat
+from kvferry.kvstore.objects.runs import folder_of
+from kvferry.layout import Layout
+from kvferry.logs import shown
+from kvferry.node import ShardFormat
+from kvferry.transfer import native
+from kvferry.transfer.regions import Bytes
+
+__all__ = ["Rank", "Ranks"]
+
+log = logging.getLogger(__name__)
+
+R = TypeVar("R")
+
+# Requests skip the disks while a call has been outstanding for this long, because a disk hangs or large indexes are loading.
+_DISK_SECONDS = 2.0
+
+
+class Rank:
+    """Where one rank stored its part of the blocks of ``whole``: in the objects of ``folder``, and on ``disk``."""
+
+    def __init__(self, shard: ShardFormat, whole: Layout) -> None:
+        self.layout, self.fingerprint = shard.layout, shard.fingerprint
+        self.folder = folder_of(shard.layout, shard.fingerprint)
+        self.disk: InactiveFormat | None = None
+        self._plan = plan_slot(shard.layout, whole)
+        self._whole_bytes = whole.block_bytes
+
+    def place(self, slots: Bytes, slot_bytes: int, whole: Bytes, num_blocks: int) -> int:
+        """Copy the first ``num_blocks`` of this rank's slots into as many whole blocks, and return that number."""
+        plan, blocks = self._plan, np.arange(num_blocks)
+        sources = np.add.outer(blocks * slot_bytes, plan.src_offsets).ravel()
+        targets = np.add.outer(blocks * self._whole_bytes, plan.dst_offsets).ravel()
+        native.copy(whole, slots, targets, sources, np.tile(plan.lengths, num_blocks))
+        return num_blocks
+
+    def read_disk(self, disk: InactiveFormat, keys: Sequence[BlockKey], whole: Bytes) -> int:
+        """Read this rank's part of ``keys`` into whole blocks, and return how many leading ones were intact."""
+        slots = np.frombuffer(mmap.mmap(-1, len(keys) * disk.slot_bytes), np.uint8)  # Aligned for O_DIRECT.
+        return self.place(slots, disk.slot_bytes, whole, disk.read(slots, keys))
+
+
+class Ranks:
+    """The ranks that make up the blocks of ``store``. Each of ``groups`` lists replicas of the same heads. Event loop only."""
+
+    def __init__(self, store: Store, shards: Sequence[ShardFormat], directories: Sequence[Path]) -> None:
+        self.store, self.shards = store, shards
+        try:
+            groups = group_replicas(ShardFormat(store.layout, store.fingerprint), shards)
+        except LayoutMismatchError as error:
+            log.warning("blocks that single ranks stored cannot be converted: %s", shown(error=error))
+            groups = []
+        self.groups = [[Rank(shard, store.layout) for shard in group] for group in groups]
+        self.fingerprints = {shard.fingerprint for group in groups for shard in group}
+        self.slots = SlotBuffer(store.layout, store.layout.block_bytes, 1)  # Provides the format for whole blocks.
+        self._disk_calls: dict[asyncio.Future[Any], float] = {}  # Start times, oldest first.
+        self._opening = self.call_disk(partial(self._open_disks, directories)) if groups and directories else None
+
+    def call_disk(self, work: Callable[[], R]) -> asyncio.Future[R]:
+        """Run ``work`` on a thread. The call counts as outstanding until the thread ends, even if the result is cancelled."""
+        call = in_own_thread(work)
+        self._disk_calls[call] = asyncio.get_running_loop().time()
+        call.add_done_callback(self._disk_calls.pop)
+        return asyncio.shield(call)
+
+    async def can_use_disks(self) -> bool:
+        """Return whether the disks respond and hold any of the ranks' blocks."""
+        now = asyncio.get_running_loop().time()
+        seconds = next(iter(self._disk_calls.values()), now) + _DISK_SECONDS - now
+        if self._opening is None or seconds <= 0:
+            return False
+        if not self._opening.done():
+            await asyncio.wait({self._opening}, timeout=seconds)
+        return self._opening.done() and any(rank.disk for group in self.groups for rank in group)
+
+    def _open_disks(self, directories: Sequence[Path]) -> None:
+        for group in self.groups:
+            for rank in group:
+                rank.disk = InactiveFormat(directories, rank.layout, rank.fingerprint)

@@ -1,0 +1,176 @@
+"""Restores whole blocks from the parts that single ranks stored.
+
+The parts are joined in a private buffer, so only complete blocks reach the arena. They are sealed under the pool's keys, and its
+tiers then write them like any new block.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from functools import partial
+from itertools import count, islice
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from kvferry.control import Acquire
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.shards.chains import Chains
+from kvferry.kvstore.daemon.tiers.shards.ranks import Rank, Ranks
+from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
+from kvferry.kvstore.objects.runs import RUN_BLOCKS
+from kvferry.logs import shown
+from kvferry.transfer.regions import Bytes
+from kvferry.types import OwnerId
+
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+
+__all__ = ["ShardSource"]
+
+log = logging.getLogger(__name__)
+
+_ARENA_REGION = 0
+_MAX_READS_AT_ONCE = 16
+_MAX_READ_AHEAD_BYTES = 128 << 20
+
+
+class ShardSource:
+    """Converts the blocks that the attached worker's ``shards`` stored. Event loop only."""
+
+    def __init__(self, node: CachePool) -> None:
+        self._node = node
+        self._ranks: Ranks | None = None
+        self._converting = asyncio.Lock()  # One conversion at a time bounds the memory use.
+        self._numbers = count(1)
+        self._num_object_misses = 0
+        self._has_converted = False
+
+    async def bring(self, request: Acquire, stored: int) -> int:
+        """Restore the blocks that follow ``request.keys[:stored]``, and return the new length of the cached prefix."""
+        node = self._node
+        if (ranks := self._find_ranks()) is None:
+            return stored
+        store = ranks.store
+        chains = Chains(request, store.fingerprint, ranks.fingerprints, store.layout.block_tokens)
+        if chains.num_blocks <= stored:
+            return stored
+        has_disks = await ranks.can_use_disks()
+        min_blocks = None
+        if node.objects is not None and not request.skip_peer_fetch:
+            min_blocks = node.objects.find_min_blocks(chains.num_blocks, stored)
+        if not await self._probe(ranks.groups[0], chains, stored, min_blocks, has_disks=has_disks):
+            return stored
+        keys = await chains.compute_all()
+        async with self._converting:
+            if len(keys) <= stored or not node.serves(store):  # A new generation may own the arena by now.
+                return stored
+            owner, arena = OwnerId(f"shards-{next(self._numbers)}/restoring"), node.generation.regions.memory(_ARENA_REGION)
+            objects, started = node.objects if min_blocks else None, node.clock.now()
+            reader = _Reader(ranks, chains, len(keys), objects, started, has_disks=has_disks)
+            try:
+                restored = await fill(store, arena, owner, keys, stored, reader.read, namespace=request.namespace)
+            finally:
+                store.release(owner, wanted=True)
+        if objects is not None and reader.has_downloaded:
+            objects.record_restore(store, len(restored), started)
+        if restored and not self._has_converted:
+            self._has_converted = True
+            log.info("converting blocks that single ranks stored: %s", shown(pool=node.address, ranks=len(ranks.shards)))
+        return restored.stop
+
+    def _find_ranks(self) -> Ranks | None:
+        """Return the attached worker's ranks, or None if there can be nothing to convert."""
+        node = self._node
+        if (worker := node.worker_or_none) is None or not worker.shards or (node.disk is None and node.objects is None):
+            return None
+        store, ranks = node.generation.store, self._ranks
+        if ranks is None or ranks.store is not store or ranks.shards != worker.shards:
+            ranks = self._ranks = Ranks(store, worker.shards, node.disk.directories if node.disk else ())
+        return ranks if ranks.groups else None
+
+    async def _probe(
+        self, replicas: Sequence[Rank], chains: Chains, stored: int, min_blocks: int | None, *, has_disks: bool
+    ) -> bool:
+        """Return whether a replica has the next block on disk, or ``min_blocks`` in objects. Costs one chain and lookup."""
+        for rank in replicas if has_disks else ():
+            if rank.disk and (await chains.compute(rank.fingerprint, min_blocks or stored + 1))[stored] in rank.disk:
+                return True
+        if min_blocks is None or (objects := self._node.objects) is None:
+            return False
+        rank = replicas[self._num_object_misses % len(replicas)]  # Do not depend on one replica's objects forever.
+        exists = await objects.has_run(rank.folder, await chains.compute(rank.fingerprint, min_blocks))
+        self._num_object_misses += not exists
+        return exists
+
+
+class _Reader:
+    """Reads the first ``num_blocks`` of one request, one run at a time. ``started`` sets the deadline for ``objects``."""
+
+    def __init__(
+        self, ranks: Ranks, chains: Chains, num_blocks: int, objects: ObjectTier | None, started: float, *, has_disks: bool
+    ) -> None:
+        self.has_downloaded = False
+        self._ranks = ranks
+        self._chains = chains
+        self._num_blocks = num_blocks
+        self._objects = objects
+        self._started = started
+        self._has_disks = has_disks
+        self._block_bytes = ranks.store.layout.block_bytes
+
+    async def read(self, first: int) -> AsyncGenerator[tuple[SlotBuffer, int]]:
+        """Yield (buffer, number of blocks) from index ``first`` on, with read-ahead, until a block lacks a part."""
+        size, end = self._block_bytes, self._num_blocks
+        runs = (range(max(at, first), min(at + RUN_BLOCKS, end)) for at in range(first - first % RUN_BLOCKS, end, RUN_BLOCKS))
+        tasks = ((run, asyncio.create_task(self._join(run))) for run in runs if run)
+        num_ahead = min(_MAX_READS_AT_ONCE // len(self._ranks.groups), _MAX_READ_AHEAD_BYTES // (size * RUN_BLOCKS))
+        reading, batch = deque(islice(tasks, max(2, num_ahead))), max(1, BATCH_BYTES // size)
+        try:
+            while reading:
+                run, task = reading.popleft()
+                whole, num_complete = await task
+                for place in range(0, num_complete, batch):
+                    yield self._ranks.slots.over(whole[place * size :]), min(batch, num_complete - place)
+                    await asyncio.sleep(0)  # Let other tasks run.
+                if num_complete < len(run):
+                    return
+                reading.extend(islice(tasks, 1))
+        finally:
+            for _, task in reading:
+                task.cancel()
+            await asyncio.gather(*(task for _, task in reading), return_exceptions=True)
+
+    async def _join(self, run: range) -> tuple[Bytes, int]:
+        """Return a buffer for the blocks with these indices, and how many leading ones have all their parts."""
+        whole = np.empty(len(run) * self._block_bytes, np.uint8)
+        return whole, min(await asyncio.gather(*(self._read_part(group, run, whole) for group in self._ranks.groups)))
+
+    async def _read_part(self, replicas: Sequence[Rank], run: range, whole: Bytes) -> int:
+        """Copy some heads into ``whole``, each replica continuing where the last stopped. Return the number of blocks."""
+        done = 0
+        for read in (self._read_disk, self._read_object):
+            for rank in replicas:
+                if done < len(run):
+                    done += await read(rank, run[done:], whole[done * self._block_bytes :])
+        return done
+
+    async def _read_disk(self, rank: Rank, run: range, whole: Bytes) -> int:
+        keys = self._chains[rank.fingerprint][run.start : run.stop]
+        if not self._has_disks or rank.disk is None or keys[0] not in rank.disk:
+            return 0
+        return await self._ranks.call_disk(partial(rank.read_disk, rank.disk, keys, whole))
+
+    async def _read_object(self, rank: Rank, run: range, whole: Bytes) -> int:
+        skip, size = run.start % RUN_BLOCKS, rank.layout.block_bytes
+        if self._objects is None or run.stop % RUN_BLOCKS:  # An incomplete run was never uploaded.
+            return 0
+        keys = self._chains[rank.fingerprint][run.start - skip : run.stop]
+        if (data := await self._objects.read_run(rank.folder, keys, size, self._started)) is None:
+            return 0
+        self.has_downloaded = True
+        return await in_own_thread(partial(rank.place, data[skip * size :], size, whole, len(run)))

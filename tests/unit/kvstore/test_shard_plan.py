@@ -1,0 +1,59 @@
+"""Joins the slots of single ranks into whole blocks, for every arrangement of a pool."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvferry.errors import LayoutMismatchError
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.daemon.tiers.shards.plan import group_replicas
+from kvferry.kvstore.daemon.tiers.shards.ranks import Rank
+from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
+from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout
+from kvferry.node import ShardFormat
+
+WHOLE = ShardFormat(Layout(3, 2, 4, 6, DType.UINT8, 5, blocks=2), Fingerprint("m", "r", "uint8"))
+
+
+def make_shard(layout, rank, **changes):
+    return replace(WHOLE, layout=replace(layout, **{"heads": 2, "tp_rank": rank, "tp_size": 2, **changes}))
+
+
+def take_heads(layout, pool, heads):
+    """Return the pool of a rank with these heads."""
+    if not layout.layer_dims:
+        return pool.reshape(layout.pool_shape).take(heads, layout.order.index(Axis.HEAD)).ravel()
+    sizes = [layout.blocks * layout.page_bytes // 6 * 2 * layout.layer_dims[layer] for layer in layout.layer_order]
+    layers = np.split(pool, np.cumsum(sizes)[:-1])
+    return np.concatenate([layer.reshape(layout.blocks, layout.heads, -1)[:, heads].ravel() for layer in layers])
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"order": order} for order in (NHD, HND, FUSED, CROSS_LAYER)]
+    + [{"order": FUSED, "layer_dims": (6, 2, 4), "layer_order": (2, 0, 1)}],
+)
+def test_joined_slots_restore_the_whole_pool(changes):
+    layout = replace(WHOLE.layout, **changes)
+    pool = np.random.default_rng(0).integers(1, 256, layout.pool_bytes, np.uint8)
+    joined, restored = SlotBuffer(layout, layout.block_bytes, 2), np.zeros_like(pool)
+    for rank in range(2):
+        shard = make_shard(layout, rank)
+        slots = SlotBuffer(shard.layout, 4096, 2)
+        slots.fill(take_heads(layout, pool, [2 * rank, 2 * rank + 1]), [0, 1])
+        Rank(shard, layout).place(slots.memory, 4096, joined.memory, 2)
+    joined.empty(restored, [0, 1])
+    assert np.array_equal(restored, pool)
+
+
+def test_pools_own_format_needs_no_conversion():
+    assert group_replicas(WHOLE, [replace(WHOLE, layout=replace(WHOLE.layout, blocks=7))]) == []
+
+
+@pytest.mark.parametrize(
+    "changes", [{"tp_rank": 0, "heads": 4, "tp_size": 1, "order": HND}, {"block_tokens": 10}, {"head_dim": 3}, {"tp_rank": 0}]
+)
+def test_shards_must_add_up_to_whole_blocks(changes):
+    with pytest.raises(LayoutMismatchError):
+        group_replicas(WHOLE, [make_shard(WHOLE.layout, 0), make_shard(WHOLE.layout, 1, **changes)])
