@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -181,11 +182,23 @@ async def _identify(fleet: Fleet, daemons: Sequence[str]) -> dict[str, str]:
             hint="Use the HOST:PORT that the daemon logs as control= at start-up.",
         )
     for pool in pools:
-        targets[name := str(pool.status.info.address.node) if pool.status else pool.control] = pool.control
-        rank = 0
-        while pool.status and "#" not in pool.control:
-            store = await fleet.fetch_pool(f"{name}.store{rank}", f"{pool.control}#store{rank}")
-            if store.status is None or store.status.info.address.node != store.node:  # Version 0.1 ignores the route.
-                break
-            targets[store.node], rank = store.control, rank + 1
+        if pool.status is None:
+            targets[pool.control] = pool.control
+            continue
+        name, (address, _, route) = str(pool.status.info.address.node), pool.control.partition("#")
+        actual = pool.status.info.control.partition("#")[2]  # A rank's route may lead to a pool that it shares.
+        targets[name] = f"{address}#{actual}" if route and actual else pool.control
+        if not route:
+            targets |= await _find_stores(fleet, name, address)
     return targets
+
+
+async def _find_stores(fleet: Fleet, name: str, address: str) -> dict[str, str]:
+    """Return the targets of a sidecar's store pools. Each is named after its first rank, so their numbers can have gaps."""
+    stores = {}
+    for rank in itertools.count():
+        if await fleet.has_pool(name, address, f"store{rank}"):
+            stores[f"{name}.store{rank}"] = f"{address}#store{rank}"
+        elif not await fleet.has_pool(name, address, f"rank{rank}"):
+            break
+    return stores

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from kvferry.node import NodeInfo
 from kvferry.redact import redact
 from kvferry.router.admin.events import EventLog
 from kvferry.router.cluster import Cluster
 from kvferry.router.records import Record
 
-__all__ = ["Health", "HealthTracker", "describe_state", "get_severity"]
+__all__ = ["Health", "HealthTracker", "describe_state", "describe_store_error", "get_severity"]
 
 _GONE_SECONDS = 600.0
 _STATES = {
@@ -30,6 +31,10 @@ def get_severity(state: str) -> str:
 
 def describe_state(name: str, state: str, cause: str) -> str:
     return f"{name} {_STATES[state][1]}" + (f": {cause}" if cause else "")
+
+
+def describe_store_error(node: NodeInfo) -> str:
+    return f"{node.address.node} cannot use the KV store that --store-bytes asks for: {redact(node.store_error)}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 
@@ -54,7 +55,7 @@ async def evict(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Oper
 
 
 async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.Operation) -> None:
-    """Copy each rank's blocks to the same rank of the destination. After a failure, it keeps the blocks that have arrived."""
+    """Copy each pool's blocks to the same pool of the destination. After a failure, it keeps the blocks that have arrived."""
     operation.destination = destination = request.destination
     if not destination:
         raise InvalidRequestError("destination: is required", field="destination")
@@ -95,7 +96,7 @@ async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Op
     seconds = request.timeout_seconds if request.HasField("timeout_seconds") else _DEFAULT_DRAIN_SECONDS
     if not 0 <= seconds < math.inf:
         raise InvalidRequestError("timeout_seconds: must be a finite number of at least 0", field="timeout_seconds")
-    if name not in targets:
+    if name not in targets and (name := await fleet.find_shared_store(name) or name) not in targets:
         raise NotFoundError(f"unknown node {name!r}", why=f"known nodes: {', '.join(targets) or 'none'}", field="instance")
     steps = rpc.stream(fleet.channels.to(targets[name]), api.DRAIN, Drain(seconds), seconds + _GRACE_SECONDS, name)
     async with aclosing(steps):
@@ -176,18 +177,21 @@ async def _select_source(fleet: Fleet, request: pb.MigratePrefixRequest) -> Matc
 
 
 async def _find_targets(fleet: Fleet, source: Member, destination: str) -> list[str]:
-    """Return the destination's node for each rank of the source."""
+    """Return the destination's node for each store pool of the source."""
     try:
         [member] = await fleet.select(destination)
     except NotFoundError:  # With --daemon, only the source may know it, from the directory.
         routes = [pool.control.partition("#")[2] for pool in source.stores]
-        return [f"{destination.removesuffix(f'.{route}')}.{route}" if route else destination for route in routes]
+        instance = re.sub(r"\.store[0-9]+$", "", destination)
+        return [f"{instance}.{route}" if route else destination for route in routes]
     if member.error:
         raise member.error
     if not member.stores:
+        if why := next(filter(None, (each.status.info.store_error for each in member.pools if each.status)), None):
+            raise ConfigError(f"{destination} cannot use its KV store", why=why)
         raise ConfigError(f"{destination} has no KV store", hint="Start its sidecar with --store-bytes, and attach an engine.")
     if len(member.stores) != len(source.stores):
-        why = f"it has {len(member.stores)} ranks, and {source.name} has {len(source.stores)}"
+        why = f"it has {len(member.stores)} store pools, and {source.name} has {len(source.stores)}"
         raise LayoutMismatchError(f"{destination} cannot use these blocks", why=why)
     return [pool.node for pool in member.stores]
 

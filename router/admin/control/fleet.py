@@ -66,7 +66,7 @@ class Member:
 
     @cached_property
     def stores(self) -> list[Pool]:
-        """The reachable pools that cache prefixes, one per rank."""
+        """The reachable pools that cache prefixes: one per pipeline stage, or one per rank if the ranks do not share it."""
         usable = [each for each in self.pools if each.status and each.status.pool.total and not each.status.engine_managed]
         if stores := [each for each in usable if _STORE_ROUTE.search(each.control)]:
             return [each for each in stores if each.worker] or stores  # An engine may have restarted with fewer ranks.
@@ -126,6 +126,8 @@ class Fleet:
         """Return the instance or pool that ``selector`` names, or all instances, prefill first. Raises NotFoundError."""
         targets, caches, max_age = self.list_targets(), self._list_caches(), 0 if fresh else self.get_refresh_seconds(selector)
         wanted = [each for each in targets.items() if selector in ("", each[0], get_instance_name(*each))]
+        if not wanted and (shared := await self.find_shared_store(selector)):
+            wanted = [(shared, targets[shared])] if shared in targets else []
         pools = await asyncio.gather(*(self.statuses.get(each, max_age, partial(self.fetch_pool, *each)) for each in wanted))
         groups: dict[str, list[Pool]] = {name: [] for name in caches if selector in ("", name)}
         for pool in sorted(pools, key=lambda each: _order_naturally(each.node)):
@@ -136,6 +138,20 @@ class Fleet:
             )
         members = [Member(name, groups[name], caches.get(name)) for name in sorted(groups, key=_order_naturally)]
         return sorted(members, key=lambda each: _ROLE_ORDER.index(each.worker.role if each.worker else None))
+
+    async def find_shared_store(self, name: str) -> str | None:
+        """Return the pool that serves the rank of ``INSTANCE.storeN``, for a rank that has no store pool of its own."""
+        if not (parts := re.fullmatch(r"(.+)\.store([0-9]{1,4})", name)):
+            return None
+        targets, instance, rank = self.list_targets(), parts[1], int(parts[2])
+        earlier = (f"{instance}.store{first}" for first in reversed(range(rank)))
+        shared = next((each for each in earlier if each in targets), None)
+        return shared if shared and await self.has_pool(instance, targets[shared].partition("#")[0], f"rank{rank}") else None
+
+    async def has_pool(self, instance: str, control: str, route: str) -> bool:
+        """Return whether the sidecar at ``control`` has a pool named ``route``. Another pool may respond in its place."""
+        pool = await self.fetch_pool(f"{instance}.{route}", rpc.with_route(control, route))
+        return pool.status is not None and pool.status.info.address.node == pool.node
 
     async def call(self, pool: Pool, method: rpc.Rpc[Q, A], request: Q) -> A:
         return await rpc.call(self.channels.to(pool.control), method, request, _CALL_SECONDS, pool.node)

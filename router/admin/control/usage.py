@@ -45,7 +45,7 @@ def describe_member(member: Member) -> pb.Instance:
         model=member.model,
         state=state,
         cause=cause,
-        num_ranks=engine.tp_size if engine else len(member.stores),
+        num_ranks=engine.tp_size if engine else max(len(member.stores), sum(each.engine_managed for each in statuses)),
         block_tokens=member.block_tokens,
         block_bytes=member.block_bytes,
         tiers=_describe_tiers(member),
