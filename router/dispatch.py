@@ -271,7 +271,7 @@ class Run(Generic[T]):
             self._demand = await self._request.prepare()
             lookup.end = self._now()
             avoided = self._failures.find_avoided()
-            await self.permit.acquire(self._demand, self.seconds_left())
+            self._demand = await self.permit.acquire(self._demand, self.seconds_left())
             flight = await self._cluster.acquire(self._demand, avoided, self._expires_at())
             self.feedback, pair = Feedback(flight, self._now), flight.pair
             self.timeline.note_choice(self._cluster.registry, flight)

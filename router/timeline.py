@@ -67,6 +67,8 @@ class Timeline:
         demand, chosen = flight.demand, (flight.prefill, flight.decode)
         hits, self.candidates = demand.hit_ratios, []
         self._predictions, self._times, self._reason = (flight.prediction, *flight.runners_up), flight.times, flight.reason
+        if flight.pair.prefill.name == demand.prefetched_at:
+            self._reason = f"{flight.pair.prefill.label} had started to restore the prefix while the request was queued."
         if self._reason:
             self._reason += "" if flight.fetch else " It recomputes prefixes that are in other instances' stores."
             return

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import islice
 from typing import NamedTuple
 
 from kvferry.router.admission.queue import Entry, TenantQueue
@@ -23,6 +24,8 @@ REQUESTS_PER_DECODE = 256
 _MIN_LOAD = 2
 # Even a fully cached prompt takes a slot in a batch.
 _MIN_COST = 16
+# Prefixes that were restored for a whole queue could evict each other before their requests run.
+_UPCOMING_PER_PREFILL, _MAX_UPCOMING = 4, 64
 _STARVATION_SECONDS = 2.0
 _DURATION_SMOOTHING = 0.1
 
@@ -121,6 +124,12 @@ class Controller:
                     self._admit(entry, now)
                     return entry
         return None
+
+    def list_upcoming(self) -> Iterator[Entry]:
+        """Yield the waiting requests whose turn is near."""
+        for queue in self.queues.values():
+            num_prefills = len(set(islice(self._list_prefills(queue.peek().demand), _MAX_UPCOMING // _UPCOMING_PER_PREFILL)))
+            yield from queue.list_next(_UPCOMING_PER_PREFILL * max(1, num_prefills))
 
     def expire(self, entry: Entry, now: float) -> Rejection:
         """Reject a waiting request whose deadline has passed."""

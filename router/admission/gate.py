@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 
 from kvferry.clock import Clock
 from kvferry.config.admission import AdmissionOptions
@@ -43,6 +44,7 @@ class Gate:
         self._now = clock.now
         self._metrics = metrics
         self._waiters: dict[Entry, asyncio.Future[Rejection | None]] = {}
+        self._on_upcoming: dict[Entry, Callable[[], None]] = {}
         self._poll: asyncio.TimerHandle | None = None
 
     def configure(self, options: AdmissionOptions) -> None:
@@ -70,13 +72,18 @@ class Gate:
             return None
         return self._report(Cause.FULL, controller.predict_slot_seconds(len(controller.waiting) + 1))
 
-    async def enter(self, entry: Entry) -> tuple[OverloadedError, int] | None:
-        """Wait for admission, or return an error and its Retry-After. Place the request at once, and always :meth:`leave`."""
+    async def enter(self, entry: Entry, on_upcoming: Callable[[], None] | None = None) -> tuple[OverloadedError, int] | None:
+        """Wait for admission, or return an error and its Retry-After. Place the request at once, and always :meth:`leave`.
+
+        ``on_upcoming`` is called once if the request has to wait, when its turn is near.
+        """
         rejection = self.controller.submit(entry, self._now())
         if rejection and rejection.entry is not entry:
             self._waiters.pop(rejection.entry).set_result(rejection)
             rejection = None
         if entry in self.controller.waiting:
+            if on_upcoming:
+                self._on_upcoming[entry] = on_upcoming
             rejection = await self._wait(entry)
         return self._report(rejection.cause, rejection.retry_seconds) if rejection else None
 
@@ -102,6 +109,7 @@ class Gate:
         try:
             await asyncio.wait({result}, timeout=entry.deadline - started if entry.deadline < math.inf else None)
         finally:
+            self._on_upcoming.pop(entry, None)
             self._metrics.histogram("queue_seconds").observe(self._now() - started)
         self._schedule(0)  # This runs after the caller has placed the request.
         return result.result() if result.done() else self.controller.expire(entry, self._now())
@@ -115,6 +123,10 @@ class Gate:
         self._schedule(_POLL_SECONDS)
         if entry := self.controller.admit_next(self._now()):
             self._waiters.pop(entry).set_result(None)
+        elif self._on_upcoming:
+            for each in self.controller.list_upcoming():
+                if notify := self._on_upcoming.pop(each, None):
+                    notify()
 
     def _report(self, cause: Cause, retry_seconds: float) -> tuple[OverloadedError, int]:
         self._metrics.counter("rejected_requests").labels(cause.value).inc()

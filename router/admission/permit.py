@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol
 
 from kvferry.errors import Reason
 from kvferry.router import steps
 from kvferry.router.admission.gate import Entry, Gate
 from kvferry.router.scheduling.demand import Demand
 
-__all__ = ["Permit"]
+__all__ = ["Lookahead", "Permit"]
 
 # Leaving the queue before the request's own timeout yields a 429, which clients retry, instead of a 504.
 _MAX_WAIT_FRACTION = 0.95
+
+
+class Lookahead(Protocol):
+    """Background work for a request that is waiting for admission."""
+
+    def start(self) -> None:
+        """Start the work, because the request's turn is near."""
+
+    def finish(self) -> Demand | None:
+        """Stop the work if it has started, and return the request's demand if that has changed."""
 
 
 class Permit:
@@ -20,21 +31,30 @@ class Permit:
 
     Attributes:
         retry_after: Seconds for the Retry-After header, once the request has been rejected.
+        lookahead: Work that the next :meth:`acquire` starts if the request has to wait.
     """
 
     def __init__(self, gate: Gate, now: Callable[[], float], arrived: float) -> None:
         self.tenant = ""
         self.retry_after: int | None = None
+        self.lookahead: Lookahead | None = None
         self._gate, self._now, self._arrived = gate, now, arrived
         self._entry: Entry | None = None
 
-    async def acquire(self, demand: Demand, seconds_left: float) -> None:
-        """Wait until the request may be placed. Raises OverloadedError if it is rejected."""
-        if self._entry is None:
-            self._entry = Entry(demand, self.tenant, self._arrived, self._now() + _MAX_WAIT_FRACTION * seconds_left)
-            if rejection := await self._gate.enter(self._entry):
-                error, self.retry_after = rejection
-                raise error
+    async def acquire(self, demand: Demand, seconds_left: float) -> Demand:
+        """Wait until the request may be placed, and return the demand to place. Raises OverloadedError if it is rejected."""
+        lookahead, self.lookahead = self.lookahead, None
+        if self._entry is not None:
+            return demand
+        self._entry = Entry(demand, self.tenant, self._arrived, self._now() + _MAX_WAIT_FRACTION * seconds_left)
+        try:
+            rejection = await self._gate.enter(self._entry, lookahead.start if lookahead else None)
+        finally:
+            changed = lookahead.finish() if lookahead else None
+        if rejection:
+            error, self.retry_after = rejection
+            raise error
+        return changed or demand
 
     def note_event(self, event: steps.Event) -> None:
         """Track whether the request is waiting for a sidecar's KV blocks. Engines that allocate their own do so in order."""

@@ -6,9 +6,11 @@ Each tenant's requests leave in arrival order, so small prompts cannot starve a 
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
 from kvferry.router.scheduling.demand import Demand
 
@@ -67,6 +69,18 @@ class TenantQueue:
     def peek(self) -> Entry:
         """Return the request to serve next. The queue must not be empty."""
         return next(iter(min(self._flows.values(), key=lambda flow: flow.served).entries))
+
+    def list_next(self, num_entries: int) -> list[Entry]:
+        """Return the first requests in the order in which they would be served if no others arrived."""
+
+        def list_starts(flow: _Flow) -> Iterator[tuple[float, Entry]]:
+            served = flow.served
+            for entry in flow.entries:
+                yield served, entry
+                served += entry.cost / flow.weight
+
+        flows = heapq.nsmallest(num_entries, self._flows.values(), key=lambda flow: flow.served)
+        return [entry for _, entry in islice(heapq.merge(*map(list_starts, flows), key=lambda each: each[0]), num_entries)]
 
     def remove(self, entry: Entry, *, is_served: bool = False) -> None:
         flow = self._flows[entry.tenant]

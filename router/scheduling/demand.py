@@ -27,6 +27,7 @@ class Demand:
         stored_ratios: The fraction of the prompt that others can fetch from each instance's KV store.
         fetchers: The instances that can fetch from those stores, or None for all.
         streams: The router sees when the first token is generated.
+        prefetched_at: The instance that started to restore the prefix while the request was queued, if any.
     """
 
     model: str
@@ -42,6 +43,7 @@ class Demand:
     stored_ratios: Mapping[str, float] = field(default_factory=dict)
     fetchers: Container[str] | None = None
     streams: bool = True
+    prefetched_at: str = ""
 
 
 @dataclass(slots=True)

@@ -22,6 +22,8 @@ _MIN_SAMPLES = 4
 # The cost of a path at half of its usual speed, besides the transfer time, which is unknown without hand-off reports.
 _DEGRADED_SECONDS = 0.02
 _BOUND_SECONDS = 1e6
+# The fraction of its TTFT that an option saves by using a prefetch. Other instances with an equal hit may have it only on disk.
+_PREFETCH_BONUS = 0.1
 
 _Option = tuple[float, Prediction]
 
@@ -103,6 +105,8 @@ class Joint(PlacementPolicy):
         num_outputs, plan = forecast.profile.output_tokens.value, option.plan
         cost = option.ttft + self.compute_weight * plan.compute + self.wire_weight * (option.wire + plan.fetch)
         cost += self.decode_weight * option.tpot * num_outputs
+        if plan.record.instance.name == forecast.demand.prefetched_at:
+            cost -= _PREFETCH_BONUS * option.ttft
         if plan.record is option.decode:
             cost += self.decode_weight * plan.compute * (option.decode.backlog.num_decodes + option.decode.backlog.num_foreign)
         else:
@@ -136,7 +140,7 @@ def _shortlist(
     hits, start = demand.hit_ratios, int(offset * len(records))
     rotated = [*records[start:], *records[:start]]
     warm = sorted([each for each in rotated if each.instance.name in hits], key=get_load) if hits else []
-    warm.sort(key=lambda each: hits[each.instance.name], reverse=True)
+    warm.sort(key=lambda each: (hits[each.instance.name], each.instance.name == demand.prefetched_at), reverse=True)
     idle = sorted(rotated[:: 1 + len(records) // _MAX_SAMPLE_SIZE], key=get_load)
     if degraded:  # These tend to be idle, and must not crowd out the others.
         idle[1:] = sorted(idle[1:], key=lambda each: each.instance.label in degraded)

@@ -18,6 +18,8 @@ __all__ = ["LeastLoad"]
 _DEGRADED_COST = 8.0
 # Bounds the search if the whole fabric is degraded.
 _MAX_DEGRADED_PER_PREFILL, _MAX_DEGRADED = 32, 512
+# In requests. Other instances with an equal hit may have it only on disk.
+_PREFETCH_BONUS = 1.5
 _RANK, _LAST_CHOSEN = itemgetter(0, 1, 2), attrgetter("last_chosen")
 
 
@@ -29,13 +31,16 @@ class LeastLoad(PlacementPolicy):
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         hits = {name: ratio for name, ratio in demand.hit_ratios.items() if ratio >= MIN_HIT_RATIO}
+        prefill_hits = hits
+        if name := demand.prefetched_at:
+            prefill_hits = {**hits, name: hits.get(name, 0.0) + _PREFETCH_BONUS / demand.hit_weight}
         if not candidates.prefills:
-            record = next(_rank(candidates.decodes, hits, demand.hit_weight))[-1]
+            record = next(_rank(candidates.decodes, prefill_hits, demand.hit_weight))[-1]
             return Choice(record, record)
         best, best_rank, num_degraded = None, (math.inf, 0.0, 0, 0), 0
         ranked, decodes = tee(_rank(candidates.decodes, hits, 0))
         first = next(decodes)
-        for prefill_cost, _, turn, prefill in _rank(candidates.prefills, hits, demand.hit_weight):
+        for prefill_cost, _, turn, prefill in _rank(candidates.prefills, prefill_hits, demand.hit_weight):
             if (prefill_cost + first[0], first[1], turn, first[2]) >= best_rank or num_degraded >= _MAX_DEGRADED:
                 break
             ranked, decodes = tee(ranked)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from operator import itemgetter
 
 from kvferry.router.instances import Instance
@@ -9,7 +10,7 @@ from kvferry.router.registry import Registry
 from kvferry.router.scheduling.candidates import find_candidates
 from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.router.scheduling.estimates.network import Network
-from kvferry.router.scheduling.forecast import Prediction
+from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.joint import Joint
 from kvferry.router.scheduling.least_load import LeastLoad
 from kvferry.router.scheduling.policy import (
@@ -40,18 +41,24 @@ class Scheduler:
 
     def place(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> Flight | None:
         """Choose instances and count the request on them, or return None if none can serve it. Finish the flight afterwards."""
-        for classes in find_candidates(self.registry, demand, failures, now):
-            choices = []
-            for candidates in classes:
-                forecast = self._create_forecast(demand, candidates, now)
-                arguments = demand, candidates, forecast, now, rng
-                if choice := self.policy.choose(*arguments) or _DEFAULT.choose(*arguments):
-                    choices.append((choice, forecast))
-            if choices:
-                return self._dispatch(
-                    *min(choices, key=lambda each: _rank(each[0], demand)), now, had_prefills=bool(classes[0].prefills)
-                )
-        return None
+        if (chosen := self._choose(demand, failures, now, rng)) is None:
+            return None
+        choice, forecast, had_prefills = chosen
+        return self._dispatch(choice, forecast, now, had_prefills=had_prefills)
+
+    def preview(self, demand: Demand, ahead: Collection[PrefillPlan], now: float, rng: Rng) -> tuple[PrefillPlan, bool] | None:
+        """Return the prefill that the policy would choose after those ``ahead``, and whether it may fetch. Nothing is placed."""
+        before = {plan.record: (plan.record.load, plan.record.backlog.busy_until) for plan in ahead}
+        try:
+            for plan in ahead:
+                plan.record.load += 1
+                plan.record.backlog.busy_until = max(plan.record.backlog.busy_until, now) + plan.compute
+            if (chosen := self._choose(demand, Failures(), now, rng)) is None:
+                return None
+            return _plan_prefill(*chosen[:2]), chosen[0].fetch
+        finally:
+            for record, state in before.items():
+                record.load, record.backlog.busy_until = state
 
     def estimate(self, demand: Demand, now: float) -> Prediction | None:
         """Predict the best option for a request without placing it. Only ``joint`` is credited with optional local prefills."""
@@ -96,6 +103,19 @@ class Scheduler:
         self.network.retain(instances)
         self._profiles = {key: self._profiles[key] for key in map(_get_pool, instances) if key in self._profiles}
 
+    def _choose(self, demand: Demand, failures: Failures, now: float, rng: Rng) -> tuple[Choice, Forecast, bool] | None:
+        """Return the policy's best choice, its forecast, and whether there were prefill instances to choose from."""
+        for classes in find_candidates(self.registry, demand, failures, now):
+            choices = []
+            for candidates in classes:
+                forecast = self._create_forecast(demand, candidates, now)
+                arguments = demand, candidates, forecast, now, rng
+                if choice := self.policy.choose(*arguments) or _DEFAULT.choose(*arguments):
+                    choices.append((choice, forecast))
+            if choices:
+                return *min(choices, key=lambda each: _rank(each[0], demand)), bool(classes[0].prefills)
+        return None
+
     def _create_forecast(self, demand: Demand, candidates: Candidates, now: float) -> Forecast:
         stored = demand.stored_ratios
         source = self.registry.records.get(max(stored, key=stored.__getitem__, default=""))
@@ -105,12 +125,9 @@ class Scheduler:
         for record in (choice.prefill, choice.decode):
             self._num_chosen += 1
             record.last_chosen = self._num_chosen
-        plan = forecast.plan_prefill(choice.prefill)
-        if choice.fetch:
-            plan = forecast.plan_fetch(plan) or plan
         flight = Flight(
             forecast,
-            forecast.predict(plan, choice.decode),
+            forecast.predict(_plan_prefill(choice, forecast), choice.decode),
             choice.runners_up,
             self.policy.observe,
             fetch=choice.fetch,
@@ -123,6 +140,11 @@ class Scheduler:
 
 def _get_pool(instance: Instance) -> tuple[str, str]:
     return instance.kv_format.engine, instance.models[0]
+
+
+def _plan_prefill(choice: Choice, forecast: Forecast) -> PrefillPlan:
+    plan = forecast.plan_prefill(choice.prefill)
+    return (forecast.plan_fetch(plan) if choice.fetch else None) or plan
 
 
 def _rank(choice: Choice, demand: Demand) -> tuple[float, float, int, int]:

@@ -68,7 +68,7 @@ class ProxyBackend(ABC, Generic[M]):
         sidecars = {node.address.node: node for node in nodes}
         stores = {
             node.sidecar: node
-            for node in nodes
+            for node in sorted(nodes, key=lambda each: each.address.node, reverse=True)  # store0 wins over later stages.
             if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
         }
         for node in sorted((each for each in nodes if each.engine), key=lambda each: not each.draining):

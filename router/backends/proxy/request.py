@@ -58,6 +58,7 @@ class Call:
         form: A multipart body to send, in which case ``body`` only names the model.
         owner: The instance that must serve the request, because it stores the response that the request refers to.
         tenant: The namespace name, to which a stored response is bound.
+        retention_seconds: How long the client wants the KV store to keep the prefix, if it says so.
     """
 
     path: str
@@ -68,6 +69,7 @@ class Call:
     owner: str | None = None
     method: str = "POST"
     tenant: str = ""
+    retention_seconds: float | None = None
 
     @property
     def needs_prefill(self) -> bool:

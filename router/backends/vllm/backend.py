@@ -22,6 +22,7 @@ from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import Overlap
+from kvferry.router.backends.vllm.prefetch import Prefetcher
 from kvferry.router.backends.vllm.prefixes import PrefixFinder
 from kvferry.router.blame import RolloutError, recast
 from kvferry.router.cluster import Cluster
@@ -50,6 +51,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
         self._is_predictive = config.placement is Placement.JOINT or bool(config.placement_plugin)
         self.prefixes = PrefixFinder(cluster, is_predictive=self._is_predictive)
+        self.prefetcher = Prefetcher(cluster, self.prefixes)
         self._degraded: dict[tuple[str, str], tuple[float, KvferryError]] = {}
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:

@@ -14,6 +14,7 @@ from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
+from kvferry.router.backends.vllm.retention import read_retention
 
 __all__ = ["create"]
 
@@ -33,6 +34,8 @@ _INFO_PATHS = ("/version", "/tokenizer_info", "/health_generate")
 _FORM_PATHS = ("/v1/audio/transcriptions", "/v1/audio/translations")
 # These use the prefix cache but have no cache_salt field, so they cannot isolate tenants.
 _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
+# These pass kv_transfer_params on to the connector.
+_RETAINING_PATHS = (*SPLIT_PATHS, "/v1/chat/completions/batch", "/cohere/v2/chat")
 _STORED_RESPONSE_METHODS = {"/v1/responses/{id}": "GET", "/v1/responses/{id}/cancel": "POST"}
 
 _RESPONSE_ID = re.compile(r"\w[\w.:-]*", re.ASCII)  # It becomes part of a URL, where it must not select another route.
@@ -75,6 +78,7 @@ def _parse_stored(backend: VllmBackend, path: str, exchange: Exchange) -> Call:
 
 def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> Call:
     body, owner = bodies.read(raw), None
+    retention = read_retention(body) if path in _RETAINING_PATHS else None
     bodies.drop_transfer_params(body)
     tenant = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt"))
     _check_salt(path, tenant.vllm_salt)
@@ -90,7 +94,8 @@ def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> C
         # vLLM stores the response under this ID, replacing any other.
         if is_confined or not response_ids.is_owner(tenant.name, str(body.get("request_id"))):
             body.pop("request_id", None)
-    return Call(path, relay.build_headers(exchange, body.get("request_id")), body, len(raw), None, owner, tenant=tenant.name)
+    headers = relay.build_headers(exchange, body.get("request_id"))
+    return Call(path, headers, body, len(raw), None, owner, tenant=tenant.name, retention_seconds=retention)
 
 
 def _parse_form(path: str, exchange: Exchange, raw: bytes) -> Call:

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 from pydantic_core import from_json
 
 from kvferry.errors import PeerUnavailableError
-from kvferry.keys import Fingerprint, Namespace, block_keys
+from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
+from kvferry.node import NodeInfo
 from kvferry.router.backends.proxy.bodies import write
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.cluster import Cluster
@@ -24,9 +25,10 @@ from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
 from kvferry.types import NodeAddress
 
-__all__ = ["PrefixFinder"]
+__all__ = ["PrefixFinder", "StoredPrefix"]
 
 _TOKENIZE_SECONDS = 0.25
+_QUEUED_TOKENIZE_SECONDS = 5.0  # The request does not wait for this.
 _NUM_TOKENIZERS = 16  # Compared per request.
 # Longer prompts are hashed off the event loop.
 _MAX_INLINE_TOKENS = 8192
@@ -49,6 +51,14 @@ class _KeySpace(NamedTuple):
     salt: str
 
 
+class StoredPrefix(NamedTuple):
+    """The keys of a whole prompt, of which a store in ``space`` has at least the first."""
+
+    space: _KeySpace
+    namespace: Namespace
+    keys: tuple[BlockKey, ...]
+
+
 class PrefixFinder:
     """Tracks the instances that have a KV store or publish KV events.
 
@@ -63,6 +73,14 @@ class PrefixFinder:
         self._publishers: dict[str, Monitor] = {}
         self._stores: dict[_KeySpace, dict[str, NodeAddress]] = {}  # By instance name.
         self._owners: dict[NodeAddress, str] = {}
+
+    @property
+    def has_stores(self) -> bool:
+        return bool(self._stores)
+
+    def get_store(self, name: str, prefix: StoredPrefix) -> NodeInfo | None:
+        """Return an instance's store, if that can hold ``prefix``."""
+        return self._monitors[name].store if name in self._find_fetchers(prefix.space) else None
 
     def update(self, monitor: Monitor) -> None:
         self.forget(name := monitor.client.name)
@@ -84,33 +102,47 @@ class PrefixFinder:
 
     async def refine(self, demand: Demand, body: Mapping[str, Any], headers: Mapping[str, str]) -> Demand:
         """Return the demand with its exact length and hits, or unchanged if the prompt cannot be tokenized."""
-        tokenizer = self._choose_tokenizer(demand.model) if self._monitors else None
-        if tokenizer is None or not (tokens := await _tokenize(tokenizer, body, headers)):
-            return demand
+        return found[0] if (found := await self.search(demand, body, headers)) else demand
+
+    async def search(
+        self, demand: Demand, body: Mapping[str, Any], headers: Mapping[str, str], *, is_queued: bool = False
+    ) -> tuple[Demand, StoredPrefix | None] | None:
+        """Return the refined demand and the longest stored prefix, or None if the prompt was not tokenized.
+
+        A prompt is tokenized only if placement has a choice, or if the request ``is_queued`` and could prefetch.
+        """
+        tokenizer = self._choose_tokenizer(demand.model, needs_choice=not (is_queued or self._is_predictive))
+        seconds = _QUEUED_TOKENIZE_SECONDS if is_queued else _TOKENIZE_SECONDS
+        if tokenizer is None or not (tokens := await _tokenize(tokenizer, body, headers, seconds)):
+            return None
         adapter = demand.model if demand.model in tokenizer.adapters else None
         salt, hits = body.get("cache_salt") or "", dict(demand.hit_ratios)
         self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
         demand = replace(demand, hit_ratios=hits, prompt_tokens=len(tokens))
-        if adapter or self._cluster.directory_error:  # Stores do not hold the KV of adapters.
-            return demand
+        if adapter or self._cluster.directory_error:  # Only the engine can compute an adapter's keys.
+            return demand, None
+        longest = None
         for space in [each for each in self._stores if each.model in tokenizer.instance.models]:
-            stored = await self._find_stored(space, Namespace(salt), tokens)
+            keys, stored = await self._find_stored(space, Namespace(salt), tokens)
             for name, ratio in stored.items():
                 # A hand-off skips only what the decode engine itself caches. Without events, its store is the best evidence.
                 if name not in self._publishers or self._publishers[name].instance.role.prefills:
                     hits[name] = max(ratio, hits.get(name, 0.0))
             if max(stored.values(), default=0) > max(demand.stored_ratios.values(), default=0):
                 demand = replace(demand, stored_ratios=stored, fetchers=self._find_fetchers(space))
-        return demand
+                longest = StoredPrefix(space, Namespace(salt), tuple(keys))
+        return demand, longest
 
-    def _choose_tokenizer(self, model: str) -> Monitor | None:
-        """Return a lightly loaded tracked instance of a role in which there is a choice, preferring prefill instances."""
+    def _choose_tokenizer(self, model: str, *, needs_choice: bool) -> Monitor | None:
+        """Return a lightly loaded tracked instance, preferring prefill ones. With ``needs_choice``, its role must have others."""
+        if not self._monitors:
+            return None
         for groups in zip(*self._cluster.registry.find_ready(model, VLLM), strict=True):
             records = list(chain.from_iterable(groups))
             start = self._cluster.rng.randrange(len(records))
             rotated = records[start:] + records[:start]
             tracked = list(islice((each for each in rotated if each.instance.name in self._monitors), _NUM_TOKENIZERS))
-            if tracked and (self._is_predictive or any(each is not records[0] for each in records)):
+            if tracked and (not needs_choice or any(each is not records[0] for each in records)):
                 return self._monitors[min(tracked, key=attrgetter("load")).instance.name]
         return None
 
@@ -125,19 +157,24 @@ class PrefixFinder:
                 if blocks and blocks[int(min_ratio * len(blocks))] in monitor.cache:
                     hits[name] = max(hits.get(name, 0.0), mirror.count_cached(blocks) * size / len(tokens))
 
-    async def _find_stored(self, space: _KeySpace, namespace: Namespace, tokens: Sequence[int]) -> dict[str, float]:
+    async def _find_stored(
+        self, space: _KeySpace, namespace: Namespace, tokens: Sequence[int]
+    ) -> tuple[list[BlockKey], dict[str, float]]:
+        """Return the prompt's keys, and the fraction of it that each instance stores."""
         arguments = namespace, space.fingerprint, space.block_tokens, tokens, [space.salt.encode()] if space.salt else []
         keys = block_keys(*arguments) if len(tokens) <= _MAX_INLINE_TOKENS else await asyncio.to_thread(block_keys, *arguments)
         found, scale = await self._index.shares(keys), len(keys) * space.block_tokens / len(tokens)
         members = self._stores.get(space, {})  # A store that has moved on to other weights still lists its old blocks.
-        return {name: scale * ratio for address, ratio in found.items() if (name := self._owners.get(address, "")) in members}
+        return keys, {
+            name: scale * ratio for address, ratio in found.items() if (name := self._owners.get(address, "")) in members
+        }
 
     def _find_fetchers(self, space: _KeySpace) -> Container[str]:
         """Include stores without a salt, because a store learns its engine's weights only from the first request."""
         return ChainMap(self._stores.get(space, {}), self._stores.get(space._replace(salt=""), {}))
 
 
-async def _tokenize(monitor: Monitor, body: Mapping[str, Any], headers: Mapping[str, str]) -> list[int] | None:
+async def _tokenize(monitor: Monitor, body: Mapping[str, Any], headers: Mapping[str, str], seconds: float) -> list[int] | None:
     """Return the prompt's token IDs, or None for a malformed prompt, one with media, or a slow instance."""
     with contextlib.suppress(PeerUnavailableError, TimeoutError, ValueError, LookupError, TypeError, AttributeError):
         contents = [each["content"] for each in body.get("messages", ()) if isinstance(each.get("content"), list)]
@@ -145,7 +182,7 @@ async def _tokenize(monitor: Monitor, body: Mapping[str, Any], headers: Mapping[
             return None
         if not isinstance(tokens := body.get("prompt"), list):
             request = write({name: body[name] for name in _PROMPT_FIELDS if name in body})
-            async with asyncio.timeout(_TOKENIZE_SECONDS):
+            async with asyncio.timeout(seconds):
                 tokens = from_json((await monitor.client.fetch("/tokenize", headers, request))[1])["tokens"]
         if set(map(type, tokens)) == {int} and min(tokens) >= 0 and max(tokens) < 1 << 32:
             return list(tokens)

@@ -21,6 +21,8 @@ from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import DispatchPlan, is_at
+from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
+from kvferry.router.backends.vllm.prefixes import StoredPrefix
 from kvferry.router.backends.vllm.response_ids import build_id
 from kvferry.router.blame import Scope, StoppingError, find_scope
 from kvferry.router.instances import Pair
@@ -51,9 +53,18 @@ class VllmRequest(ProxyRequest[VllmBackend]):
 
     async def prepare(self) -> Demand:
         demand = self._build_demand(await self._estimate_hits(), aggregated=self._unsplittable is not None)
-        if self._unsplittable is None and self.call.path in COMPLETION_PATHS:
-            return await self._backend.prefixes.refine(demand, self.call.body, self.call.headers)
-        return demand
+        if self._unsplittable is not None or self.call.path not in COMPLETION_PATHS:
+            return demand
+        prefixes, prompt = self._backend.prefixes, (demand, self.call.body, self.call.headers)
+        if not prefixes.has_stores:
+            return await prefixes.refine(*prompt)
+        found = await prefixes.search(*prompt)
+
+        async def look_up() -> tuple[Demand, StoredPrefix | None]:
+            return found or await prefixes.search(*prompt, is_queued=True) or (demand, None)
+
+        self.run.permit.lookahead = QueuedPrefetch(self._backend.prefetcher, look_up)
+        return found[0] if found else demand
 
     def _create_attempt(self, pair: Pair) -> _Attempt:
         had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills
@@ -156,9 +167,11 @@ class _Attempt(ProxyAttempt[Monitor]):
         return None if call.method == "GET" else call.form or bodies.for_decode(body, params)
 
     def _get_prompt_params(self) -> dict[str, Any]:
-        """Return the transfer parameters that rule out reads from other stores, or continue a chat from token IDs."""
+        """Return the transfer parameters that rule out reads from other stores, retain the prefix, or continue a chat."""
         is_chat = self._call.path == "/v1/chat/completions"
-        params = {} if self._feedback.may_fetch else {"skip_peer_fetch": True}
+        params: dict[str, Any] = {} if self._feedback.may_fetch else {"skip_peer_fetch": True}
+        if self._call.retention_seconds is not None:
+            params["retention_seconds"] = self._call.retention_seconds
         return {**params, "prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else params
 
     def _plan_concurrent_dispatch(self) -> DispatchPlan | None:

@@ -89,3 +89,16 @@ def test_the_predicted_wait_matches_the_order_of_service(tenant):
     while (other := serve(queue)) is not entry:
         actual += other.prefill_seconds
     assert predicted == pytest.approx(actual, abs=0.11)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_listed_requests_are_served_next(seed):
+    rng, queue = Random(seed), TenantQueue({"a": 3})
+    for tenant in "abcdef":  # Each starts from a different amount of service, so there are no ties.
+        add(queue, tenant, rng.randint(1, 9999))
+    for _ in range(60):
+        add(queue, rng.choice("abcdef"), rng.randint(1, 9999))
+    for _ in range(6):
+        serve(queue)
+    for num_entries in (4, 20):
+        assert queue.list_next(num_entries) == [serve(queue) for _ in range(num_entries)]

@@ -251,3 +251,21 @@ def test_inline_media_does_not_count_as_text():
     assert measure_prompt({"prompt": [1, 2, 3]}) == (3, 0)
     for part in ({"image_url": {"url": "data:image/png;base64," + "A" * 10**6}}, {"input_audio": {"data": "A" * 10**6}}):
         assert 14_000 < measure_prompt({"messages": [{"content": [part, {"text": "a" * 10_000}]}]})[1] < 14_200
+
+
+@each_policy
+def test_previews_spread_over_instances_and_place_nothing(policy):
+    fleet, plans = Fleet("p1 p2 p3 d1", policy), []
+    for _ in range(3):
+        plans.append(fleet.scheduler.preview(Demand("m", engine=VLLM, prompt_tokens=8000), plans, 0.0, fleet.rng)[0])
+    assert {plan.record.instance.name for plan in plans} == {"p1", "p2", "p3"}
+    assert {(each.load, each.backlog.busy_until) for each in fleet.registry.records.values()} == {(0, -math.inf)}
+
+
+@each_policy
+def test_a_prefetch_decides_between_equal_hits_unless_its_instance_is_busy(policy):
+    fleet = Fleet("p1 p2 p3 p4 p5 p6 p7 d1", policy)
+    hits = {f"p{n}": 0.5 for n in range(1, 8)}
+    fields = {"hit_ratios": hits, "stored_ratios": hits, "prefetched_at": "p7"}
+    assert fleet.count_choices(**fields) == {"p7-d1": 40}
+    assert len({fleet.place(**fields).pair.key for _ in range(4)}) > 1

@@ -2,14 +2,47 @@
 
 from __future__ import annotations
 
-import math
+from collections.abc import Mapping
+from typing import Any
 
 from kvferry.workers.vllm.compat.types import Request
 
 __all__ = ["read_retention_seconds"]
 
+# For a hint that names no time. vLLM's own offloading has the same default.
+_DEFAULT_SECONDS = 300.0
+_MAX_SECONDS = 365 * 86400.0
+
 
 def read_retention_seconds(request: Request) -> float:
-    """Return the ``retention_seconds`` of the request's ``kv_transfer_params``, or 0 unless that is a duration."""
-    seconds = (request.kv_transfer_params or {}).get("retention_seconds")
-    return float(seconds) if type(seconds) in (int, float) and 0 < seconds < math.inf else 0.0
+    """Return the longest time that the request's hints ask for, or 0. Malformed hints are ignored.
+
+    The hints are ``retention_seconds`` in ``kv_transfer_params``, and ``cpu.retain`` actions in ``kv_hints``. A ``session_id``
+    counts only if there is neither, nor a ``cpu.release``.
+    """
+    params = request.kv_transfer_params
+    given = _read_seconds(params.get("retention_seconds")) if isinstance(params, Mapping) else None
+    times = [*_read_leases(getattr(request, "kv_hints", None)).values(), *([] if given is None else [given])]
+    return max(times, default=_DEFAULT_SECONDS if getattr(request, "session_id", None) else 0.0)
+
+
+def _read_leases(envelope: Any) -> dict[str, float]:
+    """Return the seconds by lease ID that a ``KvHintsEnvelope`` asks for, with 0 for the leases that it releases."""
+    leases: dict[str, float] = {}
+    try:
+        for action in envelope.actions if envelope and envelope.protocol_version == "0.1" else ():
+            lease, ttl = action.payload.get("lease_id"), action.payload.get("ttl_s")
+            if action.action_version.partition(".")[0] != "1" or not (lease and isinstance(lease, str)):
+                continue
+            if action.action_type == "cpu.release":
+                leases[lease] = 0.0
+            elif action.action_type == "cpu.retain" and (seconds := _DEFAULT_SECONDS if ttl is None else _read_seconds(ttl)):
+                leases[lease] = max(seconds, leases.get(lease, 0.0))
+    except (AttributeError, TypeError):  # An engine core in the caller's process gets the envelope without validation.
+        return {}
+    return leases
+
+
+def _read_seconds(value: Any) -> float | None:
+    """Return None unless ``value`` is a duration. It is limited before the conversion, which a huge integer would overflow."""
+    return float(min(value, _MAX_SECONDS)) if type(value) in (int, float) and value >= 0 else None

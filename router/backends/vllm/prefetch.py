@@ -1,0 +1,91 @@
+"""Restores a queued request's prefix into the store of the instance that will probably prefill it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from kvferry.control import Prefetch
+from kvferry.errors import KvferryError, ProtocolError
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.router.backends.vllm.prefixes import PrefixFinder, StoredPrefix
+from kvferry.router.cluster import Cluster
+from kvferry.router.scheduling.forecast import PrefillPlan
+from kvferry.router.scheduling.policy import Demand
+from kvferry.types import NodeAddress
+
+__all__ = ["Prefetcher", "QueuedPrefetch"]
+
+log = logging.getLogger(__name__)
+
+_CALL_SECONDS = 1.0
+# How long a store gets no prefetches after a failed call, and after one that its sidecar is too old to serve.
+_PAUSE_SECONDS, _UNSUPPORTED_SECONDS = 5.0, 600.0
+
+
+class Prefetcher:
+    """The prefetches of one router.
+
+    Attributes:
+        plans: Where the requests that have prefetched and are still queued are expected to run.
+    """
+
+    def __init__(self, cluster: Cluster, prefixes: PrefixFinder) -> None:
+        self.cluster, self.prefixes = cluster, prefixes
+        self.plans: dict[QueuedPrefetch, PrefillPlan] = {}
+        self._paused_until: dict[NodeAddress, float] = {}
+
+    async def send(self, store: NodeInfo, request: Prefetch) -> bool:
+        """Return whether a store has accepted a prefetch. A failure blames no instance, because the request does not need it."""
+        now = self.cluster.clock.now
+        if now() < self._paused_until.get(store.address, -math.inf):
+            return False
+        try:
+            await rpc.call(self.cluster.channels.to(store.control), api.PREFETCH, request, _CALL_SECONDS, str(store.address))
+        except KvferryError as error:
+            log.debug("could not start a prefetch: %s", error)
+            seconds = _UNSUPPORTED_SECONDS if isinstance(error, ProtocolError) else _PAUSE_SECONDS
+            self._paused_until = {address: until for address, until in self._paused_until.items() if until > now()}
+            self._paused_until[store.address] = now() + seconds
+            return False
+        return True
+
+
+class QueuedPrefetch:
+    """The ``Lookahead`` of one request. ``look_up`` returns its demand with the exact hits, and its prefix if a store has it."""
+
+    def __init__(self, prefetcher: Prefetcher, look_up: Callable[[], Awaitable[tuple[Demand, StoredPrefix | None]]]) -> None:
+        self._prefetcher = prefetcher
+        self._look_up = look_up
+        self._task: asyncio.Future[None] | None = None
+        self._demand: Demand | None = None
+
+    def start(self) -> None:
+        self._task = self._prefetcher.cluster.spawn(self._run())
+
+    def finish(self) -> Demand | None:
+        if self._task:
+            self._task.cancel()
+        self._prefetcher.plans.pop(self, None)
+        return self._demand
+
+    async def _run(self) -> None:
+        prefetcher, cluster = self._prefetcher, self._prefetcher.cluster
+        demand, prefix = await self._look_up()
+        if prefix is None:
+            return
+        if (expected := cluster.scheduler.preview(demand, prefetcher.plans.values(), cluster.clock.now(), cluster.rng)) is None:
+            return
+        plan, may_fetch = expected
+        name, stored = plan.record.instance.name, demand.stored_ratios
+        ratio = max(stored.values()) if may_fetch else stored.get(name, 0.0)
+        if not ratio or (store := prefetcher.prefixes.get_store(name, prefix)) is None:
+            return
+        prefetcher.plans[self] = plan
+        if await prefetcher.send(store, Prefetch(prefix.keys, prefix.namespace, skip_peer_fetch=not may_fetch)):
+            hits = {**demand.hit_ratios, name: max(ratio, demand.hit_ratios.get(name, 0.0))}
+            self._demand = replace(demand, hit_ratios=hits, stored_ratios={**stored, name: ratio}, prefetched_at=name)
