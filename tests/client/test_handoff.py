@@ -7,7 +7,7 @@ import torch
 import kvferry
 from kvferry import errors
 from kvferry.proto.codec import api
-from kvferry.workers.client import paged_cache
+from kvferry.workers.client import transfer
 from tests.client.conftest import SPEC, random_kv, wait_until
 from tests.fakes.device import EmulatedDevice
 
@@ -161,7 +161,7 @@ def test_mismatches_are_named_on_both_sides(connect, target, model, version, blo
 def test_copies_follow_device_events_and_outlast_an_abort(connect, target, monkeypatch):
     source = np.zeros_like(SOURCE)
     devices = EmulatedDevice([source], compute_delay=0.1), EmulatedDevice([target], compute_delay=0.2)
-    monkeypatch.setattr(paged_cache, "open_device", lambda pages: devices[np.may_share_memory(pages, target)])
+    monkeypatch.setattr(transfer, "open_device", lambda pages: devices[np.may_share_memory(pages, target)])
     sender, receiver = connect().register(source), connect().register(target)
     source[...] = SOURCE
     sender.send("a", 24).write(range(24))

@@ -1,0 +1,298 @@
+"""What both clients share: their resources, and the validation and start of each operation."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import math
+import os
+import re
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from kvferry.control import OpenRank
+from kvferry.errors import InvalidRequestError
+from kvferry.keys import BlockKey, Namespace
+from kvferry.node import WorkerInfo
+from kvferry.priority import go_first
+from kvferry.types import DevicePath, Role
+from kvferry.values import parse_enum, parse_name, parse_size
+from kvferry.workers.client.arrays import Array, record_events, require_writable
+from kvferry.workers.client.direct_cache import open_paths
+from kvferry.workers.client.embedded import EmbeddedSidecar
+from kvferry.workers.client.forks import FORK_GUARD
+from kvferry.workers.client.jobs import Job, Jobs
+from kvferry.workers.client.manifest import Handle, check_state_dict
+from kvferry.workers.client.paged_cache import PagedCache
+from kvferry.workers.client.session import Context
+from kvferry.workers.client.spec import KeySpace, KVSpec
+from kvferry.workers.client.store import StoreSession
+from kvferry.workers.client.tensors import KV, Integers, KVTensors
+from kvferry.workers.client.transfer import TransferSession
+from kvferry.workers.client.weights import Weights, WeightsSession
+from kvferry.workers.device.adapters import find_pci_address
+from kvferry.workers.device.pages import choose_pool_layout
+from kvferry.workers.device.slots import MIN_SLOTS
+
+__all__ = ["BaseClient", "Engine", "Keys"]
+
+Keys = Sequence[str | bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Engine:
+    """What a connector has its sidecar announce to routers.
+
+    Attributes:
+        kind: The router backend that speaks the engine's API.
+        model: The name that requests use. By default, that of the spec.
+        count_requests: Returns the number of unfinished requests, for which a drain waits. It runs on the client's thread.
+    """
+
+    kind: str = "client"
+    role: Role = Role.BOTH
+    model: str = ""
+    model_dir: str = ""
+    context: int = 0
+    count_requests: Callable[[], int] = lambda: 0
+
+
+class BaseClient:
+    """The constructor and properties of both clients."""
+
+    def __init__(
+        self,
+        spec: KVSpec | None = None,
+        address: str | os.PathLike[str] | None = None,
+        *,
+        sidecar: Mapping[str, object] | None = None,
+        namespace: str = "",
+        weight_version: str = "",
+        local_rank: int | None = None,
+        replace: bool = False,
+        timeout: float = 60.0,
+    ) -> None:
+        """Create a client. It attaches to each of the sidecar's pools on first use.
+
+        Args:
+            spec: The model and KV shape. Weight distribution does not need one.
+            address: The ``--socket-dir`` of a sidecar on this host. Without it, the client runs its own.
+            sidecar: Options of ``kvferry daemon`` for that embedded sidecar, such as ``{"store_bytes": "8GiB"}``.
+            namespace: The tenant. Stored KV is never shared between namespaces.
+            local_rank: Distinguishes the clients of one sidecar. By default, the spec's ``tp_rank``.
+            replace: Discard the store's contents if they belong to another spec, instead of failing.
+            timeout: The default deadline of each operation, in seconds.
+        """
+        if not isinstance(spec, KVSpec | None):
+            raise InvalidRequestError("spec must be a KVSpec", hint="Pass a socket directory as address=.", field="spec")
+        if address is not None and sidecar:
+            raise InvalidRequestError("sidecar options apply only to a client without an address", field="sidecar")
+        if local_rank is None:
+            local_rank = spec.tp_rank if spec and address is not None else 0
+        if local_rank < 0:
+            raise InvalidRequestError("local_rank must not be negative", field="local_rank")
+        FORK_GUARD.admit_client()
+        self._spec = spec
+        self._namespace = Namespace(namespace)
+        self.weight_version = weight_version
+        self._jobs = Jobs(timeout)
+        self._embedded = EmbeddedSidecar(sidecar or {}) if address is None else None
+        socket_dir = self._embedded.socket_dir if self._embedded else _parse_address(address or "")
+        self._context = Context(self._jobs, socket_dir, local_rank, self._wait_for_sidecar)
+        self._store = StoreSession(self._context, spec, self._namespace, replaces=replace) if spec else None
+        self._weights = WeightsSession(self._context)
+        self._transfer: TransferSession | None = None
+        self._is_registering = False
+        self._starting: asyncio.Task[None] | None = None
+        self._closing: Future[None] | None = None
+        atexit.register(self._close_and_wait)
+
+    @property
+    def spec(self) -> KVSpec:
+        if self._spec is None:
+            raise _make_no_spec_error()
+        return self._spec
+
+    @property
+    def weight_version(self) -> str:
+        """The name of the current weights. KV is shared only between equal versions. Set it whenever the weights change."""
+        return self._weight_version
+
+    @weight_version.setter
+    def weight_version(self, version: str) -> None:
+        self._weight_version = _parse_version(version) if version != "" else ""
+        self._key_space = KeySpace(self._spec, self._namespace, self._weight_version) if self._spec else None
+
+    def _copy_tokens(self, tokens: Integers, kv: KV, timeout: float | None, *, put: bool) -> Job[int]:
+        store, keys = self._hash_tokens(tokens)
+        tensors = KVTensors(self.spec, kv, "kv" if put else "out", len(tokens), writable=not put)
+        work = partial(store.put if put else store.get_into, keys, tensors, np.arange(len(keys)))
+        return Job(self._jobs, "put" if put else "get_into", partial(self._count_tokens, work), timeout)
+
+    def _get(self, tokens: Integers, timeout: float | None) -> Job[Array]:
+        store, keys = self._hash_tokens(tokens)
+        return Job(self._jobs, "get", partial(store.get, keys), timeout)
+
+    def _lookup(self, tokens: Integers, timeout: float | None) -> Job[int]:
+        store, keys = self._hash_tokens(tokens)
+        return Job(self._jobs, "lookup", partial(self._count_tokens, partial(store.lookup, keys)), timeout)
+
+    def _copy_blocks(self, names: Keys, cache: KV, blocks: Integers | None, timeout: float | None, *, put: bool) -> Job[int]:
+        store, space = self._get_store()
+        keys, tensors = space.hash_names(names), KVTensors(self.spec, cache, "cache", writable=not put)
+        ids = np.arange(tensors.num_blocks) if blocks is None else tensors.check_blocks(blocks, distinct=not put)
+        if len(ids) != len(keys):
+            raise InvalidRequestError(f"got {len(keys)} keys for {len(ids)} blocks", field="keys")
+        work = partial(store.put, keys, tensors, ids, space.name_salt) if put else partial(store.get_into, keys, tensors, ids)
+        return Job(self._jobs, "put_blocks" if put else "get_blocks", work, timeout)
+
+    def _lookup_blocks(self, names: Keys, timeout: float | None) -> Job[int]:
+        store, space = self._get_store()
+        return Job(self._jobs, "lookup_blocks", partial(store.lookup, space.hash_names(names)), timeout)
+
+    def _register(
+        self, cache: KV, staging_bytes: int | str, device_path: DevicePath | str, engine: Engine, timeout: float | None
+    ) -> Job[PagedCache]:
+        path = _parse_device_path(device_path)
+        spec, tensors = self.spec, KVTensors(self.spec, cache, "cache", writable=True)
+        pages, layout = (
+            tensors.view_pages(),
+            choose_pool_layout(spec.layout, _count_slots(spec, staging_bytes, tensors.num_blocks)),
+        )
+        worker = WorkerInfo(
+            engine.role, "", engine.model or spec.fingerprint.model, engine.model_dir, engine.context, layout, spec.fingerprint
+        )
+        worker = replace(worker, pci_address=find_pci_address(pages[0]))
+        replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)  # The sidecar expects distinct ranks.
+        rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, 1, wants_store=False, dp_rank=replica)
+
+        async def register() -> PagedCache:
+            if self._transfer is not None or self._is_registering:
+                raise InvalidRequestError("this client already has a registered cache", field="cache")
+            if engine.kind != Engine().kind:
+                go_first()  # A serving engine keeps its cores busy.
+            self._is_registering = True
+            try:
+                direct = None if path is DevicePath.STAGED else await open_paths(path, pages, layout)
+            finally:
+                self._is_registering = False
+            session = self._transfer = TransferSession(self._context, worker, rank, pages, direct)
+            session.count_requests = engine.count_requests
+            try:
+                await session.use()
+            except BaseException:
+                await session.close()
+                self._transfer = None
+                raise
+            return PagedCache(session, tensors, lambda: self.weight_version)
+
+        return Job(self._jobs, "register", register, timeout)
+
+    def _publish_weights(self, version: str, state_dict: Mapping[str, Array], timeout: float | None) -> Job[str]:
+        tensors = check_state_dict(state_dict)
+        work = partial(self._weights.publish, _parse_version(version), tensors, record_events(tensors.values()))
+        return Job(self._jobs, "publish_weights", work, timeout)
+
+    def _fetch_weights(self, handle: str, state_dict: Mapping[str, Array], timeout: float | None) -> Job[str]:
+        parsed, tensors = Handle.parse(handle), check_state_dict(state_dict)
+        for name, tensor in tensors.items():
+            require_writable(tensor, name)
+        version, events = _parse_version(parsed.version), record_events(tensors.values())
+
+        async def fetch() -> str:
+            relayed = await self._weights.fetch(parsed, tensors, events)
+            self.weight_version = version
+            return relayed
+
+        return Job(self._jobs, "fetch_weights", fetch, timeout)
+
+    @contextmanager
+    def _open_weights(self, handle: str, timeout: float | None) -> Iterator[Job[Weights]]:
+        stack = ExitStack()
+        job = Job(self._jobs, "open_weights", partial(self._weights.open, Handle.parse(handle), stack), timeout)
+        try:
+            yield job
+        finally:
+            self._jobs.loop.call_soon_threadsafe(stack.close)
+
+    def _close(self) -> Future[None]:
+        if self._jobs.is_inherited:  # The resources are the parent's.
+            self._closing = Future()
+            self._closing.set_result(None)
+        elif self._closing is None:
+            atexit.unregister(self._close_and_wait)
+            self._closing = asyncio.run_coroutine_threadsafe(self._release(), self._jobs.loop)
+        return self._closing
+
+    def _close_and_wait(self) -> None:
+        self._close().result()
+
+    async def _release(self) -> None:
+        await self._jobs.close()
+        for session in (self._store, self._weights, self._transfer):
+            if session is not None:
+                await session.close()
+        if self._embedded is not None:
+            await self._embedded.stop()
+
+    async def _wait_for_sidecar(self) -> None:
+        FORK_GUARD.record_grpc_use()
+        if self._embedded is not None:
+            if self._starting is None:
+                self._starting = self._jobs.spawn(self._embedded.start())
+            await asyncio.shield(self._starting)
+
+    async def _count_tokens(self, count_blocks: Callable[[], Awaitable[int]]) -> int:
+        return await count_blocks() * self.spec.block_tokens
+
+    def _get_store(self) -> tuple[StoreSession, KeySpace]:
+        if self._store is None or self._key_space is None:
+            raise _make_no_spec_error()
+        return self._store, self._key_space
+
+    def _hash_tokens(self, tokens: Integers) -> tuple[StoreSession, tuple[BlockKey, ...]]:
+        store, space = self._get_store()
+        return store, space.hash_tokens(tokens.tolist() if hasattr(tokens, "tolist") else tokens)
+
+
+def _make_no_spec_error() -> InvalidRequestError:
+    return InvalidRequestError("this operation needs a client that was created with a KVSpec", field="spec")
+
+
+def _parse_address(address: str | os.PathLike[str]) -> Path:
+    text = re.sub(r"^unix:(//)?", "", os.fspath(address)).removesuffix("/control.sock")
+    if not text or re.fullmatch(r"\w+://.*|[^/]*:\d+", text):
+        hint = 'To join a cluster, omit it and pass sidecar={"directory": ...}.'
+        raise InvalidRequestError("address must be the --socket-dir of a sidecar on this host", hint=hint, field="address")
+    return Path(text).expanduser().absolute()
+
+
+def _parse_version(version: object) -> str:
+    try:
+        return parse_name(str(version) if isinstance(version, str | int) else "")
+    except ValueError as error:
+        raise InvalidRequestError(f"invalid weight version {version!r}", why=str(error), field="version") from None
+
+
+def _parse_device_path(path: DevicePath | str) -> DevicePath:
+    try:
+        return path if isinstance(path, DevicePath) else parse_enum(str(path), DevicePath)
+    except ValueError as error:
+        raise InvalidRequestError(f"invalid device_path {path!r}", why=str(error), field="device_path") from None
+
+
+def _count_slots(spec: KVSpec, staging_bytes: int | str, num_blocks: int) -> int:
+    """Size the staging pool. It never needs more than room for the whole cache in one segment."""
+    try:
+        num_slots = parse_size(str(staging_bytes)) // spec.layout.block_bytes
+    except ValueError as error:
+        raise InvalidRequestError(f"invalid staging_bytes {staging_bytes!r}", why=str(error), field="staging_bytes") from None
+    if num_slots < MIN_SLOTS:
+        raise InvalidRequestError(f"staging_bytes must be at least {MIN_SLOTS * spec.layout.block_bytes}", field="staging_bytes")
+    return min(num_slots, MIN_SLOTS * num_blocks)
