@@ -10,7 +10,7 @@ from kvferry.control import ReadBlocks
 from kvferry.kvstore.daemon.rpc.services import with_low_priority
 from kvferry.proto.codec import api
 from kvferry.workers.client import manifest
-from kvferry.workers.client.weights import _Stream
+from kvferry.workers.client.stream import BlockStream
 from kvferry.workers.session.holds import Hold
 from tests.client.conftest import random_kv, run, wait_until
 
@@ -139,7 +139,7 @@ def test_mismatches_are_named_and_change_nothing(connect):
 
 def test_stream_spans_scattered_blocks():
     memory, data = np.zeros((5, 1 << 20), np.uint8), np.random.default_rng(0).integers(0, 256, 3 << 20, np.uint8)
-    stream = _Stream(memory.ravel(), [4, 1, 2, 0])
+    stream = BlockStream(memory.ravel(), [4, 1, 2, 0], 1 << 20)
     stream.copy(100, data, to_stream=True)
     assert np.array_equal(memory[[4, 1, 2, 0]].ravel()[100:][: len(data)], data)
     assert np.array_equal(stream.read(100, len(data)), data)

@@ -1,9 +1,11 @@
 """The Python client, which ``kvferry`` exports. docs/client.md is its manual.
 
-``api`` has the public classes. They run the coroutines of ``store``, ``weights`` and ``paged_cache`` as ``jobs``, and each of
-those uses one sidecar pool through a ``session``. ``direct_cache`` opens a cache to the direct device paths, ``aliasing`` checks
-destinations that share memory, and ``forks`` protects forked children. torch is imported only if the caller asks for torch
-tensors.
+``api`` has the public classes, and ``operations`` what they share. They run the coroutines of ``store``, ``values``, ``weights``
+and ``paged_cache`` as ``jobs``, on sidecar pools that a ``session`` keeps attached; ``transfer`` is that of a paged cache, and
+``sharing`` picks the store pool of replicated ranks. ``spec``, ``value_format`` and ``manifest`` define the stored formats.
+``arrays``, ``dlpack``, ``tensors`` and ``stream`` view the caller's memory and the pools. ``direct_cache`` opens a cache to the
+direct device paths, ``aliasing`` checks destinations that share memory, and ``forks`` protects forked children. torch and Paddle
+are imported only if the caller asks for their tensors.
 """
 
 from kvferry.workers.client.api import AsyncClient, Client, Engine

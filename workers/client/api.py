@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Self
 
@@ -18,7 +18,7 @@ __all__ = ["AsyncClient", "Client", "Engine"]
 
 
 class Client(BaseClient):
-    """Stores KV, hands it to peers and distributes weights. Thread-safe. It raises KvferryError and BlocksHeldError."""
+    """Stores KV and values, hands KV to peers and distributes weights. Thread-safe. Raises KvferryError and BlocksHeldError."""
 
     def __enter__(self) -> Self:
         return self
@@ -30,42 +30,110 @@ class Client(BaseClient):
         """Abort all operations and detach. An embedded sidecar exits. A receive whose blocks are held is not awaited."""
         self._close_and_wait()
 
-    def put(self, tokens: Integers, kv: KV, *, timeout: float | None = None) -> int:
+    def put(self, tokens: Integers, kv: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:
         """Store the full blocks of ``kv``, all or none, and return the number of tokens in them.
 
-        ``kv`` is ``[layers, 2, len(tokens), heads, head_dim]`` with any strides, or a list of (K, V) pairs.
+        ``kv`` is ``[layers, 2, len(tokens), heads, head_dim]`` with any strides, or a list of (K, V) pairs. Here and in the
+        other reads and writes, ``retention_seconds`` protects the blocks from eviction for that long, within the quota.
         """
-        return self._copy_tokens(tokens, kv, timeout, put=True).result()
+        return self._copy_tokens(tokens, kv, retention_seconds, timeout, put=True).result()
 
-    def get(self, tokens: Integers, *, timeout: float | None = None) -> Array:
+    def get(self, tokens: Integers, *, retention_seconds: float = 0.0, timeout: float | None = None) -> Array:
         """Return the KV of the longest stored prefix as ``[layers, 2, n, heads, head_dim]``. On a miss, ``n`` is 0.
 
-        The result is a CPU torch tensor if the spec's dtype is a torch dtype or unknown to numpy, and otherwise a numpy array.
+        The result is in host memory. It is a tensor of the framework of the spec's dtype, or of torch if numpy lacks the type.
         """
-        return self._get(tokens, timeout).result()
+        return self._get(tokens, retention_seconds, timeout).result()
 
-    def get_into(self, tokens: Integers, out: KV, *, timeout: float | None = None) -> int:
+    def get_into(self, tokens: Integers, out: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:
         """Copy the longest stored prefix to the start of ``out``, shaped as for :meth:`put`, and return its length."""
-        return self._copy_tokens(tokens, out, timeout, put=False).result()
+        return self._copy_tokens(tokens, out, retention_seconds, timeout, put=False).result()
 
     def lookup(self, tokens: Integers, *, timeout: float | None = None) -> int:
         """Return the length of the longest stored prefix, after prefetching it from disk, peers or the object store."""
         return self._lookup(tokens, timeout).result()
 
-    def put_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
+    def put_blocks(
+        self,
+        keys: Keys,
+        cache: KV,
+        blocks: Integers | None = None,
+        *,
+        retention_seconds: float = 0.0,
+        timeout: float | None = None,
+    ) -> int:
         """Store one block per key, all or none, and return their number. A key must always stand for the same content.
 
-        ``cache`` is ``[layers, 2, num_blocks, block_tokens, heads, head_dim]``, and ``blocks`` defaults to all of its blocks.
+        ``cache`` is ``[layers, 2, num_blocks, block_tokens, heads, head_dim]``. A head-major spec has ``heads`` before
+        ``block_tokens``. ``blocks`` defaults to all of its blocks.
         """
-        return self._copy_blocks(keys, cache, blocks, timeout, put=True).result()
+        return self._copy_blocks(keys, cache, blocks, retention_seconds, timeout, put=True).result()
 
-    def get_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
+    def get_blocks(
+        self,
+        keys: Keys,
+        cache: KV,
+        blocks: Integers | None = None,
+        *,
+        retention_seconds: float = 0.0,
+        timeout: float | None = None,
+    ) -> int:
         """Copy stored blocks into ``cache``, up to the first missing key, and return their number."""
-        return self._copy_blocks(keys, cache, blocks, timeout, put=False).result()
+        return self._copy_blocks(keys, cache, blocks, retention_seconds, timeout, put=False).result()
 
     def lookup_blocks(self, keys: Keys, *, timeout: float | None = None) -> int:
         """Return the number of keys before the first missing one, after prefetching their blocks."""
         return self._lookup_blocks(keys, timeout).result()
+
+    def shares_store(self, *, timeout: float | None = None) -> bool:
+        """Wait for the sidecar, and return whether this client has a shared store pool, where one put serves all ranks."""
+        return self._shares_store(timeout).result()
+
+    def put_value(self, key: str | bytes, value: object, *, retention_seconds: float = 0.0, timeout: float | None = None) -> None:
+        """Store a bytes-like object or a contiguous host tensor, in place of the key's earlier value on this sidecar."""
+        self._put_values([key], [value], retention_seconds, timeout).result()
+
+    def put_values(
+        self, keys: Keys, values: Sequence[object], *, retention_seconds: float = 0.0, timeout: float | None = None
+    ) -> None:
+        """Store several values. After an error, each key has its old value, its new value or none."""
+        self._put_values(keys, values, retention_seconds, timeout).result()
+
+    def get_value(self, key: str | bytes, *, retention_seconds: float = 0.0, timeout: float | None = None) -> bytes | None:
+        """Return the whole value, or None."""
+        return self._get_values([key], retention_seconds, timeout).result()[0]
+
+    def get_values(self, keys: Keys, *, retention_seconds: float = 0.0, timeout: float | None = None) -> list[bytes | None]:
+        """Return the result of :meth:`get_value` for each key."""
+        return self._get_values(keys, retention_seconds, timeout).result()
+
+    def get_value_into(
+        self, key: str | bytes, out: object, *, retention_seconds: float = 0.0, timeout: float | None = None
+    ) -> int | None:
+        """Copy the value to the start of ``out``, which must have room for it, and return its size, or None."""
+        return self._get_values_into([key], [out], retention_seconds, timeout).result()[0]
+
+    def get_values_into(
+        self, keys: Keys, outs: Sequence[object], *, retention_seconds: float = 0.0, timeout: float | None = None
+    ) -> list[int | None]:
+        """Return the result of :meth:`get_value_into` for each key."""
+        return self._get_values_into(keys, outs, retention_seconds, timeout).result()
+
+    def lookup_value(self, key: str | bytes, *, timeout: float | None = None) -> int | None:
+        """Return the size of the value, or None, after prefetching it from disk or peers."""
+        return self._lookup_values([key], timeout).result()[0]
+
+    def lookup_values(self, keys: Keys, *, timeout: float | None = None) -> list[int | None]:
+        """Return the result of :meth:`lookup_value` for each key."""
+        return self._lookup_values(keys, timeout).result()
+
+    def delete_value(self, key: str | bytes, *, timeout: float | None = None) -> bool:
+        """Remove a value from this sidecar's memory and disk, once its reads have ended. Return whether any of it was there."""
+        return self._delete_values([key], timeout).result()[0]
+
+    def delete_values(self, keys: Keys, *, timeout: float | None = None) -> list[bool]:
+        """Return the result of :meth:`delete_value` for each key."""
+        return self._delete_values(keys, timeout).result()
 
     def register(
         self,
@@ -113,26 +181,83 @@ class AsyncClient(BaseClient):
     async def close(self) -> None:
         await asyncio.shield(asyncio.wrap_future(self._close()))
 
-    async def put(self, tokens: Integers, kv: KV, *, timeout: float | None = None) -> int:
-        return await self._copy_tokens(tokens, kv, timeout, put=True)
+    async def put(self, tokens: Integers, kv: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:
+        return await self._copy_tokens(tokens, kv, retention_seconds, timeout, put=True)
 
-    async def get(self, tokens: Integers, *, timeout: float | None = None) -> Array:
-        return await self._get(tokens, timeout)
+    async def get(self, tokens: Integers, *, retention_seconds: float = 0.0, timeout: float | None = None) -> Array:
+        return await self._get(tokens, retention_seconds, timeout)
 
-    async def get_into(self, tokens: Integers, out: KV, *, timeout: float | None = None) -> int:
-        return await self._copy_tokens(tokens, out, timeout, put=False)
+    async def get_into(self, tokens: Integers, out: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:
+        return await self._copy_tokens(tokens, out, retention_seconds, timeout, put=False)
 
     async def lookup(self, tokens: Integers, *, timeout: float | None = None) -> int:
         return await self._lookup(tokens, timeout)
 
-    async def put_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
-        return await self._copy_blocks(keys, cache, blocks, timeout, put=True)
+    async def put_blocks(
+        self,
+        keys: Keys,
+        cache: KV,
+        blocks: Integers | None = None,
+        *,
+        retention_seconds: float = 0.0,
+        timeout: float | None = None,
+    ) -> int:
+        return await self._copy_blocks(keys, cache, blocks, retention_seconds, timeout, put=True)
 
-    async def get_blocks(self, keys: Keys, cache: KV, blocks: Integers | None = None, *, timeout: float | None = None) -> int:
-        return await self._copy_blocks(keys, cache, blocks, timeout, put=False)
+    async def get_blocks(
+        self,
+        keys: Keys,
+        cache: KV,
+        blocks: Integers | None = None,
+        *,
+        retention_seconds: float = 0.0,
+        timeout: float | None = None,
+    ) -> int:
+        return await self._copy_blocks(keys, cache, blocks, retention_seconds, timeout, put=False)
 
     async def lookup_blocks(self, keys: Keys, *, timeout: float | None = None) -> int:
         return await self._lookup_blocks(keys, timeout)
+
+    async def shares_store(self, *, timeout: float | None = None) -> bool:
+        return await self._shares_store(timeout)
+
+    async def put_value(
+        self, key: str | bytes, value: object, *, retention_seconds: float = 0.0, timeout: float | None = None
+    ) -> None:
+        await self._put_values([key], [value], retention_seconds, timeout)
+
+    async def put_values(
+        self, keys: Keys, values: Sequence[object], *, retention_seconds: float = 0.0, timeout: float | None = None
+    ) -> None:
+        await self._put_values(keys, values, retention_seconds, timeout)
+
+    async def get_value(self, key: str | bytes, *, retention_seconds: float = 0.0, timeout: float | None = None) -> bytes | None:
+        return (await self._get_values([key], retention_seconds, timeout))[0]
+
+    async def get_values(self, keys: Keys, *, retention_seconds: float = 0.0, timeout: float | None = None) -> list[bytes | None]:
+        return await self._get_values(keys, retention_seconds, timeout)
+
+    async def get_value_into(
+        self, key: str | bytes, out: object, *, retention_seconds: float = 0.0, timeout: float | None = None
+    ) -> int | None:
+        return (await self._get_values_into([key], [out], retention_seconds, timeout))[0]
+
+    async def get_values_into(
+        self, keys: Keys, outs: Sequence[object], *, retention_seconds: float = 0.0, timeout: float | None = None
+    ) -> list[int | None]:
+        return await self._get_values_into(keys, outs, retention_seconds, timeout)
+
+    async def lookup_value(self, key: str | bytes, *, timeout: float | None = None) -> int | None:
+        return (await self._lookup_values([key], timeout))[0]
+
+    async def lookup_values(self, keys: Keys, *, timeout: float | None = None) -> list[int | None]:
+        return await self._lookup_values(keys, timeout)
+
+    async def delete_value(self, key: str | bytes, *, timeout: float | None = None) -> bool:
+        return (await self._delete_values([key], timeout))[0]
+
+    async def delete_values(self, keys: Keys, *, timeout: float | None = None) -> list[bool]:
+        return await self._delete_values(keys, timeout)
 
     async def register(
         self,

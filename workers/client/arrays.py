@@ -1,4 +1,4 @@
-"""Treats numpy arrays and torch tensors alike, and copies between them and pool memory."""
+"""Treats numpy arrays, torch tensors and DLPack tensors alike, and copies between them and pool memory."""
 
 from __future__ import annotations
 
@@ -14,12 +14,16 @@ from numpy.lib.stride_tricks import as_strided
 
 from kvferry.errors import InvalidRequestError
 from kvferry.transfer import native
+from kvferry.workers.client.dlpack import view_tensor
+from kvferry.workers.client.spec import get_numpy_dtype
 from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.base import Device, Event
 from kvferry.workers.device.pages import Bytes, Indices
 
 __all__ = [
     "Array",
+    "as_array",
+    "as_buffer",
     "as_integers",
     "bind_thread",
     "copy_bytes",
@@ -29,11 +33,13 @@ __all__ = [
     "is_array",
     "record_events",
     "require_writable",
+    "to_bytes",
+    "view_as",
     "wait_for",
 ]
 
 Array: TypeAlias = Any
-"""A numpy array or a torch tensor."""
+"""A numpy array or a torch tensor. Public methods also take what :func:`as_array` turns into one."""
 
 # Below this run length, numpy's strided loop beats building one extent per run.
 _MIN_RUN_BYTES = 512
@@ -43,6 +49,39 @@ _MAX_THREADS = 4
 
 def is_array(value: object) -> bool:
     return isinstance(value, (np.ndarray, getattr(sys.modules.get("torch"), "Tensor", ())))
+
+
+def as_array(value: object, name: str, *, allows_gpu: bool = True) -> Any:
+    """View a DLPack tensor as an array, and return any other value unchanged. See :func:`view_tensor`."""
+    return value if is_array(value) or not hasattr(value, "__dlpack__") else view_tensor(value, name, allows_gpu=allows_gpu)
+
+
+def as_buffer(value: object, name: str, *, writable: bool = False) -> Bytes:
+    """View a bytes-like object or a tensor as bytes. Raises InvalidRequestError unless it is contiguous host memory."""
+    array = as_array(value, name)
+    try:
+        if not is_array(array):
+            array = np.frombuffer(array, np.uint8)
+        is_contiguous = array.flags.c_contiguous if isinstance(array, np.ndarray) else array.is_cpu and array.is_contiguous()
+        data = to_bytes(array) if is_contiguous else None
+    except (BufferError, RuntimeError, TypeError, ValueError):
+        data = None
+    if data is None:
+        what = f"{name} must be bytes-like or a tensor, and contiguous in host memory; got a {type(value).__name__}"
+        raise InvalidRequestError(what, field=name)
+    if writable:
+        require_writable(data, name)
+    return data
+
+
+def to_bytes(tensor: Array) -> Bytes:
+    """Return a tensor's bytes in row-major order: a view if it is contiguous in host memory, otherwise a copy."""
+    if isinstance(tensor, np.ndarray):
+        return np.ascontiguousarray(tensor).reshape(-1).view(np.uint8)
+    import torch
+
+    data: Bytes = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
+    return data
 
 
 def as_integers(array: Array) -> Array:
@@ -57,12 +96,25 @@ def as_integers(array: Array) -> Array:
 def from_bytes(data: Bytes, dtype: str, shape: tuple[int, ...], *, as_torch: bool) -> Array:
     """View contiguous bytes as an array."""
     if not as_torch:
-        return data.view(dtype).reshape(shape)
+        return data.view(get_numpy_dtype(dtype)).reshape(shape)
     import torch
 
     if not data.size:
         return torch.empty(shape, dtype=getattr(torch, dtype))
     return torch.from_numpy(data).view(getattr(torch, dtype)).reshape(shape)
+
+
+def view_as(framework: str, data: Bytes, dtype: str, shape: tuple[int, ...]) -> Any:
+    """View contiguous bytes as a tensor of "numpy", "torch" or "paddle"."""
+    if framework in ("numpy", "torch"):
+        return from_bytes(data, dtype, shape, as_torch=framework == "torch")
+    if framework != "paddle":
+        raise InvalidRequestError(f"framework must be numpy, torch or paddle, got {framework!r}", field="framework")
+    import paddle
+
+    if not data.size:
+        return paddle.empty(shape, dtype, device="cpu")
+    return paddle.from_dlpack(data).view(getattr(paddle, dtype)).reshape(shape)
 
 
 def require_writable(array: Array, name: str) -> None:

@@ -13,8 +13,8 @@ import numpy as np
 
 from kvferry.errors import InvalidRequestError, LayoutMismatchError, ProtocolError
 from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.workers.client.arrays import Array, is_array
-from kvferry.workers.client.spec import get_dtype_name
+from kvferry.workers.client.arrays import Array, as_array, is_array
+from kvferry.workers.client.spec import get_dtype_name, is_foreign
 
 __all__ = ["BLOCK_BYTES", "Entry", "Handle", "build_manifest", "check_state_dict", "parse_manifest", "require_same_tensors"]
 
@@ -25,7 +25,7 @@ _ALIGNMENT = 64
 
 
 class Entry(NamedTuple):
-    """One tensor in the stream. Tied tensors have the same ``offset``."""
+    """One tensor in the stream. Tied tensors have the same ``offset``. ``is_torch`` is how readers get it by default."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -79,14 +79,15 @@ class Handle:
 
 
 def check_state_dict(state_dict: Mapping[str, Array]) -> dict[str, Array]:
-    """Return a shallow copy. Raises InvalidRequestError unless every value is a dense, local tensor of numbers."""
+    """Return the tensors as arrays. Raises InvalidRequestError unless every value is a dense, local tensor of numbers."""
     if not hasattr(state_dict, "items") or not state_dict:
         raise InvalidRequestError("state_dict must be a non-empty mapping of names to tensors", field="state_dict")
-    for name, tensor in state_dict.items():
+    arrays = {name: as_array(tensor, str(name)) for name, tensor in state_dict.items()}
+    for name, tensor in arrays.items():
         if not (isinstance(name, str) and is_array(tensor) and _is_plain(tensor)):
             hint = "Gather sharded tensors first, and leave out other state."
             raise InvalidRequestError(f"{name!r} is not a named, dense tensor of numbers", hint=hint, field=str(name))
-    return dict(state_dict)
+    return arrays
 
 
 def build_manifest(state_dict: Mapping[str, Array]) -> tuple[dict[str, Entry], int]:
@@ -98,7 +99,7 @@ def build_manifest(state_dict: Mapping[str, Array]) -> tuple[dict[str, Entry], i
         dtype, shape, is_torch = get_dtype_name(tensor.dtype), tuple(tensor.shape), not isinstance(tensor, np.ndarray)
         memory = (tensor.device, tensor.data_ptr(), tensor.stride()) if is_torch else (tensor.ctypes.data, tensor.strides)
         offset = offsets.setdefault((memory, dtype, shape), end)
-        entries[name] = Entry(dtype, shape, is_torch, offset, tensor.nbytes)
+        entries[name] = Entry(dtype, shape, is_torch or is_foreign(dtype), offset, tensor.nbytes)
         end = max(end, offset + math.ceil(tensor.nbytes / _ALIGNMENT) * _ALIGNMENT)
     return entries, end
 
@@ -121,6 +122,6 @@ def require_same_tensors(entries: Mapping[str, Entry], state_dict: Mapping[str, 
 
 def _is_plain(tensor: Any) -> bool:
     if isinstance(tensor, np.ndarray):
-        return tensor.dtype.kind in "biufc"
+        return tensor.dtype.kind in "biufc" or is_foreign(get_dtype_name(tensor.dtype))
     is_special = tensor.is_meta or tensor.is_quantized or tensor.is_nested or hasattr(tensor, "__tensor_flatten__")
     return str(tensor.layout) == "torch.strided" and not is_special

@@ -23,7 +23,7 @@ from kvferry.node import WorkerInfo
 from kvferry.priority import go_first
 from kvferry.types import DevicePath, Role
 from kvferry.values import parse_enum, parse_name, parse_size
-from kvferry.workers.client.arrays import Array, record_events, require_writable
+from kvferry.workers.client.arrays import Array, as_buffer, record_events, require_writable
 from kvferry.workers.client.direct_cache import open_paths
 from kvferry.workers.client.embedded import EmbeddedSidecar
 from kvferry.workers.client.forks import FORK_GUARD
@@ -31,18 +31,24 @@ from kvferry.workers.client.jobs import Job, Jobs
 from kvferry.workers.client.manifest import Handle, check_state_dict
 from kvferry.workers.client.paged_cache import PagedCache
 from kvferry.workers.client.session import Context
+from kvferry.workers.client.sharing import Sharing, plan_sharing
 from kvferry.workers.client.spec import KeySpace, KVSpec
 from kvferry.workers.client.store import StoreSession
 from kvferry.workers.client.tensors import KV, Integers, KVTensors
 from kvferry.workers.client.transfer import TransferSession
+from kvferry.workers.client.value_format import HEADER_BYTES, hash_heads, make_value_spec
+from kvferry.workers.client.values import Values
 from kvferry.workers.client.weights import Weights, WeightsSession
 from kvferry.workers.device.adapters import find_pci_address
-from kvferry.workers.device.pages import choose_pool_layout
+from kvferry.workers.device.pages import Bytes, choose_pool_layout
 from kvferry.workers.device.slots import MIN_SLOTS
 
 __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
+
+_VALUE_BLOCK_BYTES = "64KiB"
+_PAGE_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,17 +83,22 @@ class BaseClient:
         local_rank: int | None = None,
         replace: bool = False,
         timeout: float = 60.0,
+        ranks_per_sidecar: int = 1,
+        value_block_bytes: int | str | None = None,
     ) -> None:
         """Create a client. It attaches to each of the sidecar's pools on first use.
 
         Args:
-            spec: The model and KV shape. Weight distribution does not need one.
+            spec: The model and KV shape. Values and weights do not need one.
             address: The ``--socket-dir`` of a sidecar on this host. Without it, the client runs its own.
             sidecar: Options of ``kvferry daemon`` for that embedded sidecar, such as ``{"store_bytes": "8GiB"}``.
             namespace: The tenant. Stored KV is never shared between namespaces.
             local_rank: Distinguishes the clients of one sidecar. By default, the spec's ``tp_rank``.
             replace: Discard the store's contents if they belong to another spec, instead of failing.
             timeout: The default deadline of each operation, in seconds.
+            ranks_per_sidecar: The number of consecutive tensor-parallel ranks that use this sidecar. Those among them that
+                hold the same heads share one store pool, which has the memory of all.
+            value_block_bytes: The size of the blocks that values occupy, by default 64 KiB. A spec has its own block size.
         """
         if not isinstance(spec, KVSpec | None):
             raise InvalidRequestError("spec must be a KVSpec", hint="Pass a socket directory as address=.", field="spec")
@@ -97,6 +108,14 @@ class BaseClient:
             local_rank = spec.tp_rank if spec and address is not None else 0
         if local_rank < 0:
             raise InvalidRequestError("local_rank must not be negative", field="local_rank")
+        if spec and value_block_bytes is not None:
+            raise InvalidRequestError("a client with a spec keeps values in its KV blocks", field="value_block_bytes")
+        if address is None and ranks_per_sidecar != 1:
+            raise InvalidRequestError("an embedded sidecar serves only one rank", field="ranks_per_sidecar")
+        stored = spec or make_value_spec(_parse_block_bytes(value_block_bytes))
+        sharing = plan_sharing(stored, local_rank, ranks_per_sidecar)
+        if spec is None:  # Any number of clients share a pool of values.
+            sharing = Sharing(local_rank, local_rank, 1)
         FORK_GUARD.admit_client()
         self._spec = spec
         self._namespace = Namespace(namespace)
@@ -105,7 +124,8 @@ class BaseClient:
         self._embedded = EmbeddedSidecar(sidecar or {}) if address is None else None
         socket_dir = self._embedded.socket_dir if self._embedded else _parse_address(address or "")
         self._context = Context(self._jobs, socket_dir, local_rank, self._wait_for_sidecar)
-        self._store = StoreSession(self._context, spec, self._namespace, replaces=replace) if spec else None
+        self._store = StoreSession(self._context, stored, self._namespace, replaces=replace, sharing=sharing)
+        self._values = Values(self._store)
         self._weights = WeightsSession(self._context)
         self._transfer: TransferSession | None = None
         self._is_registering = False
@@ -129,38 +149,71 @@ class BaseClient:
         self._weight_version = _parse_version(version) if version != "" else ""
         self._key_space = KeySpace(self._spec, self._namespace, self._weight_version) if self._spec else None
 
-    def _copy_tokens(self, tokens: Integers, kv: KV, timeout: float | None, *, put: bool) -> Job[int]:
+    def _shares_store(self, timeout: float | None) -> Job[bool]:
+        return Job(self._jobs, "shares_store", self._store.is_shared, timeout)
+
+    def _copy_tokens(self, tokens: Integers, kv: KV, retention: float, timeout: float | None, *, put: bool) -> Job[int]:
         store, keys = self._hash_tokens(tokens)
         tensors = KVTensors(self.spec, kv, "kv" if put else "out", len(tokens), writable=not put)
-        work = partial(store.put if put else store.get_into, keys, tensors, np.arange(len(keys)))
+        copy = store.put if put else store.get_into
+        work = partial(copy, keys, tensors, np.arange(len(keys)), retention=_check_retention(retention))
         return Job(self._jobs, "put" if put else "get_into", partial(self._count_tokens, work), timeout)
 
-    def _get(self, tokens: Integers, timeout: float | None) -> Job[Array]:
+    def _get(self, tokens: Integers, retention: float, timeout: float | None) -> Job[Array]:
         store, keys = self._hash_tokens(tokens)
-        return Job(self._jobs, "get", partial(store.get, keys), timeout)
+        return Job(self._jobs, "get", partial(store.get, keys, _check_retention(retention)), timeout)
 
     def _lookup(self, tokens: Integers, timeout: float | None) -> Job[int]:
         store, keys = self._hash_tokens(tokens)
         return Job(self._jobs, "lookup", partial(self._count_tokens, partial(store.lookup, keys)), timeout)
 
-    def _copy_blocks(self, names: Keys, cache: KV, blocks: Integers | None, timeout: float | None, *, put: bool) -> Job[int]:
+    def _copy_blocks(
+        self, names: Keys, cache: KV, blocks: Integers | None, retention: float, timeout: float | None, *, put: bool
+    ) -> Job[int]:
         store, space = self._get_store()
         keys, tensors = space.hash_names(names), KVTensors(self.spec, cache, "cache", writable=not put)
         ids = np.arange(tensors.num_blocks) if blocks is None else tensors.check_blocks(blocks, distinct=not put)
         if len(ids) != len(keys):
             raise InvalidRequestError(f"got {len(keys)} keys for {len(ids)} blocks", field="keys")
         work = partial(store.put, keys, tensors, ids, space.name_salt) if put else partial(store.get_into, keys, tensors, ids)
-        return Job(self._jobs, "put_blocks" if put else "get_blocks", work, timeout)
+        return Job(self._jobs, "put_blocks" if put else "get_blocks", partial(work, _check_retention(retention)), timeout)
 
     def _lookup_blocks(self, names: Keys, timeout: float | None) -> Job[int]:
         store, space = self._get_store()
         return Job(self._jobs, "lookup_blocks", partial(store.lookup, space.hash_names(names)), timeout)
 
+    def _put_values(self, keys: Keys, values: Sequence[object], retention: float, timeout: float | None) -> Job[None]:
+        heads = self._hash_heads(keys)
+        if len(set(heads)) < len(heads):
+            raise InvalidRequestError("keys must be distinct", field="keys")
+        salt = self._key_space.name_salt if self._key_space else ""
+        work = partial(self._values.put, heads, _view_buffers(values, len(heads), "value"), salt, _check_retention(retention))
+        return Job(self._jobs, "put_values", work, timeout)
+
+    def _get_values(self, keys: Keys, retention: float, timeout: float | None) -> Job[list[bytes | None]]:
+        work = partial(self._values.get, self._hash_heads(keys), _check_retention(retention))
+        return Job(self._jobs, "get_values", work, timeout)
+
+    def _get_values_into(
+        self, keys: Keys, outs: Sequence[object], retention: float, timeout: float | None
+    ) -> Job[list[int | None]]:
+        heads = self._hash_heads(keys)
+        buffers = _view_buffers(outs, len(heads), "out", writable=True)
+        return Job(
+            self._jobs, "get_values_into", partial(self._values.get_into, heads, buffers, _check_retention(retention)), timeout
+        )
+
+    def _lookup_values(self, keys: Keys, timeout: float | None) -> Job[list[int | None]]:
+        return Job(self._jobs, "lookup_values", partial(self._values.lookup, self._hash_heads(keys)), timeout)
+
+    def _delete_values(self, keys: Keys, timeout: float | None) -> Job[list[bool]]:
+        return Job(self._jobs, "delete_values", partial(self._values.delete, self._hash_heads(keys)), timeout)
+
     def _register(
         self, cache: KV, staging_bytes: int | str, device_path: DevicePath | str, engine: Engine, timeout: float | None
     ) -> Job[PagedCache]:
         path = _parse_device_path(device_path)
-        spec, tensors = self.spec, KVTensors(self.spec, cache, "cache", writable=True)
+        spec, tensors = self.spec, KVTensors(self.spec, cache, "cache", writable=True, is_kept=True)
         pages, layout = (
             tensors.view_pages(),
             choose_pool_layout(spec.layout, _count_slots(spec, staging_bytes, tensors.num_blocks)),
@@ -252,9 +305,14 @@ class BaseClient:
         return await count_blocks() * self.spec.block_tokens
 
     def _get_store(self) -> tuple[StoreSession, KeySpace]:
-        if self._store is None or self._key_space is None:
+        if self._key_space is None:
             raise _make_no_spec_error()
         return self._store, self._key_space
+
+    def _hash_heads(self, keys: Keys) -> list[BlockKey]:
+        if self._store.spec.layout.block_bytes < HEADER_BYTES:
+            raise InvalidRequestError(f"values need a spec whose blocks have at least {HEADER_BYTES} bytes", field="spec")
+        return hash_heads(self._store.spec, self._namespace, keys)
 
     def _hash_tokens(self, tokens: Integers) -> tuple[StoreSession, tuple[BlockKey, ...]]:
         store, space = self._get_store()
@@ -263,6 +321,31 @@ class BaseClient:
 
 def _make_no_spec_error() -> InvalidRequestError:
     return InvalidRequestError("this operation needs a client that was created with a KVSpec", field="spec")
+
+
+def _check_retention(seconds: float) -> float:
+    if not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
+        raise InvalidRequestError(
+            f"retention_seconds must be finite and not negative, got {seconds!r}", field="retention_seconds"
+        )
+    return seconds
+
+
+def _view_buffers(values: Sequence[object], num_keys: int, name: str, *, writable: bool = False) -> list[Bytes]:
+    if not isinstance(values, list | tuple) or len(values) != num_keys:
+        raise InvalidRequestError(f"{name}s must be a list with one item for each of the {num_keys} keys", field=name)
+    return [as_buffer(value, name, writable=writable) for value in values]
+
+
+def _parse_block_bytes(size: int | str | None) -> int:
+    try:
+        nbytes = parse_size(str(_VALUE_BLOCK_BYTES if size is None else size))
+    except ValueError:
+        nbytes = 0
+    if not 0 < nbytes <= 1 << 30 or nbytes % _PAGE_BYTES:
+        what = f"value_block_bytes must be a multiple of 4KiB and at most 1GiB, got {size!r}"
+        raise InvalidRequestError(what, field="value_block_bytes")
+    return nbytes
 
 
 def _parse_address(address: str | os.PathLike[str]) -> Path:

@@ -14,25 +14,37 @@ import numpy as np
 
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names
-from kvferry.layout import DType, Kind, Layout
+from kvferry.layout import HND, NHD, DType, Kind, Layout
 
-__all__ = ["KVSpec", "KeySpace", "get_dtype_name"]
+__all__ = ["KVSpec", "KeySpace", "get_dtype_name", "get_numpy_dtype", "is_foreign"]
 
 _ABBREVIATIONS = {"fp16": "float16", "half": "float16", "bf16": "bfloat16", "fp32": "float32", "fp64": "float64"}
 _BYTE_DTYPES = ("uint8", "int8", "float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m2", "float8_e5m2fnuz")
+# numpy lacks these types. A record with one field of the type's name stands for each.
+_RECORDS = {name: np.dtype([(name, "u2" if name == "bfloat16" else "u1")]) for name in ("bfloat16", *_BYTE_DTYPES[2:])}
 
 
 @cache  # Formatting a numpy dtype is slow.
 def _format_dtype(dtype: np.dtype[Any]) -> str:
-    return str(dtype)
+    return next((name for name, record in _RECORDS.items() if dtype == record), str(dtype))
 
 
 def get_dtype_name(dtype: Any) -> str:
-    """Return torch's name for a numpy dtype, a torch dtype or a string."""
+    """Return torch's name for a dtype of numpy, torch or Paddle, or for a string."""
     if isinstance(dtype, np.dtype):
         return _format_dtype(dtype)
-    name = str(np.dtype(dtype) if isinstance(dtype, type) else dtype).lower().removeprefix("torch.")
+    name = str(np.dtype(dtype) if isinstance(dtype, type) else dtype).lower().removeprefix("torch.").removeprefix("paddle.")
     return _ABBREVIATIONS.get(name, name)
+
+
+def is_foreign(name: str) -> bool:
+    """Return whether ``name`` is bfloat16 or an FP8 type, which numpy lacks."""
+    return name in _RECORDS
+
+
+def get_numpy_dtype(name: str) -> np.dtype[Any]:
+    """Return the inverse of :func:`get_dtype_name`. Raises TypeError for an unknown name."""
+    return _RECORDS[name] if is_foreign(name) else np.dtype(name)
 
 
 @dataclass(frozen=True)
@@ -43,11 +55,12 @@ class KVSpec:
         model: A name that is unique to the model and its checkpoint, or a complete fingerprint.
         layers: Number of attention layers in this process.
         heads: Number of KV heads of the whole model. Each tensor-parallel rank holds an equal share, and at least one.
-        dtype: A numpy dtype, a torch dtype or the name of one.
+        dtype: A dtype of numpy, torch or Paddle, or the name of one.
         block_tokens: Tokens per block.
         latent: Whether each layer has one MLA latent instead of K and V. ``heads`` must then be 1.
         first_layer: Number of layers in earlier pipeline stages.
         layers_after: Number of layers in later pipeline stages.
+        head_major: Whether the pages of a paged cache are ``[heads, block_tokens, head_dim]``. Peers need not agree on it.
 
     Raises:
         InvalidRequestError: A field is invalid.
@@ -65,6 +78,7 @@ class KVSpec:
     tp_size: int = 1
     first_layer: int = 0
     layers_after: int = 0
+    head_major: bool = False
 
     def __post_init__(self) -> None:
         if not self.model or not isinstance(self.model, str | Fingerprint):
@@ -99,6 +113,7 @@ class KVSpec:
             head_dim=self.head_dim,
             dtype=DType("uint8" if self.dtype_name in _BYTE_DTYPES else self.dtype_name),
             block_tokens=self.block_tokens,
+            order=HND if self.head_major else NHD,
             kind=Kind.LATENT if self.latent else Kind.HEADS,
             tp_rank=self.tp_rank,
             tp_size=self.tp_size,
@@ -106,6 +121,12 @@ class KVSpec:
             first_layer=self.first_layer,
             layers_after=self.layers_after,
         )
+
+    @cached_property
+    def shard(self) -> tuple[int, ...]:
+        """This rank's part of the model, as keys hash it. Ranks that hold the same heads have the same value."""
+        layout = self.layout
+        return layout.first_layer, layout.layers, layout.tensors, layout.held_heads.start, layout.heads, layout.head_dim
 
     @cached_property
     def fingerprint(self) -> Fingerprint:
@@ -123,9 +144,7 @@ class KeySpace:
         self.namespace = namespace
         self.weight_version = weight_version
         self._spec = spec
-        layout = spec.layout
-        shard = [layout.first_layer, layout.layers, layout.tensors, layout.held_heads.start, layout.heads, layout.head_dim]
-        self._scope = json.dumps(["client", shard, weight_version]).encode()
+        self._scope = json.dumps(["client", spec.shard, weight_version]).encode()
         root = json.dumps([namespace, spec.fingerprint.to_json(), spec.block_tokens]).encode() + self._scope
         self.name_salt = NAMED_SALT + hashlib.sha256(root).hexdigest()
 

@@ -9,7 +9,16 @@ import numpy as np
 
 from kvferry.errors import InvalidRequestError
 from kvferry.workers.client.aliasing import find_duplicates, require_equal_pages
-from kvferry.workers.client.arrays import Array, as_integers, copy_rows, is_array, record_events, require_writable, wait_for
+from kvferry.workers.client.arrays import (
+    Array,
+    as_array,
+    as_integers,
+    copy_rows,
+    is_array,
+    record_events,
+    require_writable,
+    wait_for,
+)
 from kvferry.workers.client.spec import KVSpec, get_dtype_name
 from kvferry.workers.device.pages import DevicePages, Indices
 
@@ -26,23 +35,25 @@ class KVTensors:
 
     Args:
         num_tokens: If given, each K and V must be ``[num_tokens, heads, head_dim]``. Otherwise it is a paged cache,
-            ``[blocks, block_tokens, heads, head_dim]``.
+            ``[blocks, block_tokens, heads, head_dim]``, or with a head-major spec ``[blocks, heads, block_tokens, head_dim]``.
+        is_kept: Whether the view outlives the call, so that the caller's later kernels use the tensors too.
 
     Raises:
         InvalidRequestError: An axis or the dtype differs from the spec. ``field`` names it.
     """
 
-    def __init__(self, spec: KVSpec, kv: KV, name: str, num_tokens: int | None = None, *, writable: bool = False) -> None:
+    def __init__(
+        self, spec: KVSpec, kv: KV, name: str, num_tokens: int | None = None, *, writable: bool = False, is_kept: bool = False
+    ) -> None:
         self._spec = spec
+        self._is_kept = is_kept
+        self._is_head_major = spec.head_major and num_tokens is None
         layout = spec.layout
-        middle = {"blocks": None, "block_tokens": layout.block_tokens} if num_tokens is None else {"tokens": num_tokens}
-        self._axes = {
-            "layers": layout.layers,
-            "tensors": layout.tensors,
-            **middle,
-            "heads": layout.heads,
-            "head_dim": layout.head_dim,
-        }
+        middle: dict[str, int | None] = {"tokens": num_tokens, "heads": layout.heads}
+        if num_tokens is None:
+            page = [("block_tokens", layout.block_tokens), ("heads", layout.heads)]
+            middle = {"blocks": None, **dict(page[::-1] if spec.head_major else page)}
+        self._axes = {"layers": layout.layers, "tensors": layout.tensors, **middle, "head_dim": layout.head_dim}
         self._parts: dict[tuple[int, ...], Array] = {}  # by index into [layers, tensors], with the block axis first
         for index, array in self._walk(kv, (), name):
             if writable:
@@ -69,7 +80,9 @@ class KVTensors:
         return ids.astype(np.int64)
 
     def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None:
-        """Copy ``blocks`` to or from the ``slots`` of ``pool``, an integer array ``[blocks, layers, tensors, ...]``."""
+        """Copy ``blocks`` to or from the ``slots`` of ``pool``, token-major integers ``[blocks, layers, tensors, ...]``."""
+        if self._is_head_major:
+            pool = pool.swapaxes(-3, -2)
         if not to_pool and len(self._parts) > 1:
             require_equal_pages(find_duplicates(self._parts.items()), lambda index: pool[(slots, *index)])
         wait_for(self.events)
@@ -84,7 +97,8 @@ class KVTensors:
             raise InvalidRequestError("the cache must have at least one block and be on one device", field="cache")
         on_host = isinstance(pages[0], np.ndarray)
         if not all(each[0].flags.c_contiguous if on_host else each[0].is_contiguous() for each in pages):
-            raise InvalidRequestError("each [block_tokens, heads, head_dim] page of the cache must be contiguous", field="cache")
+            page = ", ".join(list(self._axes)[-3:])
+            raise InvalidRequestError(f"each [{page}] page of the cache must be contiguous", field="cache")
         if on_host:
             return [each.reshape(len(each), -1).view(np.uint8) for each in pages]
         import torch
@@ -92,7 +106,7 @@ class KVTensors:
         return [each.view(len(each), -1).view(torch.uint8) for each in pages]
 
     def _walk(self, kv: KV, index: tuple[int, ...], name: str) -> Iterator[tuple[tuple[int, ...], Array]]:
-        axes = list(self._axes)[len(index) :]
+        axes, kv = list(self._axes)[len(index) :], as_array(kv, name, allows_gpu=not self._is_kept)
         if is_array(kv):
             if (dtype := get_dtype_name(kv.dtype)) != self._spec.dtype_name:
                 raise InvalidRequestError(f"{name} has dtype {dtype}, expected {self._spec.dtype_name}", field="dtype")
@@ -106,7 +120,9 @@ class KVTensors:
             for number, item in enumerate(kv):
                 yield from self._walk(item, (*index, number), f"{name}[{number}]")
         else:
-            raise InvalidRequestError(f"{name} is a {type(kv).__name__}, expected a numpy array or a torch tensor", field=name)
+            raise InvalidRequestError(
+                f"{name} is a {type(kv).__name__}, expected a numpy array, or a torch or DLPack tensor", field=name
+            )
 
     def _check_axis(self, axis: str, size: int, name: str) -> None:
         if self._axes[axis] is None:

@@ -20,16 +20,26 @@ from typing import Any, TypeVar
 import numpy as np
 
 from kvferry.control import OpenPool, PoolPurpose
-from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, ProtocolError
+from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError
 from kvferry.keys import Fingerprint
 from kvferry.layout import CROSS_LAYER, DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
-from kvferry.types import BlockId, Role
+from kvferry.types import Role
 from kvferry.workers.client.aliasing import require_no_conflicts, require_tied_head
-from kvferry.workers.client.arrays import Array, bind_thread, copy_bytes, count_threads, from_bytes, record_events, wait_for
+from kvferry.workers.client.arrays import (
+    Array,
+    bind_thread,
+    count_threads,
+    from_bytes,
+    record_events,
+    to_bytes,
+    view_as,
+    wait_for,
+)
 from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
 from kvferry.workers.client.session import Context, PoolSession
+from kvferry.workers.client.stream import BlockStream
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Bytes
 from kvferry.workers.session.attachment import Attachment, request_pool
@@ -45,39 +55,6 @@ _LAYOUT = Layout(layers=1, tensors=1, heads=1, head_dim=BLOCK_BYTES // 4, dtype=
 _FINGERPRINT = Fingerprint("kvferry weights", "1", "bytes")
 
 
-class _Stream:
-    """A byte stream in the ``blocks`` of an arena."""
-
-    def __init__(self, memory: Bytes, blocks: Sequence[BlockId]) -> None:
-        ids = np.array(blocks, np.int64)
-        starts = np.flatnonzero(np.diff(ids, prepend=-2) != 1)
-        self._offsets = starts * BLOCK_BYTES  # of each run of consecutive blocks
-        self._runs = [memory[run[0] * BLOCK_BYTES : (run[-1] + 1) * BLOCK_BYTES] for run in np.split(ids, starts[1:])]
-
-    def copy(self, offset: int, data: Bytes, *, to_stream: bool) -> None:
-        while len(data):
-            piece = self._view(offset, len(data))
-            size = len(piece)
-            copy_bytes(*((piece, data[:size]) if to_stream else (data[:size], piece)))
-            offset, data = offset + size, data[size:]
-
-    def write(self, offset: int, tensor: Array) -> None:
-        self.copy(offset, _to_bytes(tensor), to_stream=True)
-
-    def read(self, offset: int, nbytes: int) -> Bytes:
-        """Return a view of a range, or a copy if it is not contiguous in the arena."""
-        if len(data := self._view(offset, nbytes)) < nbytes:
-            self.copy(offset, data := np.empty(nbytes, np.uint8), to_stream=False)
-        return data
-
-    def _view(self, offset: int, max_bytes: int) -> Bytes:
-        index = int(self._offsets.searchsorted(offset, "right")) - 1
-        piece = self._runs[index][offset - self._offsets[index] :][:max_bytes]
-        if max_bytes and not len(piece):
-            raise ProtocolError("the manifest of the weights describes bytes beyond their end")
-        return piece
-
-
 class Weights(Mapping[str, Array]):
     """A fetched state dict. Its tensors are views of the sidecar's memory: do not modify them or keep them past the context.
 
@@ -85,10 +62,10 @@ class Weights(Mapping[str, Array]):
         handle: A handle with which other clients fetch these weights from this sidecar, or else from its sources.
     """
 
-    def __init__(self, handle: Handle, stream: _Stream) -> None:
+    def __init__(self, handle: Handle, stream: BlockStream) -> None:
         self.version = handle.version
         self.handle = str(handle)
-        self._stream: _Stream | None = stream
+        self._stream: BlockStream | None = stream
         self._entries = parse_manifest(stream.read(handle.manifest_offset, handle.nbytes - handle.manifest_offset).tobytes())
 
     def __len__(self) -> int:
@@ -100,6 +77,11 @@ class Weights(Mapping[str, Array]):
     def __getitem__(self, name: str) -> Array:
         entry = self._entries[name]
         return self._read(entry, as_torch=entry.is_torch)
+
+    def view(self, name: str, framework: str) -> Array:
+        """Return a tensor as one of "numpy", "torch" or "paddle", whichever framework published it."""
+        entry = self._entries[name]
+        return view_as(framework, self._read_bytes(entry), entry.dtype, entry.shape)
 
     def check_tying(self, model: Any) -> None:
         """Raise LayoutMismatchError if a torch module ties ``lm_head`` to its input embeddings, but these weights do not.
@@ -122,9 +104,9 @@ class Weights(Mapping[str, Array]):
     def _copy_tensor(self, name: str, tensor: Array) -> None:
         entry = self._entries[name]
         if tensor.flags.c_contiguous if isinstance(tensor, np.ndarray) else tensor.is_cpu and tensor.is_contiguous():
-            self._get_stream().copy(entry.offset, _to_bytes(tensor), to_stream=False)
+            self._get_stream().copy(entry.offset, to_bytes(tensor), to_stream=False)
         elif isinstance(tensor, np.ndarray):
-            tensor[...] = self._read(entry, as_torch=False)
+            tensor[...] = self._read_bytes(entry).view(tensor.dtype).reshape(entry.shape)
         else:
             import torch
 
@@ -132,7 +114,7 @@ class Weights(Mapping[str, Array]):
                 tensor.copy_(self._read(entry, as_torch=True))
             wait_for(record_events([tensor]))
 
-    def _get_stream(self) -> _Stream:
+    def _get_stream(self) -> BlockStream:
         if self._stream is None:
             raise InvalidRequestError("the weights are closed", hint="Use them inside the open_weights context.")
         return self._stream
@@ -175,8 +157,8 @@ class WeightsSession(PoolSession):
                 holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
                 for hold in holds:
                     await hold.reserve()
-                stream = _Stream(attachment.arena.array, [block for hold in holds for block in hold.blocks])
-                await run_blocking(partial(_for_each_tensor, stream.write, contents, events))
+                stream = _join(attachment, holds)
+                await run_blocking(partial(_for_each_tensor, partial(_write, stream), contents, events))
                 for hold in holds:
                     await hold.seal()
                 self._published.close()
@@ -204,7 +186,7 @@ class WeightsSession(PoolSession):
         holds = [stack.enter_context(Hold(self.context.jobs, attachment, keys)) for keys in handle.list_segments()]
         await run_windowed(partial(self._fetch_segment, handle=handle, failures={}), holds)
         relayed = replace(handle, sources=tuple(dict.fromkeys((self._control, *handle.sources))))
-        weights = Weights(relayed, _Stream(attachment.arena.array, [block for hold in holds for block in hold.blocks]))
+        weights = Weights(relayed, _join(attachment, holds))
         stack.callback(weights._close)
         return weights
 
@@ -234,6 +216,14 @@ class WeightsSession(PoolSession):
         return attachment
 
 
+def _join(attachment: Attachment, holds: Sequence[Hold]) -> BlockStream:
+    return BlockStream(attachment.arena.array, [block for hold in holds for block in hold.blocks], BLOCK_BYTES)
+
+
+def _write(stream: BlockStream, offset: int, tensor: Array) -> None:
+    stream.copy(offset, to_bytes(tensor), to_stream=True)
+
+
 def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array], events: Sequence[Event]) -> None:
     """Wait for ``events``, then copy the tensors on several threads."""
 
@@ -244,13 +234,3 @@ def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array
     wait_for(events)
     with ThreadPoolExecutor(count_threads(sum(tensor.nbytes for tensor in tensors.values()))) as threads:
         list(threads.map(copy_on_device, tensors, tensors.values()))
-
-
-def _to_bytes(tensor: Array) -> Bytes:
-    """Return a tensor's bytes in row-major order: a view if it is contiguous in host memory, otherwise a copy."""
-    if isinstance(tensor, np.ndarray):
-        return np.ascontiguousarray(tensor).reshape(-1).view(np.uint8)
-    import torch
-
-    data: Bytes = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
-    return data

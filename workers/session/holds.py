@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Self, TypeVar
 
 from kvferry.control import Acquire, Lease, Seal
@@ -26,7 +27,10 @@ _PULL_SECONDS = 20.0  # Longer than the sidecar allows for a read from a named s
 
 
 class Hold:
-    """The ``blocks`` of ``keys``. Leaving the context releases them in the background, even after a cancelled call."""
+    """The ``blocks`` of ``keys``. Leaving the context releases them in the background, even after a cancelled call.
+
+    ``retention_seconds`` protects them from eviction for that long after their release.
+    """
 
     def __init__(
         self,
@@ -35,12 +39,15 @@ class Hold:
         keys: tuple[BlockKey, ...],
         namespace: Namespace = NO_NAMESPACE,
         request: RequestId | None = None,
+        *,
+        retention_seconds: float = 0.0,
     ) -> None:
         self.keys = keys
         self.blocks: tuple[BlockId, ...] = ()
         self._tasks = tasks
         self._attachment = attachment
         self._namespace = namespace
+        self._retention_seconds = retention_seconds
         self._owner = member_owner(request or RequestId(f"client-{secrets.token_hex(8)}"), attachment.attached.membership)
         self._call: asyncio.Task[Any] | None = None  # the latest call that a release could overtake
         self._may_hold = False
@@ -56,14 +63,16 @@ class Hold:
 
     async def lease(self, source: str = "") -> tuple[BlockId, ...]:
         """Hold the longest available prefix for reading."""
-        request = Lease(self._owner, self.keys, self._namespace, source)
+        request = Lease(self._owner, self.keys, self._namespace, source, self._retention_seconds)
         self.blocks = await self._ask_until_admitted(api.LEASE, request, _PULL_SECONDS if source else _CALL_SECONDS)
         self._may_hold = bool(self.blocks)
         return self.blocks
 
     async def reserve(self, key_salt: str = "") -> int:
         """Hold one block per key for writing, and return the length of the cached prefix, which must not be written."""
-        request = Acquire(self._owner, self.keys, len(self.keys), self._namespace, key_salt)
+        request = Acquire(
+            self._owner, self.keys, len(self.keys), self._namespace, key_salt, retention_seconds=self._retention_seconds
+        )
         reserved = await self._ask_until_admitted(api.RESERVE, request)
         self.blocks = reserved.blocks
         return reserved.cached_blocks
@@ -73,7 +82,7 @@ class Hold:
         request = Acquire(
             self._owner, self.keys, len(self.keys), self._namespace, key_salt, engine_hashes, skip_restore, skip_peer_fetch
         )
-        acquired = await self._ask(api.ACQUIRE, request)
+        acquired = await self._ask(api.ACQUIRE, replace(request, retention_seconds=self._retention_seconds))
         self.blocks = acquired.blocks
         return acquired.cached_blocks
 

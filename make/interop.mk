@@ -1,0 +1,14 @@
+INTEROP_VENV := .venv-interop
+
+.PHONY: test-interop
+
+test-interop: setup $(INTEROP_VENV)/.ready ## run the client against real LMCache and Paddle, on the CPU
+	$(INTEROP_VENV)/bin/python -m pytest -q --require-passed tests/interop $(ARGS)
+
+# The .pth file lends kvferry, torch, pytest and the other dependencies.
+$(INTEROP_VENV)/.ready: tests/interop/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
+	@echo 'Creating $(INTEROP_VENV) (1 GB)'
+	$(BIN)/python -m venv --clear --without-pip $(INTEROP_VENV)
+	@printf '%s\n' '$(CURDIR)' "$(call site-packages,$(VENV))" >"$(call site-packages,$(INTEROP_VENV))/kvferry.pth"
+	$(call pip-install,$(INTEROP_VENV)) --no-compile --no-deps --ignore-installed --requirement $<
+	@touch $@

@@ -1,0 +1,162 @@
+"""Puts, reads and deletes values of any size in a store pool. ``value_format`` describes their blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+import numpy as np
+
+from kvferry.errors import ContextLengthError, InvalidRequestError, PeerUnavailableError
+from kvferry.keys import BlockKey
+from kvferry.proto.codec import api
+from kvferry.types import NodeAddress
+from kvferry.workers.client.store import MAX_KEYS, StoreSession, confirm_read, count_max_keys, run_copy
+from kvferry.workers.client.stream import BlockStream
+from kvferry.workers.client.value_format import HEADER_BYTES, NONCE_BYTES, Header
+from kvferry.workers.device.pages import Bytes
+from kvferry.workers.session.attachment import Attachment
+from kvferry.workers.session.holds import Hold
+from kvferry.workers.session.tasks import run_windowed
+
+__all__ = ["Values"]
+
+T = TypeVar("T")
+
+_MAX_IN_FLIGHT = 4  # per call. A sidecar restores 16 chains at once, and further ones miss.
+_MAX_DELETES = 256  # per request, each of which may wait for the disk
+_RETRY_SECONDS = 0.002
+
+
+class Values:
+    """The values in the pool of ``store``, named by the keys of their heads. Event loop only."""
+
+    def __init__(self, store: StoreSession) -> None:
+        self._store = store
+        self._block_bytes = store.worker.layout.block_bytes
+        # The sidecar whose disk is known to be open. Until then a probe misses it, whereas a delete waits for it.
+        self._opened: NodeAddress | None = None
+
+    async def put(self, heads: Sequence[BlockKey], values: Sequence[Bytes], key_salt: str, retention: float) -> None:
+        """Replace the values one by one. If one is too large, nothing changes. The pool goes on announcing ``key_salt``."""
+        attachment = await self._store.use()
+        max_bytes = count_max_keys(attachment) * self._block_bytes - HEADER_BYTES
+        if (nbytes := max(map(len, values), default=0)) > max_bytes:
+            hint = f"Split the value, or raise the sidecar's --store-bytes. A value can also have at most {MAX_KEYS} blocks."
+            raise ContextLengthError(f"cannot store a value of {nbytes} bytes", why=f"the limit is {max_bytes}", hint=hint)
+        replaces = any(await _probe(attachment, heads))
+        if heads and (replaces or self._opened != attachment.attached.address):
+            await _remove(attachment, heads, is_strict=False)
+            self._opened = attachment.attached.address
+
+        async def put_one(index: int) -> None:
+            write = partial(self._try_write, attachment, heads[index], values[index], key_salt, retention)
+            verifies = replaces
+            while not await write(verifies=verifies):
+                await _remove(attachment, heads[index : index + 1], is_strict=False)
+                verifies = True
+
+        await run_windowed(put_one, range(len(heads)), _MAX_IN_FLIGHT)
+
+    async def get(self, heads: Sequence[BlockKey], retention: float) -> list[bytes | None]:
+        def join(_: int, stream: BlockStream, nbytes: int) -> bytes:
+            return b"".join(view.data for view in stream.list_views(HEADER_BYTES, nbytes))
+
+        return await self._read_each(heads, join, retention)
+
+    async def get_into(self, heads: Sequence[BlockKey], outs: Sequence[Bytes], retention: float) -> list[int | None]:
+        """Copy each value to the start of its buffer, and return its size."""
+
+        def copy(index: int, stream: BlockStream, nbytes: int) -> int:
+            if nbytes > (room := len(outs[index])):
+                raise InvalidRequestError(f"value {index} has {nbytes} bytes, but its buffer has only {room}", field="out")
+            stream.copy(HEADER_BYTES, outs[index][:nbytes], to_stream=False)
+            return nbytes
+
+        return await self._read_each(heads, copy, retention)
+
+    async def lookup(self, heads: Sequence[BlockKey]) -> list[int | None]:
+        """Restore each value into the pool, and return its size."""
+        return await self._read_each(heads, lambda _, __, nbytes: nbytes, 0.0, copies=False)
+
+    async def delete(self, heads: Sequence[BlockKey]) -> list[bool]:
+        """Remove the values from this sidecar, and return whether it had any part of each."""
+        attachment = await self._store.use()
+        found = await _probe(attachment, heads)
+        await _remove(attachment, heads, is_strict=True)
+        return found
+
+    async def _try_write(
+        self, attachment: Attachment, head: BlockKey, value: Bytes, key_salt: str, retention: float, *, verifies: bool
+    ) -> bool:
+        """Return False if the pool has another head. ``verifies`` also notices one that a reader restores during the copy."""
+        header = Header(len(value), secrets.token_bytes(NONCE_BYTES))
+        keys = header.list_keys(head, self._block_bytes)
+        with self._store.hold(attachment, keys, retention) as hold:
+            if await hold.reserve(key_salt):
+                return False
+            await run_copy(partial(self._fill, self._view(attachment, hold), header, value), len(value))
+            if not verifies:
+                await hold.commit(0)
+                return True
+            await hold.seal()
+            with self._store.hold(attachment, keys) as visible:
+                return await visible.lease() == hold.blocks
+
+    def _fill(self, stream: BlockStream, header: Header, value: Bytes) -> None:
+        stream.copy(0, np.frombuffer(header.pack(), np.uint8), to_stream=True)
+        stream.copy(HEADER_BYTES, value, to_stream=True)
+        end = HEADER_BYTES + len(value)
+        for padding in stream.list_views(end, -end % self._block_bytes):
+            padding.fill(0)  # The block's earlier content must not reach disks and peers under this namespace.
+
+    async def _read_each(
+        self, heads: Sequence[BlockKey], take: Callable[[int, BlockStream, int], T], retention: float, *, copies: bool = True
+    ) -> list[T | None]:
+        """Return ``take(index, stream, nbytes)`` for each value that is whole, and None for the others."""
+        attachment = await self._store.use()
+        results: list[T | None] = [None] * len(heads)
+
+        async def read(index: int) -> None:
+            started = time.monotonic()
+            # The first hold keeps the head from being replaced until the second has the blocks that it names.
+            with self._store.hold(attachment, (heads[index],), retention) as first:
+                if not await first.lease():
+                    return
+                header = Header.parse(self._view(attachment, first).read(0, HEADER_BYTES).tobytes())
+                if header.count_blocks(self._block_bytes) > count_max_keys(attachment):
+                    return
+                with self._store.hold(attachment, header.list_keys(heads[index], self._block_bytes), retention) as second:
+                    hold = second if len(second.keys) > 1 else first
+                    if hold is first or len(await hold.lease()) == len(hold.keys):
+                        work = partial(take, index, self._view(attachment, hold), header.nbytes)
+                        results[index] = await run_copy(work, header.nbytes if copies else 0)
+                        await confirm_read(hold, started)
+
+        await run_windowed(read, range(len(heads)), _MAX_IN_FLIGHT)
+        return results
+
+    def _view(self, attachment: Attachment, hold: Hold) -> BlockStream:
+        return BlockStream(attachment.arena.array, hold.blocks, self._block_bytes)
+
+
+async def _probe(attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
+    batches = (tuple(heads[first : first + MAX_KEYS]) for first in range(0, len(heads), MAX_KEYS))
+    return [bool(flag) for batch in batches for flag in await attachment.ask(api.PROBE_BLOCKS, batch)]
+
+
+async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool) -> None:
+    """Delete chains from memory and disk, and wait for those that are held. Unless ``is_strict``, a failed disk is skipped."""
+    for first in range(0, len(heads), _MAX_DELETES):
+        left = tuple(heads[first : first + _MAX_DELETES])
+        while True:
+            with suppress(*(() if is_strict else (PeerUnavailableError,))):  # A lost sidecar fails the probe too.
+                await attachment.ask(api.DELETE_BLOCKS, left)
+            if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
+                break
+            await asyncio.sleep(_RETRY_SECONDS)

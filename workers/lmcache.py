@@ -1,0 +1,127 @@
+"""An L2 adapter for LMCache's ``native_plugin`` point, on the client's values. docs/lmcache.md is its manual.
+
+LMCache submits batches from several threads, polls ``event_fd`` and then drains the completions. Any failure is a cache miss.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from itertools import count
+from typing import Any
+
+from kvferry.config import DEFAULT_SOCKET_DIR
+from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
+from kvferry.workers.client import Client
+
+__all__ = ["KvferryAdapter"]
+
+log = logging.getLogger(__name__)
+
+_NUM_READERS = 4
+_ATTACH_SECONDS = 120.0
+
+_Completion = tuple[int, bool, str, list[bool] | None]  # the batch, its success, its error and the result of each key
+
+
+class KvferryAdapter:
+    """The connector that LMCache creates from its ``adapter_params``. Thread-safe.
+
+    Args:
+        socket_dir: The sidecar's ``--socket-dir``. By default, ``KVFERRY_SOCKET_DIR`` or else the sidecar's default.
+        retention_seconds: How long each stored or loaded chunk is protected from eviction.
+        options: Arguments of :class:`kvferry.Client`.
+
+    Raises:
+        KvferryError: An argument is invalid, or the sidecar cannot store values. A missing sidecar is only logged.
+    """
+
+    def __init__(self, socket_dir: str = "", retention_seconds: float = 0.0, **options: Any) -> None:
+        address = socket_dir or os.environ.get("KVFERRY_SOCKET_DIR") or DEFAULT_SOCKET_DIR
+        self._retention = retention_seconds
+        self._lock = threading.Lock()
+        self._numbers = count(1)
+        self._completions: list[_Completion] = []
+        self._problem = ""
+        with ExitStack() as stack:
+            self._event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+            stack.callback(os.close, self._event)
+            # One writer keeps stores and deletes in order, and they never delay a load.
+            self._writer = stack.enter_context(ThreadPoolExecutor(1, "kvferry-lmcache-write"))
+            self._readers = stack.enter_context(ThreadPoolExecutor(_NUM_READERS, "kvferry-lmcache-read"))
+            self._client = stack.enter_context(
+                Client(None, address, **{"value_block_bytes": "256KiB", "timeout": 10.0, **options})
+            )
+            try:
+                self._client.get_values([], retention_seconds=retention_seconds, timeout=_ATTACH_SECONDS)
+            except (PeerUnavailableError, DeadlineExceededError) as error:
+                self._report(str(error))
+            self._resources = stack.pop_all()
+
+    def event_fd(self) -> int:
+        """Return a descriptor that is readable while there are completions."""
+        return self._event
+
+    def submit_batch_set(self, keys: Sequence[str], views: Sequence[memoryview]) -> int:
+        def store() -> list[bool]:
+            chunks = dict(zip(keys, views, strict=True))
+            self._client.put_values(list(chunks), list(chunks.values()), retention_seconds=self._retention)
+            return [True] * len(keys)
+
+        return self._submit(self._writer, store)
+
+    def submit_batch_get(self, keys: Sequence[str], views: Sequence[memoryview]) -> int:
+        def load() -> list[bool]:
+            sizes = self._client.get_values_into(keys, views, retention_seconds=self._retention)
+            return [size == view.nbytes for size, view in zip(sizes, views, strict=True)]
+
+        return self._submit(self._readers, load)
+
+    def submit_batch_exists(self, keys: Sequence[str]) -> int:
+        return self._submit(self._readers, lambda: [size is not None for size in self._client.lookup_values(keys)])
+
+    def submit_batch_delete(self, keys: Sequence[str]) -> int:
+        def delete() -> list[bool]:
+            self._client.delete_values(keys)
+            return [True] * len(keys)  # LMCache would otherwise count a chunk that the sidecar has evicted as stored forever.
+
+        return self._submit(self._writer, delete)
+
+    def drain_completions(self) -> list[_Completion]:
+        with self._lock:
+            completions, self._completions = self._completions, []
+            if completions:
+                os.eventfd_read(self._event)
+        return completions
+
+    def close(self) -> None:
+        """Abort all batches, and return once none accesses LMCache's memory."""
+        self._resources.close()
+
+    def _submit(self, threads: ThreadPoolExecutor, work: Callable[[], list[bool]]) -> int:
+        number = next(self._numbers)
+        threads.submit(self._run, number, work)
+        return number
+
+    def _run(self, number: int, work: Callable[[], list[bool]]) -> None:
+        results, problem = None, ""
+        try:
+            results = work()
+        except KvferryError as error:
+            problem = str(error)
+        except Exception as error:  # LMCache would wait forever for a batch without a completion.
+            log.exception("a batch failed")
+            problem = repr(error)
+        self._report(problem)
+        with self._lock:
+            self._completions.append((number, results is not None, problem, results))
+            os.eventfd_write(self._event, 1)
+
+    def _report(self, problem: str) -> None:
+        if problem and problem != self._problem:
+            log.warning("continuing without the KV store: %s", problem)
+        self._problem = problem
