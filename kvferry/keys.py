@@ -11,9 +11,10 @@ import hashlib
 import json
 import re
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
+from types import MappingProxyType
 from typing import NewType
 from urllib.parse import unquote
 
@@ -150,10 +151,12 @@ def block_keys(
     block_tokens: int,
     token_ids: Sequence[int],
     extra_keys: Sequence[bytes] = (),
+    block_extras: Mapping[int, bytes] = MappingProxyType({}),
 ) -> list[BlockKey]:
     """Return the key of each full block of ``token_ids``, in order. A trailing partial block has no key.
 
-    Every field is length-prefixed before hashing, so different inputs never serialize to the same bytes.
+    Every field is length-prefixed before hashing, so different inputs never serialize to the same bytes. ``block_extras``
+    has further input, such as the digest of an image, by the index of the first block that depends on it.
     """
     parent = _hash(namespace.encode(), fingerprint.to_json().encode(), struct.pack("<I", block_tokens), *extra_keys)
     num_tokens, block_bytes = len(token_ids) - len(token_ids) % block_tokens, 4 * block_tokens
@@ -164,6 +167,8 @@ def block_keys(
     for start in range(0, len(packed), block_bytes):
         state = initial.copy()
         state.update(parent + length + packed[start : start + block_bytes])
+        if block_extras and (extra := block_extras.get(len(keys))):
+            state.update(struct.pack("<I", len(extra)) + extra)
         parent = state.digest()
         keys.append(BlockKey(parent))
     return keys

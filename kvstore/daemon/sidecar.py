@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import count, takewhile
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, cast
@@ -90,6 +91,7 @@ class Sidecar:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opening = asyncio.Lock()
         self._store_ranks = RankGroup()
+        self._shared_stores: dict[str, str] = {}  # the pool that each rank has instead of its own
         self._first_rank: OpenRank | None = None
         self._data_port = stack.enter_context(closing(DataPort(config.data_listen, config.data_advertise)))
         self._directory: Directory = EmbeddedDirectory(SystemClock())
@@ -153,7 +155,9 @@ class Sidecar:
             if store:
                 num_ranks = request.tp_size * request.pp_size
                 rank = request.dp_rank * num_ranks + request.rank - (request.local_rank - first)
-                opened = await self._ensure_store(store, rank, first, request.num_store_ranks or 1)
+                is_only = bool(request.num_store_ranks) and request.pp_size == 1
+                opened = await self._ensure_store(store, rank, first, request.num_store_ranks or 1, is_only=is_only)
+                self._shared_stores[f"store{request.local_rank}"] = store
                 per_pool = min(request.num_store_ranks or 1, request.tp_size)
                 cast("CachePool", opened.node).links.join(self._store_ranks, first // per_pool, num_ranks // per_pool)
         if transfer == _PRIMARY:
@@ -195,10 +199,16 @@ class Sidecar:
         nodes = [pool.node for name, pool in self._pools.items() if not _holds_weights(name)]
         return any(node.pushes.num_in_flight or node.incoming.is_busy for node in nodes)
 
-    async def _ensure_store(self, name: str, rank: int, local_rank: int, num_ranks: int) -> _Pool:
-        """Return the store pool of ``num_ranks`` ranks, with the memory and disks of all. The arguments describe the first."""
+    async def _ensure_store(self, name: str, rank: int, local_rank: int, num_ranks: int, *, is_only: bool = False) -> _Pool:
+        """Return the store pool of ``num_ranks`` ranks, with the memory and disks of all. The arguments describe the first.
+
+        The only pool also takes the existing directories of further ranks, because vLLM may not tell how many engines there are.
+        """
         config = replace(self._config, pool_bytes=self._config.store_bytes * num_ranks)
         disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
+        if is_only and config.disk_dir:
+            further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
+            disk_dirs += takewhile(Path.is_dir, further)
         pool = await self._ensure_pool(CachePool, name, config, disk_dirs)
         if pool.node.arena_bytes < config.pool_bytes:
             log.warning("%s was sized for fewer ranks; restart the sidecar to give it --store-bytes for each", pool.node.address)
@@ -291,7 +301,7 @@ class Sidecar:
 
     def _dispatch(self, method: str, request: object, call: rpc.Call) -> object:
         """Pass a DaemonService call to the pool that its route names."""
-        if (handlers := self._handlers.get(call.route)) is None:
+        if (handlers := self._handlers.get(call.route) or self._handlers.get(self._shared_stores.get(call.route, "-"))) is None:
             raise PeerUnavailableError(f"{self._config.node} has no pool {call.route!r}", why="its rank has not attached")
         if method not in handlers:
             raise ProtocolError(f"the pool {call.route} does not support {method}", why="the engine manages block allocation")

@@ -33,6 +33,7 @@ RULES: dict[str, tuple[PeerRole, ...]] = {
     "DaemonService/MapBlocks": (_ADMIN, _ROUTER),
     "DaemonService/OpenGrant": (_ROUTER,),
     "DaemonService/PinPrompt": (_ADMIN, _ROUTER),
+    "DaemonService/Prefetch": (_ROUTER,),
     "DaemonService/ReadBlocks": (_SIDECAR,),
     "DaemonService/RevokeGrant": (_ROUTER,),
     "DaemonService/TakeOver": (_SIDECAR,),

@@ -455,7 +455,7 @@ def read_extended(message: daemon_pb2.ExtendResponse) -> tuple[BlockId, ...]:
 
 
 def write_seal(value: Seal) -> daemon_pb2.SealRequest:
-    return daemon_pb2.SealRequest(owner=value.owner, blocks=value.blocks, keys=value.keys, after=value.after)
+    return daemon_pb2.SealRequest(owner=value.owner, blocks=value.blocks, keys=value.keys, after=value.after or b"")
 
 
 def read_seal(message: daemon_pb2.SealRequest) -> Seal:

@@ -54,7 +54,11 @@ _SOCKET_NAME = "calls.sock"
 # The tags are part of the released protocol: never change or reuse one. A peer disconnects at a tag that it does not know.
 _STORE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {0: api.LEASE, 1: api.RESERVE, 2: api.COMMIT, 3: api.RELEASE}
 _HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {4: api.RECEIVE, 5: api.PUSH, 6: api.HAND_OVER, 7: api.PULL}
-_METHODS = _STORE_METHODS | _HANDOFF_METHODS
+# Only a sidecar that can share a store pool knows these.
+_INDEX_METHODS: dict[int, rpc.Rpc[Any, Any]] = {8: api.ACQUIRE, 9: api.SEAL, 10: api.PROBE_BLOCKS, 11: api.AWAIT_EVICTIONS}
+# These calls have a context, and can be cancelled.
+_CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS
+_METHODS = _STORE_METHODS | _CONTEXT_METHODS
 _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
 _CONTEXT = struct.Struct("<dHH")  # the timeout, and the sizes of the route and the trace headers that follow
@@ -75,8 +79,8 @@ _KNOWN_TAGS = frozenset((*_METHODS, *_Tag))
 
 
 def has_tag(method: rpc.Rpc[Any, Any]) -> bool:
-    """Return whether the framed socket can carry ``method``."""
-    return method.method in _TAGS
+    """Return whether the framed socket of every release can carry ``method``."""
+    return method.method in _TAGS and _TAGS[method.method] not in _INDEX_METHODS
 
 
 class _Context:
@@ -201,7 +205,7 @@ class FramedChannel(_Frames):
 
     def _begin(self, method: rpc.Rpc[Any, Any], request: object, timeout: float, route: str) -> int:
         number, tag = next(self._numbers), _TAGS[method.method]
-        self.send(number, tag, method.request.write(request), _Context.encode(timeout, route) if tag in _HANDOFF_METHODS else b"")
+        self.send(number, tag, method.request.write(request), _Context.encode(timeout, route) if tag in _CONTEXT_METHODS else b"")
         self._calls[number] = asyncio.Queue()
         if not self.is_open:
             self._calls[number].put_nowait(None)
@@ -219,7 +223,7 @@ class FramedChannel(_Frames):
 
     def _cancel(self, number: int, method: rpc.Rpc[Any, Any]) -> None:
         """Abandon a call, unless it has ended."""
-        if self._calls.pop(number, None) is not None and _TAGS[method.method] in _HANDOFF_METHODS:
+        if self._calls.pop(number, None) is not None and _TAGS[method.method] in _CONTEXT_METHODS:
             self.send(number, _Tag.CANCEL)
 
     def _resolve(self, number: int, tag: int, payload: bytes) -> None:
@@ -234,7 +238,7 @@ class _Served(_Frames):
         super().__init__(self._start)
         self._handlers = handlers
         self._connections = connections
-        self._places = {method.method: Places(method.method) for method in _HANDOFF_METHODS.values()}
+        self._places = {method.method: Places(method.method) for method in _CONTEXT_METHODS.values()}
         self._cancellable: dict[int, asyncio.Task[None]] = {}
         self.tasks: set[asyncio.Task[None]] = set()
 
@@ -265,7 +269,7 @@ class _Served(_Frames):
         task = asyncio.create_task(self._serve(number, tag, payload))
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
-        if tag in _HANDOFF_METHODS:
+        if tag in _CONTEXT_METHODS:
             self._cancellable[number] = task
 
     async def _serve(self, number: int, tag: int, payload: bytes) -> None:
@@ -273,8 +277,8 @@ class _Served(_Frames):
         try:
             if (handler := self._handlers.get(method.method)) is None:
                 raise ProtocolError(f"{method.method} was refused by its peer", why="it does not serve this method")
-            if tag in _HANDOFF_METHODS:
-                await self._serve_handoff(number, method, handler, _Context(payload))
+            if tag in _CONTEXT_METHODS:
+                await self._serve_in_context(number, method, handler, _Context(payload))
             else:
                 response = await handler(_read(method.request, payload), cast("rpc.Call", None))
                 self.send(number, _Tag.RESULT, method.response.write(response))
@@ -289,7 +293,7 @@ class _Served(_Frames):
         finally:
             self._cancellable.pop(number, None)
 
-    async def _serve_handoff(self, number: int, method: rpc.Rpc[Any, Any], handler: rpc.Handler, context: Any) -> None:
+    async def _serve_in_context(self, number: int, method: rpc.Rpc[Any, Any], handler: rpc.Handler, context: Any) -> None:
         with continue_trace(method.service, method.method, context), self._places[method.method].taken(""):
             running = handler(_read(method.request, context.message), rpc.Call(context))
             if not method.streams_out:

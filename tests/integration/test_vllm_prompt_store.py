@@ -1,274 +1,244 @@
-"""Two engines with a store each, as the connector for vLLM has them: real daemons, and memory instead of an engine."""
-
-from __future__ import annotations
+"""The vLLM connector's store code with real sidecars, and with memory in place of an engine."""
 
 import asyncio
 import contextlib
-import itertools
-import threading
-from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
-from pathlib import Path as FilePath
-from typing import TypeVar
+from itertools import count
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from kvferry.keys import Namespace, block_keys
-from kvferry.layout import Axis, Layout
+from kvferry.control import Empty
+from kvferry.keys import block_keys
+from kvferry.layout import Axis, Kind
 from kvferry.proto.codec import api
-from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.vllm.cache.memory import CacheMemory
-from kvferry.workers.vllm.events import EvictedBlock, blocks_of
-from kvferry.workers.vllm.store_client import Fetched, StoreClient
-from kvferry.workers.vllm.store_planner import BlockSpan, StoreLookup
+from kvferry.workers.vllm.events import EvictedBlock, list_stored_blocks
+from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.store.sharing import Share
 from tests.fakes.device import EmulatedDevice
-from tests.integration.daemons import FINGERPRINT, LAYOUT, Daemon, all_free, directory_server, eventually, worker_info
+from tests.fakes.vllm_store import StoreEngine, describe_rank, make_request
+from tests.integration.daemons import FINGERPRINT, LAYOUT, Daemon, eventually
+from tests.integration.test_sidecar import call, cluster_in
 
-T = TypeVar("T")
-TENANT = Namespace("")
 SIZE = LAYOUT.block_tokens
-ORDERS = {
-    "layers outermost": (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN),
-    "blocks outermost": (Axis.BLOCK, Axis.LAYER, Axis.HEAD, Axis.TENSOR, Axis.TOKEN),
-}
+LAYER_MAJOR = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
+BLOCK_MAJOR = (Axis.BLOCK, Axis.LAYER, *LAYER_MAJOR[2:])
+WHOLE = replace(LAYOUT, heads=4, blocks=40, order=LAYER_MAJOR)
+LATENT = replace(WHOLE, kind=Kind.LATENT, tensors=1, heads=1)
+FULL = Groups(SIZE)
+HYBRID = Groups.of([Group(SIZE), Group(SIZE, window=2 * SIZE), Group(SIZE, window=2, is_state=True)], 1)
+STORE_BYTES = 1 << 20
+_seeds = count()
 
 
-@pytest.fixture(params=list(ORDERS))
-def layout(request: pytest.FixtureRequest) -> Layout:
-    """Of an engine's KV cache: 20 blocks, fewer than its store has."""
-    return replace(LAYOUT, blocks=20, order=ORDERS[request.param])
+class Engine(StoreEngine):
+    """An engine whose ranks have random KV, and equal KV where they hold the same heads."""
+
+    def __init__(self, socket_dir, tp_size=1, whole=WHOLE, groups=FULL, *, order=None, per_pool=0, on_device=False, **options):
+        heads, copies, seed, ranks = max(1, whole.heads // tp_size), max(1, tp_size // whole.heads), next(_seeds), []
+        self.caches = []
+        for rank in range(tp_size):
+            layout = replace(whole, heads=heads, tp_rank=rank, tp_size=tp_size, head_copies=copies)
+            memory = np.random.default_rng([seed, rank // copies]).integers(256, size=layout.pool_bytes, dtype=np.uint8)
+            pages = memory.reshape(*replace(layout, order=order or layout.order).pool_shape[:3], -1)
+            self.caches.append(pages.swapaxes(0, 1) if order else pages)
+            self.device = EmulatedDevice([memory])
+            copier = Copier(self.device) if on_device else None
+            ranks.append(describe_rank(Share(layout, per_pool or tp_size), CacheMemory([memory], order), copier=copier))
+        self._copies = copies
+        super().__init__(socket_dir, groups, ranks, **options)
+
+    def get(self, blocks):
+        """Return all heads of some blocks, after checking that replicas agree."""
+        for rank, cache in enumerate(self.caches):
+            assert np.array_equal(cache[:, blocks], self.caches[rank - rank % self._copies][:, blocks])
+        return np.concatenate([cache[:, blocks] for cache in self.caches[:: self._copies]], axis=2)
 
 
-class Engine:
-    """The KV cache of one, with random content, and its store."""
-
-    def __init__(self, layout: Layout, store: Daemon, seed: int, on_device: bool = False) -> None:
-        self.memory = np.random.default_rng(seed).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
-        pages = self.memory.reshape(*layout.pool_shape[:2], -1)
-        self.pages = pages if layout.order[0] is Axis.LAYER else pages.swapaxes(0, 1)
-        self.device = EmulatedDevice([self.memory])
-        self.copying = threading.Lock()
-        info = replace(worker_info(Role.STORE, layout), target="an engine")
-        self.store = StoreClient(
-            store.socket_dir,
-            info,
-            asyncio.get_running_loop(),
-            self.copying,
-            follows=True,
-            copier=Copier(self.device) if on_device else None,
+@pytest.fixture
+async def cluster(tmp_path):
+    async with cluster_in(tmp_path) as started:
+        started.node = await started.sidecar("a", store_bytes=STORE_BYTES)
+        started.start = lambda *args, at="a", **options: started.stack.enter_async_context(
+            Engine(tmp_path / at, *args, **options)
         )
-        with self.copying:
-            self.store.use(self.memory)
-
-    async def find(self, name: str, tokens: range) -> int | None:
-        """How many blocks of the prompt are stored; None without a store."""
-        self.store.find([StoreLookup(RequestId(name), TENANT, tuple(tokens), names(tokens))])
-        return (await told(self.store.take_found))[RequestId(name)]
-
-    async def compute(self, name: str, tokens: range, blocks: list[int]) -> None:
-        """As if these ``blocks`` had the prompt's KV, and its request were over."""
-        assert await self.find(name, tokens) == 0
-        await asyncio.to_thread(self.store.keep, [part(name, 0, blocks)])
-        self.store.let_go([RequestId(name)])
+        yield started
 
 
-def names(tokens: range) -> tuple[bytes, ...]:
-    """As vLLM hashes the prompt's full blocks."""
-    return tuple(b"%d..%d" % (tokens.start, end) for end in range(tokens.start + SIZE, tokens.stop + 1, SIZE))
+async def wait_for_counts(node, cached, pool="store0"):
+    async def has_counts():
+        status = await call(f"{node.control}#{pool}", api.GET_STATUS, Empty())
+        return status.pool.cached == cached and not status.holdings
+
+    await eventually(has_counts, f"{cached} blocks are cached and none is held")
 
 
-def part(name: str, first: int, blocks: list[int]) -> BlockSpan:
-    return BlockSpan(RequestId(name), first, tuple(map(BlockId, blocks)))
+@pytest.mark.parametrize(("whole", "sizes"), [(WHOLE, (1, 2)), (WHOLE, (4, 1)), (WHOLE, (8, 2)), (LATENT, (2, 4))])
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_restarted_engine_of_another_size_hits_one_copy(cluster, whole, sizes, is_remote):
+    async with Engine(cluster.folder / "a", sizes[0], whole, is_remote=is_remote) as first:
+        assert await first.compute(range(5 * SIZE), [[3, 9, 4, 17, 1]]) == 0
+        await wait_for_counts(cluster.node, 5)
+        assert not first.pool.num_held
+    second = await cluster.start(sizes[1], whole, is_remote=is_remote)
+    before = second.get([10, 15])
+    assert await second.load(range(7 * SIZE), [range(10, 17)], SIZE) == 4 * SIZE
+    assert np.array_equal(second.get([11, 12, 13, 14]), first.get([9, 4, 17, 1]))
+    assert np.array_equal(second.get([10, 15]), before)
+    status = await call(f"{cluster.node.control}#store1", api.GET_STATUS, Empty())
+    assert (status.info.address.node, status.info.worker.layout.block_bytes) == ("a.store0", whole.block_bytes)
 
 
-async def told(look: Callable[[], T]) -> T:
-    """What a step of the engine hears at its end, once there is something."""
-    found: list[T] = []
-
-    async def something() -> bool:
-        found[:] = [look()]
-        return bool(found[0]) and found[0] != Fetched(frozenset(), frozenset())
-
-    await eventually(something, "told")
-    return found[0]
+async def test_engine_reads_from_a_peer_of_another_size_and_order(cluster):
+    await cluster.sidecar("b", store_bytes=STORE_BYTES)
+    first, second = await cluster.start(2, order=BLOCK_MAJOR), await cluster.start(4, at="b")
+    await first.compute(range(3 * SIZE), [[3, 9, 4]])
+    await eventually(lambda: second.load(range(4 * SIZE), [[1, 2, 7, 8]]), "a hit", 60)
+    assert np.array_equal(second.get([1, 2, 7]), first.get([3, 9, 4]))
 
 
-@contextlib.asynccontextmanager
-async def stores(folder: FilePath) -> AsyncIterator[tuple[Daemon, Daemon]]:
-    socket = folder / "directory.sock"
-    async with directory_server(socket, knows_blocks=True) as directory:
-        both = Daemon("a", folder, f"unix:{socket}"), Daemon("b", folder, f"unix:{socket}")
-        try:
-            for store in both:
-                await store.ready(directory)
-            yield both
-        finally:
-            for store in both:
-                await store.close()
+async def test_engines_of_one_host_share_a_pool(cluster):
+    first, second = await cluster.start(2), await cluster.start(2)
+    await first.compute(range(3 * SIZE), [[3, 9, 4]])
+    await wait_for_counts(cluster.node, 3)
+    assert await second.load(range(3 * SIZE), [[1, 2, 7]]) == 3 * SIZE
+    assert np.array_equal(second.get([1, 2, 7]), first.get([3, 9, 4]))
 
 
-async def attached(engine: Engine) -> None:
-    async def has_store() -> bool:
-        return engine.store.is_there
-
-    await eventually(has_store, "attached")
-
-
-async def test_an_engine_finds_what_another_one_computed(tmp_path: FilePath, layout: Layout) -> None:
-    async with stores(tmp_path) as (a, b):
-        first, second = Engine(layout, a, seed=1), Engine(layout, b, seed=2)
-        for engine in (first, second):
-            await attached(engine)
-        prompt, blocks = range(5 * SIZE), [3, 9, 4, 17, 0]
-        await first.compute("computes", prompt, blocks)
-
-        async def is_known() -> bool:
-            name = f"asks-{len(asked)}"
-            asked.append(name)
-            stored = await second.find(name, range(7 * SIZE))
-            if stored == 0:
-                second.store.let_go([RequestId(name)])
-            return stored == len(blocks)
-
-        asked: list[str] = []
-        await eventually(is_known, "known", 60)
-        # It has the first of them in a cache of its own.
-        second.store.fetch([part(asked[-1], 1, [11, 12, 13, 14])])
-        assert await told(second.store.take_fetched) == Fetched(frozenset({RequestId(asked[-1])}), frozenset())
-        assert np.array_equal(second.pages[:, [11, 12, 13, 14]], first.pages[:, blocks[1:]])
-        second.store.let_go([RequestId(asked[-1])])
-        for store in (a, b):
-            await eventually(lambda store=store: all_free(store), "free")  # type: ignore[misc]
-        first.store.close()
-        second.store.close()
+async def test_hit_is_what_every_pool_has_and_the_rest_is_written(cluster):
+    engine = await cluster.start(4, per_pool=2)
+    await engine.compute(range(2 * SIZE), [[3, 9]])
+    await engine.compute([*range(SIZE), *range(SIZE)], [[3, 5]])
+    await wait_for_counts(cluster.node, 3, "store2")
+    last = block_keys("", FINGERPRINT, SIZE, range(2 * SIZE))[-1]
+    assert await call(f"{cluster.node.control}#store2", api.EVICT_PROMPT, last.hex()) == 1
+    assert await engine.compute(range(3 * SIZE), [[3, 9, 4]]) == SIZE
+    await wait_for_counts(cluster.node, 4, "store2")
+    assert await engine.load(range(3 * SIZE), [[11, 12, 13]]) == 3 * SIZE
+    assert np.array_equal(engine.get([11, 12, 13]), engine.get([3, 9, 4]))
 
 
-async def test_an_engine_that_starts_again_finds_its_prompts(tmp_path: FilePath, layout: Layout) -> None:
-    async with stores(tmp_path) as (a, _):
-        first = Engine(layout, a, seed=1)
-        await attached(first)
-        await first.compute("computes", range(2 * SIZE), [3, 9])
-        await eventually(lambda: all_free(a), "free")
-        first.store.close()
-        again = Engine(layout, a, seed=3)
-        await attached(again)
-        assert await again.find("asks", range(3 * SIZE)) == 2
-        again.store.fetch([part("asks", 0, [0, 1])])
-        await told(again.store.take_fetched)
-        assert np.array_equal(again.pages[:, [0, 1]], first.pages[:, [3, 9]])
-        again.store.close()
+async def test_hybrid_resumes_only_where_its_window_and_state_are_stored(cluster):
+    engine = await cluster.start(2, groups=HYBRID)
+    target = [range(21, 29), range(29, 37), [37] * 8]
+    engine.pool.cached[5 * SIZE, 2] = 15
+    await engine.compute(range(5 * SIZE + 1), [range(1, 7), range(7, 13), [0] * 5 + [16]])
+    await wait_for_counts(cluster.node, 5 + 2 + 1)
+    assert await engine.load(range(8 * SIZE), target) == 5 * SIZE
+    assert np.array_equal(engine.get([21, 22, 23, 24, 25, 32, 33, 37]), engine.get([1, 2, 3, 4, 5, 10, 11, 15]))
+    assert await engine.load(range(5 * SIZE), target) == 0, "a state cannot be rewound to compute the last token"
+
+    # A prompt that branches off the chain has vLLM save the state there, so the next one hits.
+    branch = make_request([*range(2 * SIZE), *[0] * 4 * SIZE], shared_prefix_boundary=0)
+    assert await engine.add(branch) == 0
+    assert branch.shared_prefix_boundary == 2 * SIZE
+    engine.pool.cached = {(2 * SIZE, 2): 17}
+    for states in ([0, 17], [0, 17, 0, 18]):
+        await engine.step(branch, 2 * SIZE, [range(1, 7), range(7, 13), states])
+    engine.finish(branch)
+    await engine.settle()
+    await wait_for_counts(cluster.node, 8 + 2 + 1)
+    assert await engine.load([*range(2 * SIZE), *[1] * SIZE], target) == 2 * SIZE
+    assert np.array_equal(engine.get([21, 22, 29, 30, 37]), engine.get([1, 2, 7, 8, 17]))
+    assert not engine.pool.num_held
 
 
-async def test_an_engine_hears_which_of_its_blocks_are_stored(tmp_path: FilePath) -> None:
-    layout = replace(LAYOUT, blocks=20, order=ORDERS["layers outermost"])
-    async with stores(tmp_path) as (a, _):
-        engine = Engine(layout, a, seed=1)
-        await attached(engine)
-        prompt = range(3 * SIZE)
-        await engine.compute("computes", prompt, [3, 9, 4])
-        stored = blocks_of(StoreLookup(RequestId("computes"), TENANT, tuple(prompt), names(prompt)))
-        assert await told(engine.store.take_changes) == stored
-        assert await engine.find("asks again", prompt) == 3
-        assert engine.store.take_changes() == (), "they are known to be there"
-        engine.store.let_go([RequestId("asks again")])
-        await eventually(lambda: all_free(a), "free")
-        last = block_keys(TENANT, FINGERPRINT, SIZE, prompt)[-1]
-        assert await a.ask(api.EVICT_PROMPT, last.hex()) == 3
-        assert set(await told(engine.store.take_changes)) == {EvictedBlock(name) for name in names(prompt)}
-        await engine.compute("computes again", prompt, [3, 9, 4])
-        assert await told(engine.store.take_changes) == stored
-        engine.store.close()
-        # Another life of the engine hears of what it finds.
-        engine = Engine(layout, a, seed=1)
-        await attached(engine)
-        assert await engine.find("asks", range(9 * SIZE)) == 3
-        assert await told(engine.store.take_changes) == stored
-        a.kill()
-        assert set(await told(engine.store.take_changes)) == {EvictedBlock(name) for name in names(prompt)}
-        engine.store.close()
+async def test_response_is_stored_with_the_blocks_that_left_its_window(cluster):
+    window = Groups.of([Group(SIZE), Group(SIZE, window=2 * SIZE - 1)])
+    engine, request = await cluster.start(groups=window), make_request(range(1))
+    await engine.add(request)
+    for position in range(5 * SIZE - 1):
+        first = max(0, position + 2 - 2 * SIZE) // SIZE
+        tables = [range(1, 6), [0] * first + list(range(11 + first, 16))]
+        await engine.step(request, 1, tables)
+        request.all_token_ids.append(position + 1)
+        request.num_tokens += 1
+    assert tables[1][:3] == [0, 0, 0]
+    engine.finish(request, tables)
+    await engine.settle()
+    await wait_for_counts(cluster.node, 4 + 3)
+    assert await engine.load(range(6 * SIZE), [range(21, 27), range(31, 37)]) == 4 * SIZE
+    assert np.array_equal(engine.get([21, 22, 23, 24, 33, 34]), engine.get([1, 2, 3, 4, 13, 14]))
+    assert not engine.pool.num_held
 
 
-async def test_without_its_store_an_engine_finds_nothing_and_goes_on(tmp_path: FilePath) -> None:
-    layout = replace(LAYOUT, blocks=20, order=ORDERS["layers outermost"])
-    async with stores(tmp_path) as (a, _):
-        engine = Engine(layout, a, seed=1)
-        assert await engine.find("too early", range(SIZE)) is None
-        await attached(engine)
-        await engine.compute("computes", range(2 * SIZE), [3, 9])
-        await told(engine.store.take_changes)  # Another request's lookup could overtake the seal.
-        assert await engine.find("asks", range(2 * SIZE)) == 2
-        before = engine.memory.copy()
-        a.kill()
+async def test_media_separate_keys_from_the_block_in_which_they_begin(cluster):
+    def with_image(identifier):
+        position = SimpleNamespace(offset=2 * SIZE + 1, length=SIZE)
+        return {"mm_features": [SimpleNamespace(modality="image", mm_position=position, identifier=identifier, data=None)]}
 
-        async def is_gone() -> bool:
-            return not engine.store.is_there
-
-        await eventually(is_gone, "gone")
-        engine.store.fetch([part("asks", 0, [0, 1])])
-        asks = frozenset({RequestId("asks")})
-        assert await told(engine.store.take_fetched) == Fetched(asks, asks)
-        assert engine.store.take_found() == {RequestId("asks"): None}, "it is not asked for again"
-        engine.store.keep([part("asks", 0, [0, 1])])
-        assert engine.store.take_found() == {RequestId("asks"): None}
-        assert np.array_equal(engine.memory, before)
-        assert await engine.find("later", range(SIZE)) is None
-        engine.store.close()
+    engine, tables = await cluster.start(), [[1, 2, 3, 4]]
+    await engine.compute(range(4 * SIZE), tables, **with_image("a" * 64))
+    await wait_for_counts(cluster.node, 4)
+    others = (with_image("a" * 64), with_image("b" * 64), {}, with_image("chosen by the client"))
+    assert [await engine.load(range(4 * SIZE), tables, **fields) // SIZE for fields in others] == [4, 2, 2, 0]
 
 
-async def test_device_blocks_are_sealed_and_reported_only_after_their_copies(tmp_path, layout):
-    async with stores(tmp_path) as (a, _):
-        engine = Engine(layout, a, seed=1, on_device=True)
-        store, device = engine.store, engine.device
-        await attached(engine)
-        store.pin()
-        for index, (writing, reading) in enumerate([(device.compute, device.compute), (device.downloads, device.uploads)]):
-            prompt = range(index, index + 2 * SIZE)
-            engine.memory += 1
-            with writing.paused():
-                await engine.compute(f"write{index}", prompt, [3, 9])
-                await asyncio.sleep(0.05)
-                assert not store.take_changes()
-            await told(store.take_changes)
-            assert await engine.find(f"read{index}", prompt) == 2
-            with reading.paused():
-                engine.pages[:, [0, 1]] = 0
-                store.fetch([part(f"read{index}", 0, [0, 1])])
-                await asyncio.sleep(0.05)
-                assert not store.take_fetched().requests
-            assert not (await told(store.take_fetched)).lost
-            assert np.array_equal(engine.pages[:, [0, 1]], engine.pages[:, [3, 9]])
-        assert not device.num_pageable_copies
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_events_follow_the_store(cluster, is_remote):
+    engine, prompt = await cluster.start(2, has_events=True, is_remote=is_remote), tuple(range(3 * SIZE))
+    names = [b"A", b"B", b"C"]
 
-        device.failure = "uncorrectable ECC error"
-        await engine.compute("fails", range(9, 9 + SIZE), [5])
-        assert await told(store.take_found) == {"fails": None}
-        assert await engine.find("misses", range(9, 9 + SIZE)) == 0
-        store.close()
+    async def take_changes():
+        changes = []
+        await engine.run_until(lambda: changes.extend(engine.scheduler.take_changes()) or len(changes) >= 3)
+        return tuple(changes)
+
+    await engine.compute(prompt, [[3, 9, 4]], block_hashes=names)
+    assert await take_changes() == list_stored_blocks(names, prompt, SIZE, "")
+    await wait_for_counts(cluster.node, 3)
+    assert await engine.load(prompt, [[3, 9, 4]], block_hashes=names) == 3 * SIZE
+    await wait_for_counts(cluster.node, 3)
+    assert not engine.scheduler.take_changes()
+    assert (
+        await call(f"{cluster.node.control}#store0", api.EVICT_PROMPT, block_keys("", FINGERPRINT, SIZE, prompt)[-1].hex()) == 3
+    )
+    assert set(await take_changes()) == set(map(EvictedBlock, names))
 
 
-async def test_block_major_and_layer_major_caches_share_stored_blocks(tmp_path: FilePath) -> None:
-    layout = replace(LAYOUT, blocks=20, order=ORDERS["layers outermost"])
-    async with stores(tmp_path) as (a, b):
-        writer, reader = Engine(layout, a, seed=1), Engine(layout, b, seed=2)
-        with writer.copying:
-            writer.store.use(CacheMemory([writer.memory], ORDERS["blocks outermost"]))
-        for engine in (writer, reader):
-            await attached(engine)
-        await writer.compute("computes", range(3 * SIZE), [3, 9, 4])
-        requests = (f"reads-{number}" for number in itertools.count())
+async def test_engine_goes_on_when_its_sidecar_dies(tmp_path):
+    sidecar = Daemon("a", tmp_path, "", f"--store-bytes={STORE_BYTES}")
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(sidecar.close)
+        await eventually(lambda: asyncio.to_thread((sidecar.socket_dir / "control.sock").exists), "listening", 60)
+        engine = await stack.enter_async_context(Engine(sidecar.socket_dir, 2, has_events=True))
+        await engine.compute(range(2 * SIZE), [[3, 9]], block_hashes=[b"A", b"B"])
+        assert len(engine.scheduler.take_changes()) == 2
+        request = make_request(range(2 * SIZE), block_hashes=[])
+        assert await engine.add(request) == 2 * SIZE
+        before = engine.get([1, 2])
+        sidecar.kill()
+        await engine.run_until(lambda: not any(worker.pool.access for worker in engine.workers))
+        assert not await engine.read(request, 2 * SIZE, [[1, 2]])
+        assert engine.scheduler.count_stored(request, 0) == 0, "it is not read again"
+        assert np.array_equal(engine.get([1, 2]), before)
+        assert set(engine.scheduler.take_changes()) == {EvictedBlock(b"A"), EvictedBlock(b"B")}
+        assert await engine.compute(range(SIZE), [[3]]) == 0
 
-        async def fetch() -> bool:
-            if is_stored := await reader.find(name := next(requests), range(4 * SIZE)) == 3:
-                reader.store.fetch([part(name, 0, [1, 2, 7])])
-            else:
-                reader.store.let_go([RequestId(name)])
-            return is_stored
 
-        await eventually(fetch, "stored")
-        await told(reader.store.take_fetched)
-        written = writer.memory.reshape(layout.blocks, layout.layers, -1).swapaxes(0, 1)
-        assert np.array_equal(reader.pages[:, [1, 2, 7]], written[:, [3, 9, 4]])
-        for engine in (writer, reader):
-            engine.store.close()
+async def test_device_blocks_are_held_and_unsealed_until_their_copies_end(cluster):
+    engine = await cluster.start(on_device=True)
+    device = engine.device
+    for index, stream in enumerate((device.compute, device.downloads)):
+        prompt = range(index, index + 2 * SIZE)
+        await engine.add(request := make_request(prompt))
+        with stream.paused():
+            await engine.step(request, 2 * SIZE, [[3, 9]])
+            engine.finish(request)
+            assert await engine.add(other := make_request(prompt)) == 0
+            engine.finish(other)
+            assert engine.pool.num_held == 2
+        await engine.settle()
+        await wait_for_counts(cluster.node, 2 * index + 2)
+        engine.caches[0][:, [1, 2]] = 0
+        assert await engine.load(prompt, [[1, 2]]) == 2 * SIZE
+        assert np.array_equal(engine.get([1, 2]), engine.get([3, 9]))
+    assert not device.num_pageable_copies
+
+    device.failure = "uncorrectable ECC error"
+    await engine.compute(range(9, 9 + SIZE), [[5]])
+    await wait_for_counts(cluster.node, 4)
+    assert not engine.pool.num_held

@@ -29,6 +29,7 @@ from kvferry.keys import Fingerprint
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.connector import KvferryConnector
 from kvferry.workers.vllm.legacy.shards import HeadShards
+from kvferry.workers.vllm.store.sharing import Share
 from kvferry.workers.vllm.topology import Topology
 from tests.vllm.gpu_configs import CONFIGS, NUM_BLOCKS, PROMPT_LENGTHS, Config
 from tests.vllm.gpu_layers import HAS_MANAGERS, make_layers, make_module
@@ -179,7 +180,8 @@ def build_engine(engine, config):
         memory = cache.find_memory()
         assert cache.is_packed or cache.format.layout.pool_bytes == memory.nbytes, config
         base, shards = Fingerprint("tiny", "1", "bfloat16"), HeadShards(topology.tp_rank, config.tp)
-        fingerprint, store_fingerprint = cache.build_fingerprints(base, shards)
+        fingerprint = cache.build_fingerprint(base, shards)
+        share = cache.store_layout and Share.fit(cache.store_layout, topology.num_store_ranks)
         ranks.append(
             SimpleNamespace(
                 topology=topology,
@@ -187,7 +189,8 @@ def build_engine(engine, config):
                 model=cache.model,
                 is_packed=cache.is_packed,
                 fingerprint=fingerprint,
-                stored=cache.store_layout and (cache.store_layout, store_fingerprint),
+                stored=share and (share, *cache.describe_store(base, share)),
+                order=memory.order,
                 sizes=[len(buffer) for buffer in memory.buffers],
                 layers=describe_layers(layers, *stages[topology.pp_rank], memory),
             )

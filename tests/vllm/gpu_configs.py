@@ -83,6 +83,11 @@ COMPATIBLE = {
     "draft heads under MLA": pair(Config("mla draft", layout="BLHNC", reshard=True), tp=2),
     "HiSparse on decode": pair(Config("sparse", block=64, kernel_block=64, reshard=True), hisparse=True, layout="BLHNC", tp=2),
 }
+# The pairs above that differ in tensor parallelism and must also share stored blocks.
+SHARED_IN_STORE = (
+    *("fp8 e4m3", "indexer, block-major", "block-major to layer-major", "block-major latents", "multi-module MTP"),
+    *("mixed groups", "chunked attention", "reference window", "attention sinks", "DFlash drafter", "ring and replayed window"),
+)
 # The last item is what the decode instance must log.
 INCOMPATIBLE = {
     "fp8 formats": (*pair(Config(cache_dtype="fp8"), cache_dtype="fp8_e5m2"), "--kv-cache-dtype fp8_e5m2"),

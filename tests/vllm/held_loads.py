@@ -105,7 +105,7 @@ class Engine:
 
 
 def report(*, held=(), released=(), received=(), failed=()):
-    news = RankReport({}, {}, (), held=tuple(held), released=tuple(released))
+    news = RankReport(held=tuple(held), released=tuple(released))
     return KVConnectorOutput(finished_recving=set(received), failed_recving=set(failed), kv_connector_worker_meta=news)
 
 

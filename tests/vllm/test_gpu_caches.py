@@ -1,6 +1,7 @@
-"""Hands GPU cache formats off between real sidecars, and compares the bytes through the tensor views that vLLM created."""
+"""Hands off and stores GPU cache formats with real sidecars, and compares the bytes through the views that vLLM created."""
 
 import asyncio
+import contextlib
 import os
 import pickle
 import subprocess
@@ -24,14 +25,16 @@ from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.settings import Settings
+from kvferry.workers.vllm.store.chains import Chains
 from tests.fakes.device import EmulatedDevice
+from tests.fakes.vllm_store import StoreEngine, describe_rank
 from tests.integration.daemons import eventually, worker_info
 from tests.integration.test_sidecar import cluster_in, wait_for_release
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import ENVIRONMENT
-from tests.vllm.gpu_configs import COMPATIBLE, INCOMPATIBLE, NUM_BLOCKS, REFUSED_LATE, TOTAL_HEADS, Config
-from tests.vllm.gpu_contents import list_contents
+from tests.vllm.gpu_configs import COMPATIBLE, INCOMPATIBLE, NUM_BLOCKS, REFUSED_LATE, SHARED_IN_STORE, TOTAL_HEADS, Config
+from tests.vllm.gpu_contents import MAX_TOKENS, list_contents
 
 pytestmark = [
     pytest.mark.slow,
@@ -189,6 +192,61 @@ async def test_mismatch_is_refused_by_name(allocated, tmp_path_factory, caplog, 
             await eventually(has_failed, "refused", 60)
         await wait_for_release(senders)
     assert any(cause in message for message in caplog.messages if "recomputing" in message)
+
+
+@pytest.mark.parametrize("case", list(COMPATIBLE))
+async def test_stored_bytes_are_equal(allocated, tmp_path_factory, case):
+    """Each side of a pair stores a prompt. The other side reads it if it has the same pools, and otherwise the same side does."""
+    if not allocated.keys() >= set(COMPATIBLE[case]):
+        pytest.skip("this vLLM allocates the cache differently")
+    pair = [allocated[config] for config in COMPATIBLE[case]]
+    assert [engine.ranks[0].stored is None for engine in pair] == [False, case == "HiSparse on decode"]
+    is_shared = pair[1].ranks[0].stored is not None and list_store_formats(pair[0]) == list_store_formats(pair[1])
+    assert is_shared or case not in SHARED_IN_STORE
+    for writer, reader in [pair] if is_shared else [(engine, engine) for engine in pair if engine.ranks[0].stored]:
+        unit = Chains(writer.groups).unit_tokens
+        hit = 96 // unit * unit
+        tables = next(each for length, each in writer.tables.items() if writer.groups.tokens(length) == hit)
+        if reader is not writer:
+            assert Chains(reader.groups).unit_tokens == unit
+
+        def select(layer, hit=hit):
+            return range(layer.is_cached * (MAX_TOKENS if layer.content == "state" else hit))
+
+        async with cluster_in(tmp_path_factory.mktemp("store")) as cluster:
+            await cluster.sidecar("s", store_bytes=4 << 20)
+            async with use_store(cluster.folder / "s", writer) as (engine, caches):
+                for view, index, expected in iterate_contents(writer, caches, mirror(tables), select):
+                    view[index] = expected
+                engine.pool.cached = {(hit, group): table[-1] for group, table in enumerate(mirror(tables)) if table}
+                await engine.compute(range(hit + 1), mirror(tables))
+                await eventually(partial(engine.load, range(hit + 1), tables), "stored")
+            async with use_store(cluster.folder / "s", reader) as (engine, caches):
+                assert await engine.load(range(hit + 1), tables) == hit
+                contents = list(iterate_contents(reader, caches, tables, select))
+                assert sum(expected.size for *_, expected in contents) > hit
+                for view, index, expected in contents:
+                    np.testing.assert_array_equal(view[index], expected)
+
+
+def list_store_formats(engine):
+    return {
+        (replace(share.pool_layout, blocks=0), fingerprint) for share, fingerprint, _ in (rank.stored for rank in engine.ranks)
+    }
+
+
+@contextlib.asynccontextmanager
+async def use_store(socket_dir, engine):
+    """Yield the engine's store code, and each rank's zeroed cache in the form that ``attach`` returns."""
+    memories = [np.zeros(sum(rank.sizes), np.uint8) for rank in engine.ranks]
+    ranks = [
+        describe_rank(
+            rank.stored[0], CacheMemory(np.split(memory, list(accumulate(rank.sizes))[:-1]), rank.order), rank.stored[1]
+        )
+        for rank, memory in zip(engine.ranks, memories, strict=True)
+    ]
+    async with StoreEngine(socket_dir, engine.groups, ranks) as started:
+        yield started, [(None, memory) for memory in memories]
 
 
 def test_transferred_blocks_are_those_that_vllm_allocates(allocated):

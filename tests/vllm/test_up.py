@@ -66,7 +66,7 @@ async def test_one_router_and_two_sidecars_serve_mixed_tp_sizes(tmp_path):
         lines = [command_line(pid) for pid in children(process.pid)]
         assert [sum(word in line for line in lines) for word in ("router", "daemon", "kvferry.cli.vllm_server")] == [1, 2, 2]
         nodes = {node.address.node: node for node in await query(f"unix:{tmp_path}/run/directory.sock", api.LIST_NODES)}
-        assert nodes.keys() == {"decode-0", "prefill-0", "prefill-0.rank1", "prefill-0.store0", "prefill-0.store1"}
+        assert nodes.keys() == {"decode-0", "prefill-0", "prefill-0.rank1", "prefill-0.store0"}
         urls = (banner.decode().split()[-1].removesuffix("/v1"), nodes["prefill-0"].engine.url, nodes["decode-0"].engine.url)
         async with connect(urls[0]) as first, connect(urls[1]) as second, connect(urls[2]) as third:
             router, prefill, decode = map(Server, (first, second, third))

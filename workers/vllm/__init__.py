@@ -2,5 +2,6 @@
 
 vLLM loads ``connector``, which delegates to ``scheduler_side`` in the scheduler process and to ``worker_side`` in each rank.
 There, ``agent`` adapts the hand-off engine: ``offers`` follows the ``chunks`` of prefills, and ``loads`` receives.
-``runtime`` keeps the rank attached to its sidecar. ``legacy`` has released extras. Only ``compat`` imports from vLLM.
+``runtime`` keeps the rank attached to its sidecar. ``store`` uses the KV store, and ``legacy`` has released extras.
+Only ``compat`` imports from vLLM.
 """

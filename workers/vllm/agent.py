@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from concurrent.futures import Future
 from math import inf
+from typing import NamedTuple
 
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError
@@ -29,13 +30,21 @@ from kvferry.workers.vllm.runtime import Runtime
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology
 
-__all__ = ["FinishedTransfers", "TransferAgent"]
+__all__ = ["FinishedTransfers", "StoreRequest", "TransferAgent"]
 
 # An engine that only waits for KV runs empty steps in a busy loop and takes CPU from prefill. Sleeping in them also delays new
 # requests, so the sleep is no longer than a short step.
 _IDLE_STEP_SECONDS = 0.005
 # Stall timeout of split prefill, which blocks the whole step. Large models on CPUs need about a second per layer.
 _LAYER_SECONDS = 10.0
+
+
+class StoreRequest(NamedTuple):
+    """The last fields of :class:`OpenRank`."""
+
+    num_ranks: int = 0
+    first_rank: int = 0
+    obstacle: str = ""
 
 
 class TransferAgent(Runtime):
@@ -47,6 +56,7 @@ class TransferAgent(Runtime):
         groups: Number of layers in each KV cache group. By default, all layers form one group.
         local_rank: The rank's index among those that share its sidecar.
         wants_store: Whether to ask the sidecar for a store pool.
+        store: Which pool to share, or why the engine cannot use one.
         topology: The rank's position. By default the engine has only the tensor parallelism of ``shards``.
         device_cache: The KV cache, if it is on a device. ``worker`` then has the layout of its staging pool.
     """
@@ -60,13 +70,14 @@ class TransferAgent(Runtime):
         *,
         local_rank: int = 0,
         wants_store: bool = False,
+        store: StoreRequest = StoreRequest(),  # noqa: B008 (frozen)
         topology: Topology | None = None,
         device_cache: DeviceCache | None = None,
     ) -> None:
         self._topology = topology = topology or Topology(shards.rank, shards.ranks)
         num_stages = topology.pp_size * topology.pcp_size
         rank = OpenRank(
-            "vllm", topology.rank, local_rank, shards.ranks, shards.own, wants_store, num_stages, topology.dp_rank or 0
+            "vllm", topology.rank, local_rank, shards.ranks, shards.own, wants_store, num_stages, topology.dp_rank or 0, *store
         )
         self.num_requests = 0  # unfinished requests in the engine, updated with each step
         self.prefix = IncomingPrefix()

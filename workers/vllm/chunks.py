@@ -51,7 +51,7 @@ class StagingPlanner:
             disable_cascade_attention(step)
         if self._failed:
             plan, self._failed = replace(plan, failed=tuple(sorted(self._failed))), set()
-        if not (prefills or self._started or plan.stored.keeps):
+        if not (prefills or self._started):
             return plan
         abandoned = self._take_abandoned(prefills)
         chunks, started = [], {prompt.request for prompt in plan.started}
@@ -73,7 +73,7 @@ class StagingPlanner:
             else:
                 continue
             self._started[req_id] = request.num_preemptions, offered is not None
-        copied = [*(span.blocks for span in plan.stored.keeps), *(chunk.blocks for chunk in chunks if not chunk.offer_hold)]
+        copied = [chunk.blocks for chunk in chunks if not chunk.offer_hold]
         hold = self._hold(chain.from_iterable(copied)) if copied and self._is_staged else 0
         return replace(plan, chunks=tuple(chunks), abandoned=abandoned, hold=hold)
 

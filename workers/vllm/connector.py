@@ -36,7 +36,7 @@ from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCach
 from kvferry.workers.vllm.device_path import find_direct_obstacle, resolve_device_path
 from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.groups import Groups
-from kvferry.workers.vllm.identity.inputs import MediaHasher
+from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
 from kvferry.workers.vllm.idle import IdleSteps
 from kvferry.workers.vllm.legacy.shards import assign_shards
@@ -71,9 +71,13 @@ def find_store_obstacle(engine: VllmConfig, groups: Groups) -> str:
     """Return why the engine cannot use the KV store, if it cannot."""
     if not can_resume_prompts(engine):
         return "this model needs each prompt as a whole"
-    if read_topology(engine).has_context_parallelism:
-        return "context parallelism is enabled"
-    return "" if groups.has_all_tokens else "this model has local attention or a recurrent state"
+    if not all(group.is_transferred for group in groups.members):
+        return "HiSparse rearranges the KV cache"
+    if not any(group.is_cached and not group.is_ring for group in groups.members):
+        return "vLLM cannot resume this model from a cached prefix"
+    if any(group.is_state for group in groups.members) and not engine.cache_config.enable_prefix_caching:
+        return "vLLM saves recurrent states only with --enable-prefix-caching"
+    return ""
 
 
 def require_supported(engine: VllmConfig, groups: Sequence[CacheGroup], settings: Settings, *, is_staged: bool) -> None:
@@ -179,7 +183,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         require_supported(vllm_config, cache_groups, self._settings, is_staged=self._is_staged)
         # vLLM keeps one handshake per stage and tensor-parallel rank, and MultiConnector gives one child's to all children.
         self._has_handshake = not self._has_siblings and topology.pcp_size == 1
-        self._supports_store = not (why := find_store_obstacle(vllm_config, groups))
+        self._store_obstacle = why = find_store_obstacle(vllm_config, groups)
         if why:
             log.log(logging.WARNING if self._settings.store_dir else logging.INFO, "the KV store is disabled because %s", why)
             self._settings = replace(self._settings, store_dir=None)
@@ -192,7 +196,6 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._block_tokens = vllm_config.cache_config.block_size
         self._kind = "mla_attention" if all(map(is_latent, cache_groups[0].specs.values())) else "full_attention"
         events = vllm_config.kv_events_config
-        self._has_events = events is not None and events.enable_kv_cache_events
         if role.name == "SCHEDULER":
             check_scheduler()
             if self._settings.is_direct and is_extensible(vllm_config):
@@ -205,9 +208,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 groups,
                 vllm_config.scheduler_config.max_num_batched_tokens,
                 has_store=self._settings.store_dir is not None,
-                has_events=self._has_events,
+                has_events=events is not None and events.enable_kv_cache_events,
                 can_wait=not (self._is_staged or vllm_config.scheduler_config.async_scheduling),
                 media=MediaHasher(vllm_config),
+                adapters=AdapterFiles(vllm_config.lora_config),
                 topology=topology,
                 hands_off=sibling is None,
                 lease_seconds=self._settings.keep_seconds,
@@ -270,7 +274,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     def has_pending_push_work(self) -> bool:
         """Keep an idle engine stepping until responses are stored and the ranks have released all held blocks."""
-        return self._scheduler.outputs.is_busy or (self._staging is not None and self._staging.has_holds)
+        return self._scheduler.store.is_busy or (self._staging is not None and self._staging.has_holds)
 
     def on_new_request(self, request: Request) -> None:
         if tracing.is_enabled() and request.trace_headers:
@@ -282,8 +286,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return self._scheduler.count_external_tokens(request, num_computed_tokens)
 
     def get_loaded_kv_cache_group_ids(self, request: Request) -> tuple[int, ...]:
-        """A load also fills rings and replayed windows, so vLLM must neither zero nor recompute them."""
-        return tuple(number for number, group in enumerate(self._groups.members) if group.is_transferred)
+        """Return the groups that vLLM must neither zero nor recompute."""
+        return self._scheduler.list_loaded_groups(request)
 
     def update_state_after_alloc(self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int) -> None:
         self._scheduler.plan_load(request, blocks, num_external_tokens)
@@ -312,9 +316,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._scheduler.evict_failed_split()
         self._scheduler.release_sent(connector_output.finished_sending or ())
         if isinstance(report := connector_output.kv_connector_worker_meta, RankReport):
-            self._scheduler.store.found(report.blocks)
+            self._scheduler.store.apply(report.store)
             self._scheduler.splits.told(report.tokens)
-            self._scheduler.events.follow(report.changes)
             if self._staging is not None:
                 self._staging.hold_loads(report.held)  # vLLM frees the blocks of finished loads only after this call.
                 self._staging.release(report.released)
@@ -325,7 +328,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     def take_events(self) -> Iterable[Any]:
         """Return the store's KV events, which vLLM publishes with its own."""
-        return [_to_kv_event(change, self._block_tokens, self._kind) for change in self._scheduler.events.take()]
+        return [_to_kv_event(change, self._block_tokens, self._kind) for change in self._scheduler.store.take_changes()]
 
     def reset_cache(self) -> bool:
         """Have the weights checked again. Stored blocks stay: their keys name the weights that computed them."""
@@ -342,10 +345,15 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         tp_rank, pp_rank, pcp_rank = (group.rank_in_group for group in get_process_groups())
         topology = replace(self._topology, tp_rank=tp_rank, pp_rank=pp_rank, pcp_rank=pcp_rank)
-        traits = {"supports_store": self._supports_store, "has_events": self._has_events}
         device = self.open_device(find_device_cache(kv_caches)) if self._is_staged else None
         self._worker = WorkerSide(
-            self._settings, self._vllm_config, topology, kv_caches, self._cache_config, device=device, **traits
+            self._settings,
+            self._vllm_config,
+            topology,
+            kv_caches,
+            self._cache_config,
+            device=device,
+            store_obstacle=self._store_obstacle,
         )
 
     def unregister_kv_caches(self) -> None:
@@ -369,7 +377,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._plan = self._worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
         self._worker.agent.num_requests = connector_metadata.num_requests
         self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
-        if connector_metadata.is_idle and self._plan.stored.keeps:  # Not every model runner calls wait_for_save in such a step.
+        if connector_metadata.is_idle and self._plan.stored.writes:  # Not every model runner calls wait_for_save in such a step.
             self._worker.end(self._plan)
             self._plan = EMPTY_PLAN
 
@@ -417,3 +425,5 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def shutdown(self) -> None:
         if hasattr(self, "_worker"):
             self._worker.close()
+        if hasattr(self, "_scheduler"):
+            self._scheduler.store.close()

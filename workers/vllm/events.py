@@ -1,19 +1,18 @@
 """Tracks stored blocks for vLLM's KV events, which cache-aware routers consume. Pure.
 
-The store uses kvferry's block keys, while events use vLLM's block hashes, so each rank maps one to the other. The scheduler
-reports a block as stored while every rank's store has it.
+The store uses kvferry's block keys, while events use vLLM's block hashes, so each pool's index maps one to the other. The
+scheduler reports a block as stored while every pool has it.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from kvferry.keys import BlockKey, Namespace
-from kvferry.workers.vllm.store_planner import StoreLookup
 
-__all__ = ["Change", "EventAggregator", "EvictedBlock", "RankBlockTracker", "StoredBlock", "blocks_of"]
+__all__ = ["Change", "EventAggregator", "EvictedBlock", "RankBlockTracker", "StoredBlock", "list_stored_blocks"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,19 +35,18 @@ class EvictedBlock:
 Change = StoredBlock | EvictedBlock
 
 
-def blocks_of(find: StoreLookup) -> tuple[StoredBlock, ...]:
-    """Return the events for a prompt's full blocks, or none if the lookup carries no vLLM hashes."""
-    if not find.names:
-        return ()
-    size = find.block_tokens or len(find.token_ids) // len(find.names)
+def list_stored_blocks(
+    names: Sequence[bytes], token_ids: tuple[int, ...], size: int, namespace: Namespace
+) -> tuple[StoredBlock, ...]:
+    """Return the events for a prompt's blocks of ``size`` tokens. The last ones may lack vLLM's hashes, ``names``."""
     return tuple(
-        StoredBlock(name, parent, find.token_ids[index * size : (index + 1) * size], find.namespace)
-        for index, (name, parent) in enumerate(zip(find.names, (None, *find.names), strict=False))
+        StoredBlock(name, parent, token_ids[index * size : (index + 1) * size], namespace)
+        for index, (name, parent) in enumerate(zip(names, (None, *names), strict=False))
     )
 
 
 class RankBlockTracker:
-    """Maps the keys in one rank's store to vLLM hashes, and queues the changes."""
+    """Maps the keys in one pool to vLLM hashes, and queues the changes."""
 
     def __init__(self) -> None:
         self._names: dict[BlockKey, bytes] = {}
@@ -83,7 +81,7 @@ class RankBlockTracker:
 
 
 class EventAggregator:
-    """Combines the store changes of ``ranks`` ranks into events for the whole engine."""
+    """Combines the store changes of ``ranks`` pools into events for the whole engine."""
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks

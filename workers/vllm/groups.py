@@ -23,6 +23,7 @@ class Group:
         is_ring: Whether a request has one block, whose rows are reused in turn.
         is_cached: Whether a prefix cache hit includes the group's blocks.
         is_transferred: False if vLLM fills its blocks from another group.
+        is_state: Whether a block is the recurrent state after one token.
     """
 
     block_tokens: int
@@ -31,6 +32,7 @@ class Group:
     is_ring: bool = False
     is_cached: bool = True
     is_transferred: bool = True
+    is_state: bool = False
 
     def find_needed(self, num_tokens: int) -> range:
         """Return the positions in the block table that the token after ``num_tokens`` tokens needs."""

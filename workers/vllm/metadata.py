@@ -11,7 +11,7 @@ from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.legacy.split_scheduler import SplitQuery
 from kvferry.workers.vllm.params import Source
-from kvferry.workers.vllm.store_planner import EMPTY_STORE_PLAN, StorePlan
+from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN, Adapter, StoreAccess, StorePlan
 from kvferry.workers.vllm.topology import Sharding
 
 __all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "LoadHold", "Prompt", "SidecarStatus", "StepPlan", "digest_of"]
@@ -31,20 +31,13 @@ def digest_of(tokens: Sequence[int] | None) -> bytes:
 class SidecarStatus:
     """What a rank reports about its sidecar. ``address`` is where peers request its KV, and is empty while they cannot.
 
-    ``sharding`` is set if its hand-offs must be packed.
+    ``sharding`` is set if its hand-offs must be packed, and ``store`` while it is attached to its store pool.
     """
 
     address: str
     has_store: bool
     sharding: Sharding | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Adapter:
-    """The LoRA adapter of a request, by this engine's ID and path. The worker adds its content to the hand-off digest."""
-
-    id: int
-    path: str
+    store: StoreAccess | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,15 +26,14 @@ from kvferry.workers.vllm.compat.requests import (
 )
 from kvferry.workers.vllm.compat.runtime import watch_prefix_cache_resets
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, KVCacheBlocks, Request, Step
-from kvferry.workers.vllm.events import EventAggregator
 from kvferry.workers.vllm.groups import Groups, order_blocks
-from kvferry.workers.vllm.identity.inputs import MediaHasher
+from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
 from kvferry.workers.vllm.legacy.shards import HeadShards
 from kvferry.workers.vllm.legacy.split_scheduler import SplitPoints, choose_split_point
 from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan, digest_of
 from kvferry.workers.vllm.params import Renewals, Source, build_response_params, get_transfer_id, source_of
-from kvferry.workers.vllm.store_planner import OutputWriter, StorePlanner
+from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Topology
 
 __all__ = ["SchedulerSide"]
@@ -76,6 +75,7 @@ class SchedulerSide:
         has_events: bool = False,
         can_wait: bool = True,
         media: MediaHasher | None = None,
+        adapters: AdapterFiles | None = None,
         topology: Topology | None = None,
         hands_off: bool = True,
         lease_seconds: float = 60.0,
@@ -89,12 +89,11 @@ class SchedulerSide:
         self._num_unidentified = 0
         self._sidecars: dict[int, SidecarStatus] = {}  # by rank
         self._responses: dict[RequestId, _Response] = {}  # of the prefills that the last step finished
-        self.store = StorePlanner(groups.block_tokens, topology.num_ranks)
-        self.outputs = OutputWriter(self.store, groups.block_tokens, has_events=has_events)
+        self.store: StoreScheduler
+        self._adapters = adapters or AdapterFiles()
         self._renewals = Renewals(lease_seconds)
         self._hands_off = hands_off
         self._can_resume = can_resume
-        self.events = EventAggregator(topology.num_ranks)
         self._has_events = has_events
         self.splits = SplitPoints()
         self._step_tokens = step_tokens
@@ -126,6 +125,9 @@ class SchedulerSide:
     def bind_pool(self, pool: BlockPool) -> None:
         """Bind vLLM's block pool."""
         self._pool = pool
+        self.store = StoreScheduler(
+            self._groups, pool, self._topology.num_ranks, self._media, self._adapters, has_events=self._has_events
+        )
         watch_prefix_cache_resets(pool, self._reset_prefix_cache)
 
     def add_request(self, request: Request) -> None:
@@ -160,6 +162,7 @@ class SchedulerSide:
     def update_sidecars(self, statuses: Mapping[int, SidecarStatus]) -> None:
         """Apply the ranks' reports after their sidecars appeared, disappeared or changed address."""
         self._sidecars.update(statuses)
+        self.store.update_ranks({rank: status.store for rank, status in statuses.items()})
         if all(status.has_store for status in self._sidecars.values()):
             self._has_store, self._may_share = True, False  # A split prefill's suffix would be missing from the store.
         # vLLM finishes a step's requests before it delivers that step's reports, but sends the responses afterwards.
@@ -181,7 +184,7 @@ class SchedulerSide:
             return None, False
         if source is None:
             self._split_prompt(req_id, request, computed)
-            stored = self.store.stored_beyond(req_id, computed)
+            stored = self.store.count_stored(request, computed)
             stored = stored and stored * may_reuse_kv(request)  # The store still learns which blocks it lacks.
             return stored, bool(stored)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, self._groups.num_held_back)
@@ -205,8 +208,7 @@ class SchedulerSide:
         source = self._source(request)
         if source is None:
             if tokens:
-                [held] = self._groups.blocks(blocks.get_block_ids(), request.num_prompt_tokens)
-                self.store.fetch(RequestId(request.request_id), tokens, held)
+                self.store.read(request, tokens, blocks.get_block_ids())
             return
         req_id = RequestId(request.request_id)
         request.kv_transfer_params["do_remote_prefill"] = False  # After a preemption the prompt is recomputed locally.
@@ -228,6 +230,12 @@ class SchedulerSide:
         if in_step:
             self.stop_renewing([req_id])
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
+
+    def list_loaded_groups(self, request: Request) -> tuple[int, ...]:
+        """Return the groups that a request's load fills. Only a hand-off includes rings and replayed windows."""
+        if self.store.was_asked(RequestId(request.request_id)):
+            return self.store.chains.stored
+        return tuple(number for number, group in enumerate(self._groups.members) if group.is_transferred)
 
     def stop_renewing(self, requests: Iterable[str]) -> None:
         """Stop renewing the leases of requests that no longer wait for remote KV."""
@@ -260,16 +268,11 @@ class SchedulerSide:
             elif count and first < request.num_prompt_tokens and self._started.get(req_id) != request.num_preemptions:
                 started.append(self._describe(name, request, None))
                 self._started[req_id] = request.num_preemptions
-        for req_id, count in step.num_scheduled_tokens.items():
-            if self.store.lacks(req_id):
-                request = self._present[req_id]
-                [held] = self._groups.blocks(step.kv_connector_block_state.get_block_ids(req_id), request.num_prompt_tokens)
-                self.store.computes(req_id, request.num_computed_tokens + count, held)
-        self.outputs.plan()
+        stored = self.store.build_plan(step, self._present)
         transfers = tuple(prompts), tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
         self._loads, self._unwanted, self._declined = [], [], []
         renewed = self._renewals.take_due(time.monotonic())
-        return StepPlan(*transfers, self.store.orders(), self.splits.take_asked(), renewed=renewed, started=tuple(started))
+        return StepPlan(*transfers, stored, self.splits.take_asked(), renewed=renewed, started=tuple(started))
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
@@ -277,9 +280,7 @@ class SchedulerSide:
         if source is not None:  # The request was aborted before allocation.
             self._declined.append(source)
         req_id = RequestId(request.request_id)
-        is_storable = self._has_store and has_succeeded(request) and has_plain_prompt(request)
-        if is_storable and (weights := self._weight_salt(req_id)) is not None:
-            self.outputs.add(request, [self._pool.blocks[block] for block in blocks[0]], weights)
+        self.store.finish_request(request, blocks, self._weight_salt(req_id) if has_succeeded(request) else None)
         self._renewals.discard(req_id)
         self._present.pop(req_id, None)
         self._deferred.pop(req_id, None)
@@ -289,7 +290,6 @@ class SchedulerSide:
         self._failed_loads.discard(req_id)
         is_cut = req_id in self._cut
         self._cut.discard(req_id)
-        self.store.ended(req_id)
         name, _ = self.prefills.pop(req_id, (req_id, None))
         self._started.pop(req_id, None)
         if req_id not in self._offered:
@@ -344,10 +344,8 @@ class SchedulerSide:
         weights = self._weight_salt(req_id)
         if weights is None:
             self._num_unidentified += 1
-        elif self._has_store and has_plain_prompt(request) and not (request.kv_transfer_params or {}).get("do_remote_prefill"):
-            names = request.block_hashes if self._has_events else ()
-            namespace, skips = Namespace(request.cache_salt or ""), (request.kv_transfer_params or {}).get("skip_peer_fetch")
-            self.store.is_new(req_id, namespace, request.prompt_token_ids, names, weights, skip_peer_fetch=skips is True)
+        elif not (request.kv_transfer_params or {}).get("do_remote_prefill"):
+            self.store.add_request(request, weights)
 
     def _weight_salt(self, req_id: RequestId) -> str | None:
         return None if req_id in self._stale else self.weights.identity.salt
@@ -361,14 +359,14 @@ class SchedulerSide:
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
         """Operators reset the prefix cache around a weight update, including one that the workers could not observe."""
         self.weights.request_check()
+        self.store.release_blocks()
         return reset()
 
     def _isolate_stale_kv(self) -> None:
         """Keep KV of the previous weights from being handed off or stored under the new identity, through vLLM's prefix cache."""
-        self.outputs.cancel()
+        self.store.reset()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
         for req_id, request in self._present.items():
-            self.store.ended(req_id)
             if request.num_computed_tokens or is_loading(request):
                 self._stale.add(req_id)
                 # Its later blocks build on stale ones. A salt of its own hides them from all other requests.

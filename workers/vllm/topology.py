@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import gcd
 from typing import Any, NamedTuple
 
 __all__ = ["Place", "Sharding", "Topology", "read_topology"]
@@ -43,6 +44,7 @@ class Topology:
         dp_index: vLLM's ``data_parallel_index``.
         shares_server: Whether the API server balances requests over several data-parallel engines.
         local_dp_index: The engine's index among that server's engines on this host.
+        num_local_engines: Number of those engines. For a model without experts vLLM does not tell, and it is 1.
         num_hosts: Number of hosts that the engine spans.
         pcp_size: The size of prefill context parallelism, which adds ranks.
         dcp_size: The size of decode context parallelism, which divides a prompt's tokens among existing ranks.
@@ -59,6 +61,7 @@ class Topology:
     pcp_rank: int = 0
     pcp_size: int = 1
     dcp_size: int = 1
+    num_local_engines: int = 1
 
     @property
     def rank(self) -> int:
@@ -92,6 +95,11 @@ class Topology:
         per_host = max(1, self.num_ranks // self.num_hosts)
         return (0 if has_own_sidecar else self.local_dp_index * per_host) + self.rank % per_host
 
+    @property
+    def num_store_ranks(self) -> int:
+        """The number of this engine's ranks that can share a store pool: those of one tensor-parallel group on one host."""
+        return gcd(self.tp_size, max(1, self.num_ranks // self.num_hosts))
+
 
 def read_topology(engine: Any) -> Topology:
     """Return the topology of rank 0 from a ``VllmConfig``."""
@@ -109,4 +117,5 @@ def read_topology(engine: Any) -> Topology:
         num_hosts=parallel.nnodes_within_dp,
         pcp_size=parallel.prefill_context_parallel_size,
         dcp_size=parallel.decode_context_parallel_size,
+        num_local_engines=max(1, parallel.data_parallel_size_local) if shares_server else 1,
     )

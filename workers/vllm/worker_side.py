@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 from kvferry import logs
-from kvferry.digest import Field, with_field
+from kvferry.digest import Field, hash_values, with_field
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
@@ -21,15 +21,14 @@ from kvferry.types import RequestId, Role
 from kvferry.workers.device.adapters import find_pci_address
 from kvferry.workers.device.base import Device
 from kvferry.workers.session.attachment import Attachment
-from kvferry.workers.vllm.agent import FinishedTransfers, TransferAgent
-from kvferry.workers.vllm.cache.rank import RankCache
+from kvferry.workers.vllm.agent import FinishedTransfers, StoreRequest, TransferAgent
+from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
 from kvferry.workers.vllm.compat.check import check_worker
 from kvferry.workers.vllm.compat.polling import IdleAffinity
 from kvferry.workers.vllm.compat.runtime import find_caller
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.device_cache import DeviceCache
-from kvferry.workers.vllm.events import Change
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
 from kvferry.workers.vllm.legacy.endpoint import localize_listen
@@ -37,8 +36,11 @@ from kvferry.workers.vllm.legacy.shards import assign_shards
 from kvferry.workers.vllm.metadata import Load, LoadHold, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.settings import Settings
-from kvferry.workers.vllm.store_client import NOTHING_FETCHED, StoreClient
-from kvferry.workers.vllm.store_planner import StorePlan
+from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.messages import StoreReport
+from kvferry.workers.vllm.store.rank import NOTHING_FETCHED, RankStore
+from kvferry.workers.vllm.store.sharing import Share
+from kvferry.workers.vllm.store.worker import StoreWorker, refuse_copies
 from kvferry.workers.vllm.topology import Topology
 from kvferry.workers.vllm.weight_fetcher import install_weight_fetcher
 
@@ -55,17 +57,15 @@ class RankReport(KVConnectorWorkerMetadata):
     """Sent from the ranks to the scheduler after a step.
 
     Attributes:
-        blocks: Per request, each rank's number of stored blocks, or None if its store cannot serve the request.
+        store: The results of store calls and copies.
         tokens: Split points reported by prefill instances.
-        changes: Blocks added to or evicted from the stores.
         sidecars: The new status of each rank whose sidecar changed.
         released: Holds on device blocks, once for each rank that has released them.
         held: The holds that failed direct loads need.
     """
 
-    blocks: dict[RequestId, tuple[int | None, ...]]
-    tokens: dict[RequestId, int]
-    changes: tuple[Change, ...]
+    store: StoreReport = field(default_factory=StoreReport)
+    tokens: dict[RequestId, int] = field(default_factory=dict)
     weights: tuple[WeightReport, ...] = ()
     sidecars: dict[int, SidecarStatus] = field(default_factory=dict)
     released: tuple[int | LoadHold, ...] = ()
@@ -75,12 +75,9 @@ class RankReport(KVConnectorWorkerMetadata):
         """Merge in the report of other ranks."""
         if not isinstance(other, RankReport):
             raise TypeError(f"cannot aggregate worker metadata of type {type(other).__name__}")
-        requests = {*self.blocks, *other.blocks}
-        blocks = {request: self.blocks.get(request, ()) + other.blocks.get(request, ()) for request in requests}
         return RankReport(
-            blocks,
+            self.store + other.store,
             self.tokens | other.tokens,
-            self.changes + other.changes,
             self.weights + other.weights,
             self.sidecars | other.sidecars,
             self.released + other.released,
@@ -93,8 +90,7 @@ class WorkerSide:
 
     Args:
         device: The device that holds the cache, or None if it is in host memory.
-        has_events: Whether KV events are enabled.
-        supports_store: Whether the model's blocks can be stored.
+        store_obstacle: Why the engine cannot use the KV store, if it cannot.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
@@ -110,8 +106,7 @@ class WorkerSide:
         config: KVCacheConfig,
         *,
         device: Device | None,
-        has_events: bool,
-        supports_store: bool = True,
+        store_obstacle: str = "",
     ) -> None:
         check_worker(worker := find_caller("WorkerBase"))
         self._cache = RankCache(engine, config, kv_caches, topology, reshard=settings.reshard)
@@ -121,13 +116,13 @@ class WorkerSide:
         local_rank = (
             0 if settings.has_daemon_per_rank else topology.get_local_rank(has_own_sidecar=settings.has_daemon_per_engine)
         )
-        settings = settings.of_rank(topology.server_rank, topology.dp_index)
+        settings_of_engine, settings = settings, settings.of_rank(topology.server_rank, topology.dp_index)
         settings = replace(settings, listen=localize_listen(settings.listen, is_first=topology.server_rank == 0))
         self._shards = parts = assign_shards(topology.tp_rank, topology.tp_size, settings.most_ranks)
         self.weights = WeightWatcher(worker, rank, settings.weight_version, self._follow_weights)
         install_weight_fetcher(worker, settings.socket_dir, local_rank)
         self._identity = self.weights.report.identity
-        self._fingerprint, self._store_fingerprint = self._build_fingerprints()
+        self._fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint(), self._shards)
         if settings.gpudirect and (why := _find_export_obstacle(engine, self._cache)):
             log.warning("GPUDirect is unavailable, so sends are staged: %s", why)
             settings = replace(settings, gpudirect=False)
@@ -139,28 +134,32 @@ class WorkerSide:
             layout = self._staging.pool_layout
         info = _describe(engine, self.weights.checkpoints.directory, layout, self._fingerprint)
         info = replace(info, pci_address=find_pci_address(find_device_cache(kv_caches)))
-        if supports_store and self._cache.store_layout is None:
-            log.warning("the KV store is disabled because it does not support this model's pages")
-            supports_store, settings = False, replace(settings, store_dir=None)
-        wants_store = supports_store and settings.store_dir is None
+        if not store_obstacle and self._cache.store_layout is None:
+            store_obstacle, settings = "its KV cache can be moved only in packed form", replace(settings, store_dir=None)
+            log.warning("the KV store is disabled because %s", store_obstacle)
+        self._share = Share.fit(
+            self._cache.store_layout or self._layout, 1 if settings_of_engine.has_daemon_per_rank else topology.num_store_ranks
+        )
         self.agent = TransferAgent(
             settings,
             info,
             parts,
             self._cache.format.group_layers,
             local_rank=local_rank,
-            wants_store=wants_store,
+            wants_store=not store_obstacle and settings.store_dir is None,
+            store=_request_store(settings_of_engine, topology, self._share, store_obstacle),
             topology=topology,
             device_cache=self._staging,
         )
         self.agent.start()
         self._copying = threading.Lock()  # Held while the cache moves or a store copy starts.
-        self._store: StoreClient | None = None
-        self._store_info = replace(info, role=Role.STORE, layout=self._cache.store_layout or self._layout)
-        self._has_events = has_events
+        self._store: StoreWorker | None = None
+        self._chains = Chains(read_groups(config, topology.dcp_size))
+        # The engine ID is the operator's choice, and data-parallel engines may have the same.
+        self._store_info = replace(info, role=Role.STORE, engine_id=hash_values(engine.instance_id, topology.dp_index))
         self._reported: SidecarStatus | None = None
         if settings.store_dir is not None:
-            self._open_store(settings.store_dir)
+            self._open_store(settings.store_dir, is_shared=False)
         self._is_idle = False  # whether the current step computes nothing
         self._held: list[LoadHold] = []
         self._cores = IdleAffinity()
@@ -193,9 +192,7 @@ class WorkerSide:
         is_current = self.weights.refresh(view)
         if not is_current:
             self._follow_weights()
-            if self._store is not None:
-                self._store.refuse(plan.stored)
-                plan = replace(plan, stored=StorePlan(over=plan.stored.over))
+            plan = replace(plan, stored=refuse_copies(plan.stored))
         if not (plan.prompts or plan.started or plan.loads):
             return plan
         prompts, started = (
@@ -219,10 +216,7 @@ class WorkerSide:
             if not self._cache.format.is_layerwise:  # No hook would wait for the prefix of a split prefill.
                 self.agent.wait_for_layers(inf)
         if self._store is not None:
-            self._store.pin()
-            self._store.let_go(plan.stored.over)
-            self._store.find(plan.stored.finds)
-            self._store.fetch(plan.stored.fetches)
+            self._store.begin(plan.stored)
 
     def wait_for_layer(self, name: str) -> None:
         """Under split prefill, block until this layer of the prefix has arrived."""
@@ -238,7 +232,7 @@ class WorkerSide:
         """Finish a step: report its remaining pages and write its full blocks to the store."""
         copies = self.agent.end()
         if self._store is not None:
-            copies += self._store.keep(plan.stored.keeps)
+            self._store.end(plan.stored)
         if self._staging is not None and plan.hold:
             self._staging.hold_until(plan.hold, copies)
 
@@ -248,8 +242,8 @@ class WorkerSide:
             if self._staging is None:
                 self._cores.rest()
             self.agent.wait_for_loads()
-            if self._store is not None and self._staging is None:  # On GPUs this would delay responses.
-                self._store.settle()
+            if self._store is not None:
+                self._store.wait_briefly()
         ended = self.agent.take_finished(finished)
         self._held += ended.held
         fetched = self._store.take_fetched() if self._store is not None else NOTHING_FETCHED
@@ -260,32 +254,36 @@ class WorkerSide:
     def take_report(self) -> RankReport | None:
         """Return and clear what the scheduler must learn after a step, or None if there is nothing."""
         store, staging = self._store, self._staging
-        found = {request: (blocks,) for request, blocks in store.take_found().items()} if store else {}
-        changes, released = store.take_changes() if store else (), staging.take_released() if staging else ()
-        news = found, self.agent.take_split_points(), changes, self.weights.take_reports(), self.take_status(), released
+        stored, released = store.take_report() if store else StoreReport(), staging.take_released() if staging else ()
+        news = stored, self.agent.take_split_points(), self.weights.take_reports(), self.take_status(), released
         held, self._held = tuple(self._held), []
         return RankReport(*news, held) if held or any(news) else None
 
     def take_status(self) -> dict[int, SidecarStatus]:
         """Return this rank's sidecar status if it has changed since the last call."""
         sharding = self._cache.model.sharding if self._cache.is_packed else None
-        previous, self._reported = self._reported, SidecarStatus(self.agent.address, self._store is not None, sharding)
+        access = self._store.pool.access if self._store else None
+        previous, self._reported = self._reported, SidecarStatus(self.agent.address, self._store is not None, sharding, access)
         return {} if self._reported == previous else {self.rank: self._reported}
 
-    def _open_store(self, directory: Path) -> StoreClient:
-        fingerprint = self._store_fingerprint
+    def _open_store(self, directory: Path, *, is_shared: bool) -> None:
         # A non-empty target makes the daemon allocate the pool's blocks.
-        info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}", fingerprint=fingerprint)
+        self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
+        share, loop = self._share if is_shared else Share(self._share.layout), self.agent.loop
         copier = self._staging.copier if self._staging is not None else None
-        self._store = StoreClient(directory, info, self.agent.loop, self._copying, follows=self._has_events, copier=copier)
+        pool = RankStore(directory, self._describe_store(share), share, loop, self._copying, copier)
+        self._store = StoreWorker(pool, self.rank, loop, self._chains, self.weights.adapters)
         with self._copying:
-            self._store.use(self._cache.find_memory())
-        return self._store
+            pool.use(self._cache.find_memory())
+        pool.wait_until_attached(_STORE_ATTACH_SECONDS)
+        pool.pin()
 
-    def _build_fingerprints(self) -> tuple[Fingerprint, Fingerprint]:
-        return self._cache.build_fingerprints(
-            replace(self.weights.checkpoints.config, revision=self.weights.revision), self._shards
-        )
+    def _describe_store(self, share: Share) -> WorkerInfo:
+        fingerprint, shards = self._cache.describe_store(self._get_base_fingerprint(), share)
+        return replace(self._store_info, layout=share.pool_layout, fingerprint=fingerprint, shards=shards)
+
+    def _get_base_fingerprint(self) -> Fingerprint:
+        return replace(self.weights.checkpoints.config, revision=self.weights.revision)
 
     def _complete_load(self, load: Load, is_current: bool) -> Load:
         """Complete a load's digest, and express its cached blocks in the layout's tokens, which may differ for opaque pages."""
@@ -306,12 +304,12 @@ class WorkerSide:
         if identity == self._identity:
             return
         self._identity = identity
-        fingerprint, self._store_fingerprint = self._build_fingerprints()
+        fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint(), self._shards)
         if fingerprint != self._fingerprint:
             self._fingerprint = fingerprint
             self.agent.change_fingerprint(self._fingerprint)
         if self._store is not None:
-            self._store.change_weights(self._store_fingerprint)
+            self._store.pool.change_format(self._describe_store(self._store.pool.share))
         self._relocate_cache()
 
     def _relocate_cache(self) -> None:
@@ -325,9 +323,7 @@ class WorkerSide:
             self._staging.use(attachment, self.agent.endpoint.pool_dir)
         self.agent.connection.use(attachment)
         if self._store is None and (directory := self.agent.endpoint.store_dir) is not None:
-            store = self._open_store(directory)
-            store.wait_until_attached(_STORE_ATTACH_SECONDS)
-            store.pin()
+            self._open_store(directory, is_shared=self.agent.endpoint.is_store_shared)
 
     def _move_cache(self, attachment: Attachment | None) -> None:
         """Copy a host KV cache to new memory and rebind vLLM's views of it."""
@@ -335,8 +331,8 @@ class WorkerSide:
         memory = torch.from_numpy(attachment.arena.array[:size]) if attachment else torch.empty(size, dtype=torch.uint8)
         with self._copying, torch.inference_mode():
             if self._store is not None:
-                self._store.wait_for_copies()
-                self._store.use(memory.numpy())
+                self._store.pool.wait_for_copies()
+                self._store.pool.use(memory.numpy())
             [current] = self._cache.find_memory().buffers
             memory.copy_(current[:size])
             for view in self._cache.list_tensors():
@@ -348,6 +344,14 @@ class WorkerSide:
 def find_device_cache(caches: Mapping[str, torch.Tensor]) -> torch.Tensor:
     """Return one of the caches that are on the rank's device. HiSparse keeps others in host memory."""
     return max(caches.values(), key=lambda cache: cache.device.type != "cpu")
+
+
+def _request_store(settings: Settings, topology: Topology, share: Share, obstacle: str) -> StoreRequest:
+    """Return the pool that a rank shares with its neighbors, and with their counterparts in the sidecar's other engines."""
+    if settings.has_daemon_per_rank:
+        return StoreRequest(1, 0, obstacle)
+    num_engines = 1 if settings.has_daemon_per_engine else topology.num_local_engines
+    return StoreRequest(share.num_ranks * num_engines, topology.get_local_rank(has_own_sidecar=True) - share.index, obstacle)
 
 
 def _find_export_obstacle(engine: VllmConfig, cache: RankCache) -> str:

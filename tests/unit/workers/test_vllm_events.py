@@ -6,13 +6,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey, Namespace
-from kvferry.types import RequestId
-from kvferry.workers.vllm.events import Change, EventAggregator, EvictedBlock, RankBlockTracker, StoredBlock, blocks_of
-from kvferry.workers.vllm.store_planner import StoreLookup
+from kvferry.workers.vllm.events import Change, EventAggregator, EvictedBlock, RankBlockTracker, StoredBlock, list_stored_blocks
 
 TENANT = Namespace("a")
 NAMES = tuple(bytes([65 + place]) for place in range(4))
-BLOCKS = blocks_of(StoreLookup(RequestId("r"), TENANT, tuple(range(12)), NAMES))
+BLOCKS = list_stored_blocks(NAMES, tuple(range(12)), 3, TENANT)
 
 
 def key(rank: int, place: int) -> BlockKey:
@@ -33,7 +31,7 @@ def listen(heard: set[bytes], changes: tuple[Change, ...]) -> None:
 def test_a_prompts_blocks_are_a_chain() -> None:
     assert BLOCKS[0] == StoredBlock(b"A", None, (0, 1, 2), TENANT)
     assert BLOCKS[3] == StoredBlock(b"D", b"C", (9, 10, 11), TENANT)
-    assert blocks_of(StoreLookup(RequestId("r"), TENANT, (1, 2, 3))) == (), "nobody wants to know"
+    assert list_stored_blocks((), (1, 2, 3), 3, TENANT) == (), "nobody wants to know"
 
 
 @given(st.data())
@@ -83,4 +81,4 @@ def test_an_engine_that_uses_its_store_no_more_tells_of_nothing_there() -> None:
 
 
 def test_blocks_keep_their_size_when_lookahead_leaves_the_last_one_unhashed():
-    assert blocks_of(StoreLookup(RequestId("r"), TENANT, tuple(range(12)), NAMES[:3], block_tokens=3)) == BLOCKS[:3]
+    assert list_stored_blocks(NAMES[:3], tuple(range(12)), 3, TENANT) == BLOCKS[:3]

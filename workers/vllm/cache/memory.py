@@ -26,7 +26,7 @@ class CacheMemory:
 
     def __init__(self, buffers: Sequence[DevicePages], order: tuple[Axis, ...] | None = None) -> None:
         self.buffers = buffers
-        self._order = order
+        self.order = order
         self._starts = list(accumulate(map(len, buffers), initial=0))
 
     @property
@@ -54,7 +54,7 @@ class CacheMemory:
 
     def view_pages(self, layout: Layout) -> list[DevicePages]:
         """Return each layer's pages. ``layout`` may be the store's, whose order need not be that of the cache."""
-        layout = replace(layout, order=self._order or layout.order)
+        layout = replace(layout, order=self.order or layout.order)
         return [self.view(*location, layout.blocks) for location in layout.locate_pages()]
 
 

@@ -9,8 +9,10 @@ from math import prod
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from kvferry.digest import hash_values
+from kvferry.errors import LayoutMismatchError
 from kvferry.keys import Fingerprint
-from kvferry.layout import FUSED, Axis, DType, Layout
+from kvferry.layout import FUSED, Axis, DType, Kind, Layout
+from kvferry.node import ShardFormat
 from kvferry.workers.vllm.cache.format import (
     CacheFormat,
     LayerCache,
@@ -27,6 +29,7 @@ from kvferry.workers.vllm.compat.caches import (
     has_manager_configs,
     is_latent,
     is_layout_forced,
+    is_rearranged,
     is_state,
     read_cache_groups,
 )
@@ -36,6 +39,7 @@ from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, has_plain_pages, list_backends
 from kvferry.workers.vllm.legacy.shards import HeadShards
 from kvferry.workers.vllm.packing.pieces import Layer, Model, Part, find_held_shards, split_state
+from kvferry.workers.vllm.store.sharing import Share
 from kvferry.workers.vllm.topology import Sharding, Topology
 
 if TYPE_CHECKING:
@@ -101,14 +105,36 @@ class RankCache:
 
     @property
     def store_layout(self) -> Layout | None:
-        """The layout of this rank's store pool, or None if its blocks cannot be stored. The fingerprint names the stage.
+        """The layout of this rank's part of stored blocks, or None if they cannot be stored. The fingerprint names the stage.
 
         The axis order is part of disk headers and object names, so the connector's own choice of a block-major cache must not
         change it.
         """
-        if self._storable is None or is_layout_forced():
-            return self._storable
-        return replace(self._storable, order=(Axis.LAYER, Axis.BLOCK, *self._storable.order[2:]))
+        if self._storable is None:
+            return None
+        layout = replace(self._storable, first_layer=0, layers_after=0)
+        return layout if is_layout_forced() else replace(layout, order=(Axis.LAYER, Axis.BLOCK, *layout.order[2:]))
+
+    def describe_store(self, base: Fingerprint, share: Share) -> tuple[Fingerprint, tuple[ShardFormat, ...]]:
+        """Return the fingerprint of the pool of ``share``, and the formats in which released versions stored its ranks' parts.
+
+        Call it after :meth:`build_fingerprint`, which reads the quantization scales.
+        """
+        topology, stored, groups = self._topology, self._choose_format(self._topology), read_groups(self._config)
+        modules, traits = [self._modules[name] for name in self._caches if name in self._modules], stored.traits
+        if not groups.has_all_tokens:
+            kinds = [(each.block_tokens, each.window, each.chunk, each.is_ring, each.is_cached) for each in groups.members]
+            traits += (f"windows ({hash_values(kinds)})",)
+        if topology.has_context_parallelism:
+            interleave = self._engine.parallel_config.cp_kv_cache_interleave_size
+            traits += (f"context parallel ({hash_values(topology.pcp_rank, topology.pcp_size, topology.dcp_size, interleave)})",)
+
+        def build(layout: Layout) -> Fingerprint:
+            layout = replace(layout, first_layer=stored.layout.first_layer, layers_after=stored.layout.layers_after)
+            return build_fingerprint(base, self._engine, layout, modules, groups=self._list_names(), extra_traits=traits)
+
+        was_stored = share.num_ranks > 1 and groups.has_all_tokens and not topology.has_context_parallelism
+        return build(share.pool_layout), tuple(ShardFormat(each, build(each)) for each in share.list_layouts() if was_stored)
 
     def find_memory(self) -> CacheMemory:
         """Return the allocations that hold the cache now."""
@@ -123,26 +149,30 @@ class RankCache:
             tensors += bound if isinstance(bound, tuple | list) else [bound]
         return tensors
 
-    def build_fingerprints(self, base: Fingerprint, shards: HeadShards) -> tuple[Fingerprint, Fingerprint]:
-        """Return the fingerprints for hand-offs and for the store, with the quantization scales of the current weights."""
+    def build_fingerprint(self, base: Fingerprint, shards: HeadShards) -> Fingerprint:
+        """Return the fingerprint for hand-offs, with the quantization scales of the current weights."""
         stage, layers = self._topology.pp_rank, read_layers(self._config, self._caches, self._modules)
         self._stages[stage] = self._stages[stage]._replace(layers=layers)
         modules = [self._modules[name] for name in self._caches if name in self._modules]
-        names = zip(*(each.names for each in self._stages), strict=True)
-        groups = [] if self._reshard else [list(chain.from_iterable(group)) for group in names]
+        groups = [] if self._reshard else self._list_names()
         backends = [*chain.from_iterable(each.backends for each in self._stages)] if self.is_packed else None
         handoff = self._choose_handoff_format()
-        stored = self._choose_format(self._topology) if self.store_layout else handoff
-        return (
-            build_fingerprint(base, self._engine, handoff.layout, modules, shards, groups, handoff.traits, backends),
-            build_fingerprint(base, self._engine, stored.layout, modules, extra_traits=stored.traits),
-        )
+        return build_fingerprint(base, self._engine, handoff.layout, modules, shards, groups, handoff.traits, backends)
+
+    def _list_names(self) -> list[list[str]]:
+        """Return the layers of each group, over all stages."""
+        return [list(chain.from_iterable(group)) for group in zip(*(each.names for each in self._stages), strict=True)]
 
     def _find_storable_layout(self) -> Layout | None:
-        if len(self._groups) > 1 or self._topology.has_context_parallelism:
+        """Return the layout of the rank's own blocks, or None if it has none because its hand-offs are always packed."""
+        if is_rearranged(self._groups):
             return None
-        layout = self._choose_format(self._topology).layout
-        return replace(layout, first_layer=0, layers_after=0) if layout.block_tokens == self.layers[0].block_tokens else None
+        try:
+            layout = self._choose_format(self._topology).layout
+        except LayoutMismatchError:
+            return None
+        # Ranks with the same heads hold different tokens.
+        return replace(layout, kind=Kind.HEADS, head_copies=1) if self._topology.dcp_size > 1 else layout
 
     def _describe_stage(self) -> _Stage:
         groups, modules = self._groups, self._modules

@@ -183,7 +183,7 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
         case "chunk":
             blocks = replace(blocks, chunk=params.attention_chunk_size)
         case "state":  # The next token needs only the state after the previous one, which cannot be rewound.
-            blocks, num_held_back = replace(blocks, window=2), 1
+            blocks, num_held_back = replace(blocks, window=2, is_state=True), 1
         case "ring":
             blocks, num_held_back = replace(blocks, is_ring=True), 1
         case "rebuilt":

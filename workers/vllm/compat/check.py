@@ -71,6 +71,7 @@ _SCHEDULER = (
         "to know how a request ended",
     ),
     *_need("vllm.v1.core.block_pool:BlockPool.", "blocks touch free_blocks", "to keep blocks while they are copied"),
+    *_need("vllm.v1.core.block_pool:BlockPool.", "get_cached_block hash_block_size", "to store recurrent states"),
     *_need("vllm.v1.core.block_pool:BlockPool.", "evict_blocks reset_prefix_cache", "to drop the KV of replaced weights"),
     *_need("vllm.v1.core.sched.output:", "SchedulerOutput.kv_connector_block_state", "to find a prompt's blocks"),
     *_need("vllm.v1.outputs:KVConnectorOutput.", "failed_recving kv_connector_worker_meta", "to learn how transfers ended"),

@@ -7,11 +7,13 @@ from kvferry.workers.vllm.metadata import Adapter
 
 __all__ = [
     "can_hold_back",
+    "can_store",
     "disable_cascade_attention",
     "get_adapter",
     "has_plain_prompt",
     "has_succeeded",
     "is_loading",
+    "mark_junction",
     "may_reuse_kv",
     "rehash_blocks",
     "truncate_prompt",
@@ -69,6 +71,18 @@ def has_plain_prompt(request: Request) -> bool:
         and request.lora_request is None
         and "prefix_lm_len" not in (extra_args or ())  # Its prefix attends in both directions.
     )
+
+
+def can_store(request: Request) -> bool:
+    """Return False if a prefix's KV depends on later tokens, or on an adapter whose weights were passed in memory."""
+    extra_args, lora = request.sampling_params and request.sampling_params.extra_args, request.lora_request
+    return "prefix_lm_len" not in (extra_args or ()) and (lora is None or type(lora).__name__ == "LoRARequest")
+
+
+def mark_junction(request: Request, num_tokens: int) -> None:
+    """Have vLLM save the recurrent state after ``num_tokens`` tokens, as it does where a prompt leaves its own prefix cache."""
+    if hasattr(request, "shared_prefix_boundary"):
+        request.shared_prefix_boundary = max(request.shared_prefix_boundary, num_tokens)
 
 
 def can_hold_back(request: Request, num_tokens: int) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,11 @@ from kvferry.workers import hub
 from kvferry.workers.vllm.compat.runtime import watch_adapter_loads
 from kvferry.workers.vllm.metadata import Adapter
 
-__all__ = ["Adapters", "MediaHasher"]
+__all__ = ["AdapterFiles", "Adapters", "MediaHasher"]
 
 # Server settings that change what the model sees of the same file.
 _SETTINGS = ("media_io_kwargs", "mm_processor_kwargs", "mm_encoder_attn_dtype", "video_pruning_rate", "video_pruning_method")
+_CONTENT_HASH = re.compile(r"[0-9a-f]{64}$")
 
 
 class MediaHasher:
@@ -36,13 +38,60 @@ class MediaHasher:
         """Return a digest of the request's media and embeddings: empty if it has none, None if they cannot be identified."""
         if request.prompt_embeds is None and not request.mm_features:
             return ""
-        items = []
-        for feature in request.mm_features:
-            if self._ids_are_counters and feature.data is None:
-                return None
-            content = _hash_tensors(feature.data.get_data()) if self._ids_are_counters else feature.identifier
-            items.append((feature.modality, feature.mm_position.offset, feature.mm_position.length, content))
+        if (items := self._list_items(request)) is None:
+            return None
         return hash_values(self._settings, items, _hash_tensors(request.prompt_embeds), request.prompt_is_token_ids)
+
+    def list_by_block(self, request: Any, block_tokens: int) -> dict[int, bytes] | None:
+        """Return the extra input to the key of each block in which media begin or embeddings lie, or None if it is unknown.
+
+        The results are stored data.
+        """
+        if (items := self._list_items(request, outlives_engine=True)) is None:
+            return None
+        found: dict[int, list[object]] = {}
+        for item in items:
+            found.setdefault(item[1] // block_tokens, [self._settings]).append(item)
+        for start in range(0, 0 if request.prompt_embeds is None else len(request.prompt_embeds), block_tokens):
+            span, mask = slice(start, start + block_tokens), request.prompt_is_token_ids or ()
+            found.setdefault(start // block_tokens, []).append((_hash_tensors(request.prompt_embeds[span]), list(mask[span])))
+        return {block: hash_values(*values).encode() for block, values in found.items()}
+
+    def _list_items(self, request: Any, *, outlives_engine: bool = False) -> list[tuple[str, int, int, object]] | None:
+        """Return each item's modality, offset, length and content. An ID that the client chose may be reused for other media."""
+        items = []
+        for feature in request.mm_features or ():
+            is_hash = not self._ids_are_counters and (not outlives_engine or _CONTENT_HASH.search(feature.identifier))
+            if not is_hash and feature.data is None:
+                return None
+            content = feature.identifier if is_hash else _hash_tensors(feature.data.get_data())
+            items.append((feature.modality, feature.mm_position.offset, feature.mm_position.length, content))
+        return items
+
+
+class AdapterFiles:
+    """Hashes the files of LoRA adapters for an engine with the ``LoRAConfig`` ``config``. The digests are stored data."""
+
+    def __init__(self, config: Any = None) -> None:
+        self._config = config
+        self._hashed: dict[str, tuple[object, str]] = {}  # by path: the files' status when they were hashed, and the digest
+
+    def hash(self, path: str) -> str | None:
+        """Return the digest of the adapter at ``path``, or None if its files cannot be read."""
+        local = Path(path).expanduser()
+        directory = local if local.is_dir() else hub.cached(path, None, ("adapter_config.json",))
+        if directory is None or not any(directory.glob("adapter_model.*")):
+            return None
+        try:
+            files = [directory / "adapter_config.json", *sorted(directory.glob("adapter_model.*"))]
+            status = [(stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in map(Path.stat, files)]
+            if path not in self._hashed or self._hashed[path][0] != status:
+                config = self._config
+                settings = str(config.lora_dtype), sorted(config.target_modules or ()), config.enable_tower_connector_lora
+                self._hashed[path] = status, hash_values(settings, *map(_hash_file, files))
+        except OSError:
+            return None
+        return self._hashed[path][1]
 
 
 class Adapters:
@@ -57,20 +106,24 @@ class Adapters:
         self._manager = manager
         self._on_swap = on_swap
         self._digests: dict[int | tuple[str, str], str | None] = {}  # as last loaded, by ID and by (name, path)
-        self._hashed: dict[str, tuple[object, str]] = {}  # by path: the files' status when they were hashed, and the digest
+        self.files = AdapterFiles(manager.lora_config)
         watch_adapter_loads(manager, self._load)
 
     def identify(self, adapter: Adapter) -> str | None:
         """Return the digest of the weights that a request for ``adapter`` runs with, or None if they are unknown."""
         if adapter.id in self._manager.list_adapters():
             return self._digests.get(adapter.id)
-        return self._hash_files(adapter.path)  # a decode instance loads it only after the hand-off
+        return self.files.hash(adapter.path)  # a decode instance loads it only after the hand-off
+
+    def list_loaded(self) -> dict[int, str | None]:
+        """Return the digest of each loaded adapter, by its ID."""
+        return {number: self._digests.get(number) for number in self._manager.list_adapters()}
 
     def _load(self, load: Callable[..., Any], lora_request: Any) -> Any:
         path = lora_request.lora_path
-        before = self._hash_files(path)
+        before = self.files.hash(path)
         loaded = load(lora_request)
-        digest = self._hash_files(path)
+        digest = self.files.hash(path)
         # RL frameworks subclass the request to pass tensors from memory; its path means nothing then.
         if before not in (None, digest) or type(lora_request).__name__ != "LoRARequest":
             digest = None
@@ -79,22 +132,6 @@ class Adapters:
             self._on_swap()
         self._digests.update(dict.fromkeys(keys, digest))
         return loaded
-
-    def _hash_files(self, path: str) -> str | None:
-        local = Path(path).expanduser()
-        directory = local if local.is_dir() else hub.cached(path, None, ("adapter_config.json",))
-        if directory is None or not any(directory.glob("adapter_model.*")):
-            return None
-        try:
-            files = [directory / "adapter_config.json", *sorted(directory.glob("adapter_model.*"))]
-            status = [(stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in map(Path.stat, files)]
-            if path not in self._hashed or self._hashed[path][0] != status:
-                config = self._manager.lora_config
-                settings = str(config.lora_dtype), sorted(config.target_modules or ()), config.enable_tower_connector_lora
-                self._hashed[path] = status, hash_values(settings, *map(_hash_file, files))
-        except OSError:
-            return None
-        return self._hashed[path][1]
 
 
 def _hash_file(path: Path) -> str:

@@ -26,6 +26,7 @@ class ConnectorEndpoint(RankEndpoint):
         is_direct: Whether that is the rank's own listener.
         pool_dir: The socket directory of the rank's transfer pool, once it is known.
         store_dir: The socket directory of the rank's store pool, if its sidecar has one.
+        is_store_shared: Whether that is the shared pool that the rank asked for.
     """
 
     def __init__(self, settings: Settings, rank: OpenRank, services: Services) -> None:
@@ -34,6 +35,7 @@ class ConnectorEndpoint(RankEndpoint):
         self.is_direct = False
         self.pool_dir: Path | None = None
         self.store_dir: Path | None = None
+        self.is_store_shared = False
         self._settings = settings
 
     async def start(self) -> None:
@@ -51,6 +53,7 @@ class ConnectorEndpoint(RankEndpoint):
                 hint = "Upgrade it, or run one daemon per rank and put {rank} in socket_dir."
                 raise ConfigError(f"the daemon at {socket_dir} serves only one rank", why=error.why, hint=hint) from error
             pools = RankPools("", "", "")
+        self.is_store_shared = pools.is_store_shared
         self.store_dir = socket_dir / pools.store if pools.store else None
         if not self.is_direct:
             self.address = pools.connector

@@ -1,0 +1,116 @@
+"""The store's planner under any order of answers, copies, failures and ends, and the keys of its blocks."""
+
+import hashlib
+import struct
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvferry.keys import Fingerprint, block_keys
+from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.store.blocks import EngineBlocks
+from kvferry.workers.vllm.store.chains import Chains, Entry
+from kvferry.workers.vllm.store.messages import CHAIN, Answer, Find, Inputs, Release, Seal, StoreReport
+from kvferry.workers.vllm.store.planner import StorePlanner
+from tests.fakes.vllm_store import BlockPool
+
+SIZE, NUM_RANKS, POOLS = 4, 2, ("a", "b")
+
+
+def start(num_blocks, chain=None, pool=None):
+    pool = pool or BlockPool(20)
+    planner = StorePlanner(Chains(Groups(SIZE)), EngineBlocks(pool), NUM_RANKS)
+    planner.reset(POOLS)
+    planner.look_up(find := Find("r", Inputs("", tuple(range(num_blocks * SIZE)))), chain)
+    assert planner.take_orders() == (find,)
+    return planner, pool
+
+
+def answer(planner, pool, num_blocks, num_cached):
+    planner.apply(StoreReport(answers=(Answer(pool, "r", CHAIN, tuple(range(num_blocks)), num_cached, num_cached),)))
+
+
+@given(st.data())
+def test_blocks_are_sealed_in_order_after_all_ranks_wrote_them_and_released_after_all_copies(data):
+    total = data.draw(st.integers(1, 8))
+    planner, pool = start(total)
+    cached = {name: data.draw(st.integers(0, total)) for name in POOLS}
+    for name in POOLS:
+        assert planner.get_hit("r") is None
+        answer(planner, name, total, cached[name])
+    assert planner.get_hit("r") == min(cached.values())
+    tables, computed, sealed, has_failed, num_releases = [range(1, 9)], 0, min(cached.values()), False, 0
+    pending, written = [], dict.fromkeys(range(total), 0)  # one entry per rank and copy; the ranks that wrote each block
+    events = data.draw(st.lists(st.sampled_from(["step", "step", "read", "report", "report", "fail", "finish", "reset"])))
+    for event in [*events, "finish", *["report"] * 2 * len(events)]:
+        if event == "step" and planner.lacks_chain("r"):
+            planner.write_chain("r", computed := computed + data.draw(st.integers(1, 12)), tables)
+        elif event == "read" and (hit := planner.get_hit("r")):
+            assert hit <= sealed
+            planner.read("r", 0, hit * SIZE, tables)
+        elif event in ("report", "fail") and pending:
+            copy, is_write = pending.pop(data.draw(st.integers(0, len(pending) - 1)))
+            has_failed |= event == "fail"
+            for block in copy.blocks if is_write and event == "report" else ():
+                written[block - 1] += 1
+            planner.apply(StoreReport(copies=((copy.number, event == "report"),)))
+        elif event == "finish":
+            planner.finish("r")
+        elif event == "reset":
+            has_failed = True
+            planner.reset(POOLS)
+        reads, writes = planner.take_copies()
+        for copy in writes:
+            assert max(copy.blocks) <= computed // SIZE
+            assert copy.slots == {name: tuple(block - 1 for block in copy.blocks if block > cached[name]) for name in POOLS}
+        pending += [(copy, copy in writes) for copy in (*reads, *writes) for _ in range(NUM_RANKS)]
+        assert all(pool.blocks[block].ref_cnt for copy, is_write in pending if is_write for block in copy.blocks)
+        for order in planner.take_orders():
+            if isinstance(order, Seal):
+                assert not num_releases
+                assert order.end > sealed
+                assert all(written[block] == NUM_RANKS for block in range(sealed, order.end))
+                sealed = order.end
+            else:
+                assert (order, pending) == (Release("r"), [])
+                num_releases += 1
+    assert (num_releases, pool.num_held, planner.is_busy) == (1, 0, False)
+    assert has_failed or sealed == max(min(cached.values()), min(computed // SIZE, total))
+
+
+@pytest.mark.parametrize(("event", "written"), [("none", [(2, 3, 4)]), ("reused", [(2,)]), ("reset", []), ("store full", [])])
+def test_only_intact_blocks_of_a_response_are_written(event, written):
+    pool = BlockPool(5)
+    for block in pool.blocks[1:4]:
+        block.block_hash = block.block_id
+    planner, _ = start(4, pool.blocks[1:], pool)
+    planner.finish("r")
+    assert pool.num_held == 1, "only the block that vLLM's prefix cache does not keep"
+    answer(planner, "a", 4, 1)
+    if event == "store full":
+        planner.apply(StoreReport(answers=(Answer("b", "r", CHAIN),)))
+    answer(planner, "b", 4, 1)
+    if event == "reused":
+        pool.blocks[3].block_hash = "other"
+    if event == "reset":
+        planner.cancel_waiting()
+    _, writes = planner.take_copies()
+    assert [copy.blocks for copy in writes] == written
+    planner.apply(StoreReport(copies=tuple((copy.number, True) for copy in writes) * NUM_RANKS))
+    assert (planner.take_orders()[-1], pool.num_held, planner.is_busy) == (Release("r"), 0, False)
+
+
+def test_keys_of_further_groups_and_of_media_follow_the_documented_format():
+    def blake(*parts):
+        return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
+
+    root = "", Fingerprint("m", "1", "bfloat16"), 8, range(16)
+    plain, units = block_keys(*root), block_keys(*root, block_extras={1: b"image"})
+    fields = (plain[0], struct.pack("<8I", *range(8, 16)), b"image")
+    assert units == [plain[0], blake(*(struct.pack("<I", len(field)) + field for field in fields))]
+    chains = Chains(Groups.of([Group(4, window=6), Group(4), Group(8)]))
+    derived = [blake(units[0], struct.pack("<II", 1, offset)) for offset in (0, 1)]
+    assert chains.derive_chain_keys(units)[:3] == (*derived, units[0])
+    assert chains.list_tail([2]) == [Entry(0, 2), Entry(0, 3)]
+    assert chains.derive_keys(units, [Entry(0, 3)]) == (blake(units[1], struct.pack("<II", 0, 1)),)

@@ -1,0 +1,73 @@
+"""Keeps track of the engine's blocks that are to be written to the store. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from kvferry.types import BlockId
+from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock
+
+__all__ = ["EngineBlocks", "Noted"]
+
+
+class Noted(NamedTuple):
+    """A block with its hash in vLLM's prefix cache, or with None if it has none and is held instead."""
+
+    block: KVCacheBlock
+    hash: object
+
+
+class EngineBlocks:
+    """The connector's references on the blocks of vLLM's ``pool``.
+
+    A block that waits for room in the store is held only if it must be, so that storing takes little memory from running
+    requests. A freed block keeps its content for as long as it keeps its hash.
+    """
+
+    def __init__(self, pool: BlockPool) -> None:
+        self._pool = pool
+        self.num_held = 0
+
+    def get(self, table: Sequence[int], position: int) -> KVCacheBlock | None:
+        """Return the block at a position of a block table, unless the request has none there."""
+        block = self._pool.blocks[table[position]] if position < len(table) else None
+        return None if block is None or block.is_null else block
+
+    def find_cached(self, hashes: Sequence[object], num_tokens: int, group: int) -> KVCacheBlock | None:
+        """Return a group's block that ends after ``num_tokens`` tokens of a request with ``hashes``, if vLLM has cached it."""
+        count, rest = divmod(num_tokens, self._pool.hash_block_size)
+        found = self._pool.get_cached_block(hashes[count - 1], [group]) if not rest and 0 < count <= len(hashes) else None
+        return found[0] if found else None
+
+    def note(self, blocks: Iterable[KVCacheBlock]) -> list[Noted]:
+        """Remember complete blocks until :meth:`claim` or :meth:`forget`."""
+        noted = [Noted(block, block.block_hash) for block in blocks]
+        self.hold([each.block for each in noted if each.hash is None])
+        return noted
+
+    def forget(self, noted: Iterable[Noted]) -> None:
+        self.release([each.block for each in noted if each.hash is None])
+
+    def claim(self, noted: Sequence[Noted], first: int) -> list[KVCacheBlock]:
+        """Hold and return the noted blocks from index ``first`` up to the first that has been reused, and forget them all."""
+        intact = []
+        for block, hash_ in noted[first:]:
+            if hash_ is not None and block.block_hash != hash_:
+                break
+            intact.append(block)
+        self.hold(intact)
+        self.forget(noted)
+        return intact
+
+    def hold(self, blocks: Sequence[KVCacheBlock]) -> None:
+        self._pool.touch(blocks)
+        self.num_held += len(blocks)
+
+    def release(self, blocks: Sequence[KVCacheBlock]) -> None:
+        self._pool.free_blocks(reversed(blocks))  # A suffix is evicted before its prefix.
+        self.num_held -= len(blocks)
+
+    @staticmethod
+    def list_ids(blocks: Iterable[KVCacheBlock]) -> tuple[BlockId, ...]:
+        return tuple(block.block_id for block in blocks)

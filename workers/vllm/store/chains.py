@@ -1,0 +1,112 @@
+"""Says which of a prompt's blocks the store keeps, in which order and under which keys. Pure.
+
+A prompt is hashed in *units*, the fewest tokens that end on a block boundary in every KV cache group. The groups with full
+attention form the *chain*, whose every prefix is usable. The other groups need only their window or state at a boundary, its
+*tail*, so a hit ends at the last boundary that has both. With one group, the chain's keys are the units' own.
+
+The derivation of the keys is stored data; see docs/compatibility.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from hashlib import blake2b
+from math import lcm
+from typing import NamedTuple
+
+from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.workers.vllm.groups import Groups
+
+__all__ = ["Chains", "Entry"]
+
+
+class Entry(NamedTuple):
+    """A block of a prompt, by its KV cache group and its position in that group's block table."""
+
+    group: int
+    position: int
+
+
+class Chains:
+    """The stored blocks of an engine with ``groups``. Boundaries are counted in units.
+
+    Like vLLM's own prefix cache, a hit leaves out rings and replayed windows, which vLLM rebuilds.
+    """
+
+    def __init__(self, groups: Groups) -> None:
+        self.groups = members = groups.members
+        self.stored = tuple(number for number, group in enumerate(members) if group.is_cached and not group.is_ring)
+        self.unit_tokens = lcm(*(group.block_tokens for group in members if not group.is_ring))
+        full = [number for number in self.stored if not (members[number].window or members[number].chunk)]
+        # Peers are found by the chain, so without full attention one window is stored whole.
+        chained = full or [number for number in self.stored if not members[number].is_state][:1]
+        self.tailed = tuple(number for number in self.stored if number not in chained)
+        self._has_all_tokens = groups.has_all_tokens
+        self._per_unit = [self.unit_tokens // group.block_tokens for group in members]
+        self._unit = [Entry(number, offset) for number in chained for offset in range(self._per_unit[number])]
+
+    @property
+    def blocks_per_unit(self) -> int:
+        """The length of the chain per unit. It is 0 for a model that has only recurrent states."""
+        return len(self._unit)
+
+    def find_max_hit(self, num_tokens: int) -> int:
+        """Return the last boundary at which a prompt can resume. Only with full attention can vLLM go back by one token."""
+        return (num_tokens - (not self._has_all_tokens)) // self.unit_tokens
+
+    def list_chain(self, first: int, end: int) -> list[Entry]:
+        """Return the blocks at the indices [first, end) of the chain."""
+        places = (divmod(index, len(self._unit)) for index in range(first, end))
+        return [Entry(group, unit * self._per_unit[group] + at) for unit, place in places for group, at in (self._unit[place],)]
+
+    def list_tail(self, boundaries: Iterable[int]) -> list[Entry]:
+        """Return the tails of ``boundaries`` in token order, so that a later tail starts with what an earlier one has stored."""
+        entries = {
+            Entry(number, position)
+            for boundary in boundaries
+            for number in self.tailed
+            for position in self.groups[number].find_needed(boundary * self.unit_tokens)
+        }
+        return sorted(entries, key=lambda entry: (self.find_end(entry), entry.group))
+
+    def find_end(self, entry: Entry) -> int:
+        """Return the number of tokens up to the end of a block."""
+        return (entry.position + 1) * self.groups[entry.group].block_tokens
+
+    def select_missing(self, entries: Iterable[Entry], num_cached: int, num_tokens: int) -> list[int]:
+        """Return the indices of the blocks that vLLM needs to resume after ``num_tokens`` tokens if it has ``num_cached``."""
+        needed = [group.find_needed(num_tokens) for group in self.groups]
+        firsts = [max(span.start, num_cached // group.block_tokens) for span, group in zip(needed, self.groups, strict=True)]
+        return [index for index, (group, position) in enumerate(entries) if firsts[group] <= position < needed[group].stop]
+
+    def derive_chain_keys(self, units: Sequence[BlockKey]) -> tuple[BlockKey, ...]:
+        """Return the chain's keys, given the units' keys."""
+        if len(self._unit) == 1:
+            return tuple(units)
+        return self.derive_keys(units, self.list_chain(0, len(units) * len(self._unit)))
+
+    def derive_keys(self, units: Sequence[BlockKey], entries: Iterable[Entry]) -> tuple[BlockKey, ...]:
+        """Return the keys of some blocks. A unit's last block in the chain has the unit's key, which routers look for."""
+        keys = []
+        for group, position in entries:
+            unit, offset = divmod(position, self._per_unit[group])
+            key = units[unit]
+            if self._unit[-1:] != [(group, offset)]:
+                key = BlockKey(blake2b(key + struct.pack("<II", group, offset), digest_size=KEY_BYTES).digest())
+            keys.append(key)
+        return tuple(keys)
+
+    def list_markers(self, max_boundary: int) -> list[Entry]:
+        """Return one block of the tail of each boundary from 1 on. A boundary whose marker is missing has no tail."""
+        number = max(self.tailed, key=lambda each: (self.groups[each].is_state, bool(self.groups[each].window)))
+        return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(1, max_boundary + 1)]
+
+    def list_edges(self, boundary: int) -> list[Entry]:
+        """Return the blocks of the tails of ``boundary`` and of the one before that leave their windows before the next."""
+        edges = []
+        for number in self.tailed:
+            if (group := self.groups[number]).window and not group.is_state:
+                first, end = (group.find_needed(max(0, boundary + step) * self.unit_tokens).start for step in (-1, 1))
+                edges += [Entry(number, position) for position in range(first, min(end, boundary * self._per_unit[number]))]
+        return edges

@@ -1,0 +1,342 @@
+"""Hashes prompts, and makes the calls that hold, seal and release their blocks in a store pool.
+
+The scheduler process runs the index of each pool on its host, so a lookup needs no engine step. On another host, the first of the
+pool's ranks runs it, and orders and answers travel with the steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import struct
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+import grpc.aio
+
+from kvferry import control, logs, tracing
+from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
+from kvferry.keys import BlockKey, block_keys
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.framed import FramedChannel
+from kvferry.types import BlockId, OwnerId, RequestId, member_owner
+from kvferry.workers.session.tasks import Tasks
+from kvferry.workers.vllm.events import RankBlockTracker, StoredBlock, list_stored_blocks
+from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Find, Order, Reserve, Seal, StoreAccess, StoreReport
+
+__all__ = ["Indexes"]
+
+log = logging.getLogger(__name__)
+
+A = TypeVar("A")
+
+# Longer than the 4 s that the sidecar may spend restoring blocks.
+_CALL_SECONDS = 6.0
+_FOLLOW_AGAIN_SECONDS = 1.0
+# Keeps a call within the size limit of a message.
+_MAX_SHARD_TOKENS = 1 << 19
+# The directory finds only prefixes, so peers are asked for the tails of this many boundaries at the end of the chain.
+_NUM_REMOTE_TAILS = 2
+# A marker says little about a window that begins before the stored part, so several may have to be tried.
+_MAX_LOCAL_TAILS = 4
+
+HashAdapter = Callable[[str], str | None]
+"""Returns the digest of the adapter at a path, or None if it is unknown."""
+
+
+@dataclass(slots=True)
+class _Part:
+    owner: OwnerId
+    keys: tuple[BlockKey, ...]
+    after: BlockKey | None = None
+    slots: tuple[BlockId, ...] = ()
+    num_sealed: int = 0
+
+
+@dataclass(slots=True)
+class _Prompt:
+    """``units`` are the keys of its units, ``events`` those of its chain, and ``last`` is the task of its latest order."""
+
+    find: Find
+    units: Sequence[BlockKey] = ()
+    parts: dict[int, _Part] = field(default_factory=dict)
+    events: Sequence[StoredBlock] = ()
+    last: asyncio.Task[None] | None = None
+
+
+class Indexes:
+    """The indexes that one process runs, on ``loop``. Other threads call the public methods."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, chains: Chains, hash_adapter: HashAdapter) -> None:
+        self._loop = loop
+        self._create = partial(_Index, chains, hash_adapter, self._post)
+        self._indexes: dict[str, _Index] = {}
+        self._tasks = Tasks(loop)
+        self._news = threading.Condition()
+        self._report = StoreReport()
+        self._num_pending = 0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether orders are pending, or their results have not been taken."""
+        return bool(self._num_pending or self._report)
+
+    def submit(self, pools: Collection[StoreAccess], orders: Sequence[Order]) -> None:
+        """Give orders to each of ``pools``, and close the indexes of all others."""
+        with self._news:
+            self._num_pending += len(pools) * len(orders)
+        self._loop.call_soon_threadsafe(self._dispatch, pools, orders)
+
+    def wait(self, seconds: float) -> None:
+        """Wait for an answer or for the end of all orders."""
+        with self._news:
+            self._news.wait_for(lambda: self._report.answers or not self._num_pending, seconds)
+
+    def take_report(self) -> StoreReport:
+        """Return and clear the results."""
+        with self._news:
+            report, self._report = self._report, StoreReport()
+        return report
+
+    async def close(self) -> None:
+        self._dispatch((), ())
+        await asyncio.sleep(0)
+        await self._tasks.close()
+
+    def _dispatch(self, pools: Collection[StoreAccess], orders: Sequence[Order]) -> None:
+        for name in self._indexes.keys() - {access.pool for access in pools}:
+            _ = self._tasks.spawn(self._indexes.pop(name).close())
+        for access in pools:
+            index = self._indexes.get(access.pool) or self._indexes.setdefault(access.pool, self._create(access))
+            for order in orders:
+                index.start(order).add_done_callback(self._count_done)
+
+    def _post(self, report: StoreReport) -> None:
+        with self._news:
+            self._report += report
+            self._news.notify_all()
+
+    def _count_done(self, _: object) -> None:
+        with self._news:
+            self._num_pending -= 1
+            self._news.notify_all()
+
+
+class _Calls:
+    """Calls a pool over its framed socket, or over gRPC if its sidecar is too old for that."""
+
+    def __init__(self, access: StoreAccess) -> None:
+        self._directory = access.directory
+        self._peer = f"store at {access.directory}"
+        self._grpc: grpc.aio.Channel | None = None if access.membership else rpc.connect(f"unix:{access.directory}/control.sock")
+        self._framed: FramedChannel | None = None
+        self._connecting = asyncio.Lock()
+
+    async def call(self, method: rpc.Rpc[Any, A], request: object) -> A:
+        if self._grpc is not None:
+            return await rpc.call(self._grpc, method, request, _CALL_SECONDS, self._peer)
+        return await (await self._connect()).call(method, request, _CALL_SECONDS, self._peer)
+
+    async def stream(self, method: rpc.Rpc[Any, A], request: object) -> AsyncGenerator[A, None]:
+        if self._grpc is not None:
+            return rpc.stream(self._grpc, method, request, None, self._peer)
+        return (await self._connect()).stream(method, request, self._peer)
+
+    async def close(self) -> None:
+        if self._grpc is not None:
+            await self._grpc.close()
+        if self._framed is not None:
+            self._framed.transport.close()
+
+    async def _connect(self) -> FramedChannel:
+        async with self._connecting:
+            if self._framed is None or not self._framed.is_open:
+                self._framed = await FramedChannel.connect(self._directory)
+            return self._framed
+
+
+class _Index:
+    """The index of one pool. It carries out each prompt's orders in turn. Event loop only."""
+
+    def __init__(
+        self, chains: Chains, hash_adapter: HashAdapter, post: Callable[[StoreReport], None], access: StoreAccess
+    ) -> None:
+        self._chains = chains
+        self._hash_adapter = hash_adapter
+        self._post = post
+        self._access = access
+        self._calls = _Calls(access)
+        self._tasks = Tasks(asyncio.get_running_loop())
+        self._prompts: dict[RequestId, _Prompt] = {}
+        self._tracker, self._generation = RankBlockTracker(), 0
+        self._following: asyncio.Task[None] | None = None
+
+    def start(self, order: Order) -> asyncio.Task[None]:
+        prompt = self._prompts.get(order.request)
+        before = prompt.last if prompt else None
+        if isinstance(order, Find):
+            prompt = self._prompts[order.request] = _Prompt(order)
+        task = self._tasks.spawn(self._run(order, prompt, before))
+        if prompt is not None:
+            prompt.last = task
+        return task
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self._calls.close()
+
+    async def _run(self, order: Order, prompt: _Prompt | None, before: Awaitable[None] | None) -> None:
+        answer = Answer(self._access.pool, order.request, order.part if isinstance(order, Reserve) else CHAIN)
+        try:
+            if before is not None:
+                await before
+            if prompt is None:
+                pass
+            elif isinstance(order, Find):
+                answer = await tracing.run_resumed("kv.store.lookup", order.request, self._find(prompt)) or answer
+            elif isinstance(order, Reserve):
+                answer = await self._reserve(prompt, order) or answer
+            elif isinstance(order, Seal):
+                await self._seal(prompt, order)
+            else:
+                await self._release(prompt)
+        except KvferryError as error:
+            log.debug("the KV store refused a request: %s", logs.shown(request=order.request, why=error))
+        except Exception:  # The request's later orders must still run.
+            log.exception("KV store call failed: %s", logs.shown(request=order.request))
+        if isinstance(order, Find | Reserve):  # The request cannot be scheduled without an answer.
+            self._post(StoreReport(answers=(answer,)))
+
+    async def _find(self, prompt: _Prompt) -> Answer | None:
+        find, inputs, chains, access = prompt.find, prompt.find.inputs, self._chains, self._access
+        extra_keys, digest = [inputs.weights] if inputs.weights else [], inputs.adapter_digest
+        if inputs.adapter is not None:
+            if not (digest := digest or await asyncio.to_thread(self._hash_adapter, inputs.adapter.path) or ""):
+                return None
+            extra_keys = [inputs.weights, digest]
+        root = inputs.namespace, access.fingerprint, chains.unit_tokens
+        prompt.units = block_keys(*root, inputs.token_ids, [*map(str.encode, extra_keys)], inputs.media)
+        chain = self._add_part(prompt, CHAIN, chains.derive_chain_keys(prompt.units))
+        hit, tail = chains.find_max_hit(len(inputs.token_ids)), tuple[BlockId, ...]()
+        if chain.keys:
+            await self._acquire(prompt, chain, skip_restore=find.skip_restore)
+            hit = min(hit, chain.num_sealed // chains.blocks_per_unit)
+        if find.names:
+            prompt.events = list_stored_blocks(find.names, inputs.token_ids, chains.unit_tokens, inputs.namespace)
+            self._publish(prompt, 0)
+        if chains.tailed and hit:
+            hit, tail = (0, ()) if find.skip_restore else await self._find_tail(prompt, hit)
+        return Answer(access.pool, find.request, CHAIN, chain.slots, chain.num_sealed, hit, tail, digest)
+
+    async def _find_tail(self, prompt: _Prompt, max_hit: int) -> tuple[int, tuple[BlockId, ...]]:
+        """Hold the last tail up to the boundary ``max_hit``, and return its boundary and blocks."""
+        chains, find = self._chains, prompt.find
+        stored = await self._calls.call(api.PROBE_BLOCKS, chains.derive_keys(prompt.units, chains.list_markers(max_hit)))
+        local = [boundary for boundary in range(max_hit, 0, -1) if stored[boundary - 1]][:_MAX_LOCAL_TAILS]
+        remote = range(max_hit, 0, -1)[: 0 if find.skip_peer_fetch else _NUM_REMOTE_TAILS]
+        for boundary in sorted({*local, *remote}, reverse=True):
+            if not (keys := chains.derive_keys(prompt.units, chains.list_tail([boundary]))):  # A chunk has just ended.
+                return boundary, ()
+            owner = self._add_part(prompt, HIT_TAIL, keys).owner
+            slots = await self._calls.call(
+                api.LEASE, control.Lease(owner, keys, find.inputs.namespace, "", find.retention_seconds)
+            )
+            if len(slots) == len(keys):
+                return boundary, slots
+            if slots:
+                await self._calls.call(api.RELEASE, owner)
+            del prompt.parts[HIT_TAIL]
+        return 0, ()
+
+    async def _reserve(self, prompt: _Prompt, order: Reserve) -> Answer | None:
+        if not prompt.units:
+            return None
+        part = self._add_part(
+            prompt, order.part, self._chains.derive_keys(prompt.units, self._chains.list_tail(order.boundaries))
+        )
+        part.after = prompt.units[max(order.boundaries) - 1] if self._chains.blocks_per_unit else None
+        await self._acquire(prompt, part, skip_restore=True)
+        return Answer(self._access.pool, order.request, order.part, part.slots, part.num_sealed)
+
+    def _add_part(self, prompt: _Prompt, number: int, keys: tuple[BlockKey, ...]) -> _Part:
+        name = prompt.find.request if number == CHAIN else RequestId(f"{prompt.find.request}:tail{number}")
+        part = prompt.parts[number] = _Part(member_owner(name, self._access.membership), keys)
+        return part
+
+    async def _acquire(self, prompt: _Prompt, part: _Part, *, skip_restore: bool) -> None:
+        find, inputs = prompt.find, prompt.find.inputs
+        may_be_sharded = self._access.has_shards and not (skip_restore or inputs.adapter or inputs.media)
+        tokens = inputs.token_ids[:_MAX_SHARD_TOKENS] if may_be_sharded else ()
+        request = control.Acquire(
+            part.owner,
+            part.keys,
+            len(part.keys),
+            inputs.namespace,
+            inputs.weights,
+            tuple(name[-8:] for name in find.names),
+            skip_restore,
+            find.skip_peer_fetch,
+            find.retention_seconds,
+            struct.pack(f"<{len(tokens)}I", *tokens),
+        )
+        acquired = await self._calls.call(api.ACQUIRE, request)
+        part.slots, part.num_sealed = acquired.blocks, acquired.cached_blocks
+
+    async def _seal(self, prompt: _Prompt, order: Seal) -> None:
+        part = prompt.parts[order.part]
+        if (first := part.num_sealed) < order.end:
+            seal = control.Seal(part.owner, part.slots[first : order.end], part.keys[first : order.end], part.after)
+            await self._calls.call(api.SEAL, seal)
+            part.num_sealed = order.end
+            if prompt.events:
+                self._publish(prompt, first)
+
+    async def _release(self, prompt: _Prompt) -> None:
+        """Release tails before the chain, so that they are evicted first. A stalled sidecar is asked until it responds."""
+        try:
+            for part in reversed(prompt.parts.values()):
+                while part.keys:
+                    with suppress(DeadlineExceededError):
+                        await self._calls.call(api.RELEASE, part.owner)
+                        break
+        finally:
+            if self._prompts.get(prompt.find.request) is prompt:
+                del self._prompts[prompt.find.request]
+
+    def _publish(self, prompt: _Prompt, first: int) -> None:
+        """Report the sealed blocks of a prompt's chain from index ``first`` on, unless evictions cannot be followed."""
+        if self._following is None:
+            self._following = self._tasks.spawn(self._follow_evictions())
+        if prompt.find.generation > self._generation:
+            self._tracker, self._generation = RankBlockTracker(), prompt.find.generation
+        if prompt.find.generation == self._generation and not self._following.done():
+            chain = prompt.parts[CHAIN]
+            self._tracker.stored(chain.keys[first : chain.num_sealed], prompt.events[first : chain.num_sealed])
+            self._post_changes()
+
+    async def _follow_evictions(self) -> None:
+        try:
+            while True:
+                async with aclosing(await self._calls.stream(api.AWAIT_EVICTIONS, control.Empty())) as evictions:
+                    async for keys in evictions:  # The empty first batch means that any block that is not held may be gone.
+                        self._tracker.evicted(keys or self._tracker.keys, set(self._list_held()))
+                        self._post_changes()
+                await asyncio.sleep(_FOLLOW_AGAIN_SECONDS)
+        except KvferryError as error:
+            if not isinstance(error, PeerUnavailableError):
+                log.warning("KV events omit the store, because its sidecar does not report evictions: %s", error)
+            self._tracker.lost()
+            self._post_changes()
+
+    def _list_held(self) -> Iterable[BlockKey]:
+        chains = (prompt.parts[CHAIN] for prompt in self._prompts.values() if prompt.events)
+        return (key for chain in chains for key in chain.keys[: chain.num_sealed])
+
+    def _post_changes(self) -> None:
+        if changes := self._tracker.take():
+            self._post(StoreReport(changes=tuple((self._generation, change) for change in changes)))

@@ -1,0 +1,206 @@
+"""What the store's planner exchanges with the index of each pool and with the ranks. Pure.
+
+A prompt's blocks in a pool are held in numbered *parts*: its chain, the tail of its hit, and each tail that it writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kvferry.keys import Fingerprint, Namespace
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.events import Change
+
+__all__ = [
+    "CHAIN",
+    "EMPTY_STORE_PLAN",
+    "HIT_TAIL",
+    "Adapter",
+    "Answer",
+    "Copy",
+    "Find",
+    "Inputs",
+    "Order",
+    "Release",
+    "Reserve",
+    "Seal",
+    "StoreAccess",
+    "StorePlan",
+    "StoreReport",
+]
+
+CHAIN, HIT_TAIL = 0, 1
+
+
+@dataclass(frozen=True, slots=True)
+class Adapter:
+    """The LoRA adapter of a request, by this engine's ID and path. Hand-off digests and block keys cover its content."""
+
+    id: int
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class StoreAccess:
+    """How to call the pool that a rank is attached to.
+
+    Attributes:
+        pool: Names the pool and the lifetime of the engine's holds in it. Ranks that share both have equal values.
+        membership: See :class:`kvferry.control.Attached`. It is 0 with a sidecar that cannot share pools.
+        socket_id: Identifies the pool's socket file, so that another process can tell whether it sees the same one.
+        has_shards: Whether the sidecar needs a prompt's tokens to find what released versions stored for each rank.
+        num_ranks: The number of the engine's ranks that write each block together.
+    """
+
+    pool: str
+    directory: Path
+    fingerprint: Fingerprint
+    membership: int = 0
+    socket_id: tuple[int, ...] = ()
+    has_shards: bool = False
+    num_ranks: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Inputs:
+    """Everything besides the model that determines a prompt's KV.
+
+    Attributes:
+        weights: The salt of the weight identity, which is empty for checkpoint weights.
+        media: Digests of media and embeddings, by the unit in which they begin.
+        adapter_digest: The content of ``adapter``, or "" if the engine has not loaded it and its files must be hashed.
+    """
+
+    namespace: Namespace
+    token_ids: tuple[int, ...]
+    weights: str = ""
+    media: Mapping[int, bytes] = field(default_factory=dict)
+    adapter: Adapter | None = None
+    adapter_digest: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Find:
+    """Holds a prompt's stored prefix, and room for the rest of its chain.
+
+    Attributes:
+        names: vLLM's hashes of the blocks, if they are to appear in KV events.
+        skip_restore: The engine has all the blocks and only writes.
+        skip_peer_fetch: The router chose to recompute whatever this host does not store.
+        generation: Increases whenever the scheduler has retracted all KV events.
+    """
+
+    request: RequestId
+    inputs: Inputs
+    names: tuple[bytes, ...] = ()
+    skip_restore: bool = False
+    skip_peer_fetch: bool = False
+    retention_seconds: float = 0.0
+    generation: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Reserve:
+    """Holds room for the tails of ``boundaries``."""
+
+    request: RequestId
+    part: int
+    boundaries: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Seal:
+    """Caches the first ``end`` blocks of a part, which all ranks have written."""
+
+    request: RequestId
+    part: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """Releases all parts of a prompt."""
+
+    request: RequestId
+
+
+Order = Find | Reserve | Seal | Release
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """One pool's response to a Find or a Reserve.
+
+    Attributes:
+        slots: The pool's blocks for the part, of which the first ``num_cached`` are filled. None if it cannot serve the part.
+        hit: For a Find, the last boundary at which the prompt can resume. ``tail`` holds its tail.
+    """
+
+    pool: str
+    request: RequestId
+    part: int
+    slots: tuple[BlockId, ...] | None = None
+    num_cached: int = 0
+    hit: int = 0
+    tail: tuple[BlockId, ...] = ()
+    adapter_digest: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """A read or write of the engine's ``blocks``, which every rank reports by its ``number``.
+
+    Attributes:
+        slots: Each pool's blocks for the last of ``blocks``. A pool that already has the first ones gets fewer.
+        adapter: The request's adapter, which must have the content ``adapter_digest``.
+    """
+
+    number: int
+    request: RequestId
+    blocks: tuple[BlockId, ...]
+    slots: Mapping[str, tuple[BlockId, ...]]
+    adapter: Adapter | None = None
+    adapter_digest: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StorePlan:
+    """The ranks' work for one step.
+
+    Attributes:
+        writes: Copies that start when the step has been computed.
+        orders: Orders for the pools that the scheduler cannot reach. ``relays`` names the rank that calls each.
+    """
+
+    reads: tuple[Copy, ...] = ()
+    writes: tuple[Copy, ...] = ()
+    orders: tuple[Order, ...] = ()
+    relays: Mapping[int, StoreAccess] = field(default_factory=dict)
+
+
+EMPTY_STORE_PLAN = StorePlan()
+
+
+@dataclass(frozen=True, slots=True)
+class StoreReport:
+    """What indexes and ranks have to tell the planner.
+
+    Attributes:
+        copies: The number of each copy that a rank has ended, and whether it succeeded.
+        changes: Changes for KV events, each with its :attr:`Find.generation`.
+        adapters: The content of the loaded adapters by ID, if that has changed. None stands for unknown content.
+    """
+
+    answers: tuple[Answer, ...] = ()
+    copies: tuple[tuple[int, bool], ...] = ()
+    changes: tuple[tuple[int, Change], ...] = ()
+    adapters: Mapping[int, str | None] | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self.answers or self.copies or self.changes) or self.adapters is not None
+
+    def __add__(self, other: StoreReport) -> StoreReport:
+        adapters = other.adapters if self.adapters is None else self.adapters
+        return StoreReport(self.answers + other.answers, self.copies + other.copies, self.changes + other.changes, adapters)

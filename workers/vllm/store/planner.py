@@ -1,0 +1,278 @@
+"""Decides once, for all ranks, which blocks each request reads from the store and writes to it. Pure.
+
+While a request runs, each pool holds its stored prefix and room for the rest of its chain. A write is sealed when every rank has
+reported it, and a prompt is released only when none of its copies is running. After a failure, the request is recomputed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import count
+
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.compat.types import KVCacheBlock
+from kvferry.workers.vllm.store.blocks import EngineBlocks, Noted
+from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Copy, Find, Order, Release, Reserve, Seal, StoreReport
+
+__all__ = ["StorePlanner", "Tables"]
+
+Tables = Sequence[Sequence[int]]
+"""A request's block IDs in each KV cache group."""
+
+
+@dataclass(slots=True, eq=False)
+class _Prompt:
+    """A prompt that the pools hold, or have been asked to.
+
+    Attributes:
+        answers: By part and pool. A part is ready when all pools have answered.
+        waiting: The blocks to write when their part is ready.
+        hit: The boundary at which it can resume, or None until the chain is ready.
+        num_written: The length of its chain that is stored or being written.
+        copies: Its copies that have not been applied yet, oldest first.
+        is_usable: False once it must not be read or written any more.
+    """
+
+    find: Find
+    pools: Collection[str]
+    answers: dict[int, dict[str, Answer]] = field(default_factory=dict)
+    waiting: dict[int, list[Noted]] = field(default_factory=dict)
+    hit: int | None = None
+    num_written: int = 0
+    num_tails: int = 0
+    copies: deque[_Running] = field(default_factory=deque)
+    is_usable: bool = True
+    is_finished: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class _Running:
+    """A copy. A write holds the engine's ``blocks``, and has a ``seal``."""
+
+    prompt: _Prompt
+    num_ranks: int  # that have not reported it
+    blocks: Sequence[KVCacheBlock] = ()
+    seal: Seal | None = None
+
+
+class StorePlanner:
+    """Follows prompts from :meth:`look_up` to :meth:`finish`, in an engine with ``num_ranks`` ranks.
+
+    Attributes:
+        pools: The pools that together hold a block. Empty while the store is unavailable.
+    """
+
+    def __init__(self, chains: Chains, blocks: EngineBlocks, num_ranks: int) -> None:
+        self.pools: Collection[str] = ()
+        self._chains = chains
+        self._blocks = blocks
+        self._num_ranks = num_ranks
+        self._requests: dict[RequestId, _Prompt] = {}
+        self._prompts: dict[RequestId, _Prompt] = {}  # until their release
+        self._ready: list[tuple[_Prompt, int]] = []
+        self._running: dict[int, _Running] = {}
+        self._numbers = count(1)
+        self._orders: list[Order] = []
+        self._reads: list[Copy] = []
+        self._writes: list[Copy] = []
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the engine must run further steps, even without requests."""
+        return bool(self._running) or len(self._prompts) > len(self._requests)
+
+    @property
+    def awaits_room(self) -> bool:
+        """Whether blocks are waiting for an answer, and none can be written yet."""
+        return not (self._ready or self._running) and any(prompt.waiting for prompt in self._prompts.values())
+
+    def look_up(self, find: Find, chain: Iterable[KVCacheBlock] | None = None) -> None:
+        """Start a prompt. Pass the ``chain`` of one that has been computed, to write it when the pools have room.
+
+        Its name must be new: a request that comes back under the name of one that is still held goes without the store.
+        """
+        if self.pools and find.request not in self._prompts and len(find.inputs.token_ids) >= self._chains.unit_tokens:
+            prompt = self._requests[find.request] = self._prompts[find.request] = _Prompt(find, self.pools)
+            self._orders.append(find)
+            if chain is not None:
+                prompt.waiting[CHAIN] = self._blocks.note(chain)
+
+    def has(self, request: RequestId) -> bool:
+        """Return whether a request uses the store."""
+        return request in self._requests
+
+    def get_hit(self, request: RequestId) -> int | None:
+        """Return the boundary up to which a request can be read, or None while its lookup is pending."""
+        prompt = self._requests.get(request)
+        return 0 if prompt is None else prompt.hit
+
+    def find_junction(self, request: RequestId) -> int:
+        """Return the boundary at which a request leaves a stored chain without finding a tail there, or 0.
+
+        Other prompts are likely to branch there too, as they do after a system prompt.
+        """
+        prompt, per_unit = self._requests.get(request), self._chains.blocks_per_unit
+        if prompt is None or prompt.hit is None or not (per_unit and self._chains.tailed):
+            return 0
+        boundary = min(answer.num_cached for answer in prompt.answers[CHAIN].values()) // per_unit
+        return boundary if boundary > prompt.hit else 0
+
+    def lacks_chain(self, request: RequestId) -> bool:
+        """Return whether some of a request's chain still has to be written."""
+        prompt = self._requests.get(request)
+        return prompt is not None and prompt.hit is not None and prompt.num_written < self._count_chain(prompt)
+
+    def read(self, request: RequestId, num_cached: int, num_tokens: int, tables: Tables) -> None:
+        """Read what a request with ``num_cached`` tokens lacks of the first ``num_tokens``. The ranks fail it if that is gone."""
+        prompt, chains = self._requests.get(request), self._chains
+        boundary, rest = divmod(num_tokens, chains.unit_tokens)
+        hit = -1 if prompt is None or prompt.hit is None else prompt.hit
+        if prompt is None or rest or boundary > hit or (chains.tailed and boundary < hit):
+            self.finish(request)
+            self._reads.append(Copy(0, request, (), {}))
+            return
+        first, end = num_cached // chains.unit_tokens * chains.blocks_per_unit, boundary * chains.blocks_per_unit
+        entries = chains.list_chain(first, end) + chains.list_tail([boundary])
+        missing = chains.select_missing(entries, num_cached, num_tokens)
+        held = {pool: (*(answer.slots or ())[first:end], *answer.tail) for pool, answer in prompt.answers[CHAIN].items()}
+        slots = {pool: tuple(map(each.__getitem__, missing)) for pool, each in held.items()}
+        blocks = tuple(BlockId(tables[group][position]) for group, position in map(entries.__getitem__, missing))
+        self._reads.append(self._start(_Running(prompt, self._num_ranks), blocks, slots))
+
+    def write_chain(self, request: RequestId, num_tokens: int, tables: Tables) -> None:
+        """Write the part of the chain that is complete once this step has computed the first ``num_tokens`` tokens."""
+        prompt, blocks = self._requests[request], []
+        end = min(num_tokens // self._chains.unit_tokens * self._chains.blocks_per_unit, self._count_chain(prompt))
+        for group, position in self._chains.list_chain(prompt.num_written, end):
+            if (block := self._blocks.get(tables[group], position)) is None:  # It has left its window.
+                break
+            blocks.append(block)
+        self._blocks.hold(blocks)
+        self._write(prompt, CHAIN, prompt.num_written, blocks)
+        prompt.num_written += len(blocks)
+
+    def write_tail(self, request: RequestId, boundaries: Sequence[int], blocks: Iterable[KVCacheBlock]) -> None:
+        """Write the tails of ``boundaries``, whose ``blocks`` are complete after this step, when the pools have room."""
+        prompt = self._requests[request]
+        prompt.num_tails += 1
+        prompt.waiting[HIT_TAIL + prompt.num_tails] = self._blocks.note(blocks)
+        self._orders.append(Reserve(request, HIT_TAIL + prompt.num_tails, tuple(boundaries)))
+
+    def finish(self, request: RequestId) -> None:
+        """Release a request's prompt once its writes have ended."""
+        if (prompt := self._requests.pop(request, None)) is not None:
+            prompt.is_finished = True
+            self._settle(prompt)
+
+    def cancel_waiting(self) -> None:
+        """Drop the writes that have not started."""
+        for prompt in list(self._prompts.values()):
+            self._forget_waiting(prompt)
+            self._settle(prompt)
+
+    def reset(self, pools: Collection[str]) -> None:
+        """Make all requests go on without the store, because its pools or the engine's weights have changed."""
+        self.pools = pools
+        for prompt in list(self._prompts.values()):
+            self._fail(prompt)
+
+    def apply(self, report: StoreReport) -> None:
+        for answer in report.answers:
+            self._take_answer(answer)
+        for number, is_complete in report.copies:
+            if (running := self._running.get(number)) is None:
+                continue
+            running.num_ranks -= 1
+            if not is_complete:
+                self._fail(running.prompt)
+            if not running.num_ranks:
+                self._blocks.release(self._running.pop(number).blocks)
+                self._settle(running.prompt)
+
+    def take_orders(self) -> tuple[Order, ...]:
+        orders, self._orders = tuple(self._orders), []
+        return orders
+
+    def take_copies(self) -> tuple[tuple[Copy, ...], tuple[Copy, ...]]:
+        """Return and clear this step's reads and writes. Call it after the step's blocks have been allocated."""
+        ready, self._ready = self._ready, []
+        for prompt, part in ready:
+            if (noted := prompt.waiting.pop(part, None)) is not None:
+                first = min(answer.num_cached for answer in prompt.answers[part].values())
+                self._write(prompt, part, first, self._blocks.claim(noted, first))
+                self._settle(prompt)
+        copies, self._reads, self._writes = (tuple(self._reads), tuple(self._writes)), [], []
+        return copies
+
+    def _count_chain(self, prompt: _Prompt) -> int:
+        return len(prompt.find.inputs.token_ids) // self._chains.unit_tokens * self._chains.blocks_per_unit
+
+    def _take_answer(self, answer: Answer) -> None:
+        prompt = self._prompts.get(answer.request)
+        if prompt is None or not prompt.is_usable or answer.pool not in prompt.pools:
+            return
+        answers = prompt.answers.setdefault(answer.part, {})
+        if answer.part == CHAIN and (answer.slots is None or any(_differ(answer, other) for other in answers.values())):
+            self._fail(prompt)
+        elif answer.slots is None:
+            self._blocks.forget(prompt.waiting.pop(answer.part, ()))
+            self._settle(prompt)
+        else:
+            answers[answer.pool] = answer
+            if len(answers) < len(prompt.pools):
+                return
+            if answer.part in prompt.waiting:
+                self._ready.append((prompt, answer.part))
+            if answer.part == CHAIN:
+                hits = {each.hit for each in answers.values()}
+                prompt.hit = 0 if self._chains.tailed and len(hits) > 1 else min(hits)  # Each pool holds one tail.
+                prompt.num_written = min(each.num_cached for each in answers.values())
+
+    def _write(self, prompt: _Prompt, part: int, first: int, blocks: Sequence[KVCacheBlock]) -> None:
+        """Write held blocks to a part, from its index ``first`` on."""
+        if blocks:
+            end, answers = first + len(blocks), prompt.answers[part].items()
+            slots = {pool: (answer.slots or ())[max(first, answer.num_cached) : end] for pool, answer in answers}
+            running = _Running(prompt, self._num_ranks, blocks, Seal(prompt.find.request, part, end))
+            self._writes.append(self._start(running, self._blocks.list_ids(blocks), slots))
+
+    def _start(self, running: _Running, blocks: tuple[BlockId, ...], slots: dict[str, tuple[BlockId, ...]]) -> Copy:
+        prompt, copy = running.prompt, Copy(next(self._numbers), running.prompt.find.request, blocks, slots)
+        self._running[copy.number] = running
+        prompt.copies.append(running)
+        if (adapter := prompt.find.inputs.adapter) is None:
+            return copy
+        return replace(copy, adapter=adapter, adapter_digest=next(iter(prompt.answers[CHAIN].values())).adapter_digest)
+
+    def _fail(self, prompt: _Prompt) -> None:
+        prompt.is_usable, prompt.is_finished = False, True
+        if self._requests.get(prompt.find.request) is prompt:
+            del self._requests[prompt.find.request]
+        self._forget_waiting(prompt)
+        self._settle(prompt)
+
+    def _forget_waiting(self, prompt: _Prompt) -> None:
+        while prompt.waiting:
+            self._blocks.forget(prompt.waiting.popitem()[1])
+
+    def _settle(self, prompt: _Prompt) -> None:
+        """Seal a prompt's finished writes in order, and release it if nothing more will happen to it."""
+        chains = self._chains
+        while prompt.copies and not prompt.copies[0].num_ranks:
+            if (seal := prompt.copies.popleft().seal) is not None and prompt.is_usable:
+                self._orders.append(seal)
+                if not chains.tailed:  # A preempted request can read its own blocks.
+                    max_hit = chains.find_max_hit(len(prompt.find.inputs.token_ids))
+                    prompt.hit = min(seal.end // chains.blocks_per_unit, max_hit)
+        name = prompt.find.request
+        if prompt.is_finished and not (prompt.copies or prompt.waiting) and self._prompts.get(name) is prompt:
+            del self._prompts[name]
+            self._orders.append(Release(name))
+
+
+def _differ(one: Answer, other: Answer) -> bool:
+    """Return whether two hosts have different files for an adapter."""
+    return one.adapter_digest != other.adapter_digest

@@ -1,0 +1,256 @@
+"""One rank's attachment to its store pool, which copies the rank's part of blocks to and from the engine's KV cache.
+
+A device copies directly to and from the pool's arena, without staging.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Iterable
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from kvferry import logs, tracing
+from kvferry.errors import KvferryError, PeerUnavailableError
+from kvferry.node import WorkerInfo
+from kvferry.types import RequestId
+from kvferry.workers.device.base import Event, HostDevice
+from kvferry.workers.device.copier import Copier
+from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
+from kvferry.workers.session.attachment import Attachment, Session
+from kvferry.workers.session.tasks import Tasks
+from kvferry.workers.vllm.cache.memory import CacheMemory, as_cache_memory
+from kvferry.workers.vllm.store.messages import Copy, StoreAccess
+from kvferry.workers.vllm.store.sharing import Share
+
+__all__ = ["NOTHING_FETCHED", "Fetched", "RankStore", "identify_socket"]
+
+log = logging.getLogger(__name__)
+
+# How long a weight update waits for the new attachment. Another engine that shares the pool may keep it for longer.
+_UPDATE_SECONDS = 3.0
+# Reads are split so that they delay the uploads of hand-offs by only a few milliseconds.
+_MAX_READ_BYTES = 128 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """The ``requests`` whose store reads have finished. ``lost`` is the subset that failed."""
+
+    requests: frozenset[RequestId] = frozenset()
+    lost: frozenset[RequestId] = frozenset()
+
+
+NOTHING_FETCHED = Fetched()
+
+
+def identify_socket(directory: Path) -> tuple[int, ...]:
+    """Return what identifies the control socket in a pool's directory, or nothing if this process cannot see it."""
+    with suppress(OSError):
+        status = (directory / "control.sock").stat()
+        return status.st_dev, status.st_ino, status.st_mtime_ns
+    return ()
+
+
+class RankStore(Session):
+    """The engine thread calls the public methods that this adds to Session.
+
+    Args:
+        worker: The description to attach with, which has the pool's layout.
+        loop: The event loop for the attachment and for reads.
+        copying: Held while a copy starts. To move the KV cache, hold it and call :meth:`wait_for_copies` first.
+        copier: The copier of the engine's device, or None if its KV cache is in host memory.
+
+    Attributes:
+        access: How to call the pool, or None while the rank is not attached.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        worker: WorkerInfo,
+        share: Share,
+        loop: asyncio.AbstractEventLoop,
+        copying: threading.Lock,
+        copier: Copier | None = None,
+    ) -> None:
+        super().__init__()
+        self.access: StoreAccess | None = None
+        self.directory = directory
+        self.share = share
+        self._worker = worker
+        self._loop = loop
+        self._tasks = Tasks(loop)
+        self._copying = copying
+        self._copier = copier or Copier(HostDevice())
+        self._is_synchronous = copier is None
+        self._session: Attachment | None = None
+        self._copies: list[Future[None]] = []  # includes all unfinished copies
+        self._arena: Bytes | None = None
+        self._pinned: Bytes | None = None
+        self._pages: list[Bytes] = []
+        self._engine: list[DevicePages] = []
+        self._ended = threading.Condition()  # Guards the results.
+        self._num_running = 0
+        self._results: list[tuple[Copy, bool, bool]] = []  # with whether it is a read, and whether it succeeded
+        loop.call_soon_threadsafe(self.attach, directory, worker)
+
+    def wait_until_attached(self, seconds: float) -> None:
+        asyncio.run_coroutine_threadsafe(self.wait(seconds), self._loop).result()
+
+    def close(self) -> None:
+        """Detach from the store, which releases the engine's holds once its other ranks have too."""
+        if not self._loop.is_closed():
+            self._tasks.submit(self.detach())
+
+    def change_format(self, worker: WorkerInfo) -> None:
+        """Attach again if the fingerprint has changed, as it does with the checkpoint."""
+        if worker.fingerprint != self._worker.fingerprint:
+            asyncio.run_coroutine_threadsafe(self._attach_as(worker), self._loop).result()
+
+    def use(self, memory: CacheMemory | DevicePages) -> None:
+        """Set the engine's KV cache, which may also be a flat uint8 array or tensor. The caller must hold ``copying``."""
+        self._engine = as_cache_memory(memory).view_pages(self.share.layout)
+
+    def wait_for_copies(self) -> None:
+        """Block until no copy is running. The caller must hold ``copying``."""
+        wait([copy for copy in self._copies if not copy.done()])
+
+    def pin(self) -> None:
+        """Pin the store's arena if it has changed. The event loop cannot, because the engine may be capturing a CUDA graph."""
+        if (arena := self._arena) is not self._pinned:
+            if self._pinned is not None:
+                self._copier.unpin(self._pinned)
+            if arena is not None:
+                self._copier.pin(arena)
+            self._pinned = arena
+
+    def read(self, copies: Iterable[Copy]) -> None:
+        """Start copying stored blocks into the engine's cache."""
+        for copy in copies:
+            self._count_started()
+            self._tasks.submit(
+                tracing.run_resumed("kv.store.read", copy.request, self._read(copy, self._copier.device.record_event()))
+            )
+
+    def write(self, copies: Iterable[Copy]) -> None:
+        """Start copying computed blocks into the store. Copies from host memory are done when this returns."""
+        for copy in copies:
+            self._count_started()
+            num_slots = len(copy.slots.get(self.access.pool, ())) if self.access else 0
+            started = self._start(copy, self.share.select_writes(num_slots), self._copier.device.record_event(), to_engine=False)
+            if started is None:
+                self._end(copy, is_read=False, is_complete=False)
+                continue
+            if self._is_synchronous:
+                wait([started])
+            started.add_done_callback(partial(self._end_write, copy))
+
+    def wait_briefly(self, seconds: float) -> None:
+        """Wait for a running copy to end, unless there is already a result."""
+        with self._ended:
+            self._ended.wait_for(lambda: self._results or not self._num_running, seconds)
+
+    def take_results(self) -> tuple[Fetched, tuple[tuple[int, bool], ...]]:
+        """Return and clear the finished reads, and the number and success of every finished copy."""
+        if not self._results:
+            return NOTHING_FETCHED, ()
+        with self._ended:
+            results, self._results = self._results, []
+        reads = {copy.request: is_complete for copy, is_read, is_complete in results if is_read}
+        fetched = Fetched(frozenset(reads), frozenset(request for request in reads if not reads[request]))
+        return fetched, tuple((copy.number, is_complete) for copy, _, is_complete in results)
+
+    # --- the event loop -----------------------------------------------------------------------------------------------
+
+    async def detach(self) -> None:
+        self._unmap()  # Copying must stop before the store sees the attachment end.
+        await super().detach()
+
+    def on_refused(self, error: KvferryError) -> None:
+        log.error("the KV store is disabled because its sidecar refused this engine: %s", error)
+
+    async def on_attached(self, attachment: Attachment) -> None:
+        attached, worker = attachment.attached, self._worker
+        pool = f"{attached.address}/{attached.membership or -attached.attachment}"
+        has_shards = any(shard.fingerprint != worker.fingerprint for shard in worker.shards)
+        socket_id, num_ranks = identify_socket(self.directory), self.share.num_ranks
+        access = StoreAccess(pool, self.directory, worker.fingerprint, attached.membership, socket_id, has_shards, num_ranks)
+        with self._copying:
+            self._session, self._arena = attachment, attachment.arena.array
+            self._pages = self.share.view_pages(self._arena, attached.layout)
+            self.access = access
+
+    async def on_lost(self, _: PeerUnavailableError) -> None:
+        self._unmap()
+
+    async def _attach_as(self, worker: WorkerInfo) -> None:
+        seconds = _UPDATE_SECONDS if self.access else 0
+        await self.detach()
+        self._worker = worker
+        _ = self.attach(self.directory, worker)
+        if not await self.wait(seconds) and seconds:
+            log.warning("the KV store is suspended until all engines that share it have the same weights")
+
+    async def _read(self, copy: Copy, after: Event) -> None:
+        is_complete, max_blocks = False, max(1, _MAX_READ_BYTES // self.share.layout.block_bytes)
+        try:
+            for first in range(0, len(copy.blocks) or 1, max_blocks):
+                if (started := self._start(copy, slice(first, first + max_blocks), after, to_engine=True)) is None:
+                    return
+                await asyncio.gather(asyncio.wrap_future(started), return_exceptions=True)
+                if not self._has_succeeded(copy, started):
+                    return
+            is_complete = True
+        finally:  # The request cannot be scheduled without a result.
+            self._end(copy, is_read=True, is_complete=is_complete)
+
+    def _unmap(self) -> None:
+        """Unmap the store. No copy accesses its memory after this returns."""
+        with self._copying:
+            session, self._session, self.access, self._arena, self._pages = self._session, None, None, None, []
+            for copy in self._copies:
+                copy.cancel()
+            self.wait_for_copies()
+        if session is not None:
+            session.arena.close()
+
+    # --- any thread ---------------------------------------------------------------------------------------------------
+
+    def _start(self, copy: Copy, part: slice, after: Event, *, to_engine: bool) -> Future[None] | None:
+        """Start copying a part of the slots in this rank's pool, or return None if the pool no longer holds them."""
+        with self._copying:
+            slots = copy.slots.get(self.access.pool) if self.access and self._engine else None
+            if slots is None:
+                return None
+            blocks = copy.blocks[len(copy.blocks) - len(slots) :]
+            start = self._copier.upload if to_engine else self._copier.download
+            started = start(PageCopy(self._engine, blocks[part], self._pages, slots[part]), after)
+            self._copies = [*(other for other in self._copies if not other.done()), started]
+        return started
+
+    def _has_succeeded(self, copy: Copy, done: Future[None]) -> bool:
+        """Return whether a copy succeeded while the pool held its slots."""
+        if done.cancelled():
+            return False
+        if (error := done.exception()) is not None:
+            log.warning("a request continues without the KV store: %s", logs.shown(request=copy.request, why=error))
+        return error is None and (access := self.access) is not None and access.pool in copy.slots
+
+    def _end_write(self, copy: Copy, done: Future[None]) -> None:
+        self._end(copy, is_read=False, is_complete=self._has_succeeded(copy, done))
+
+    def _count_started(self) -> None:
+        with self._ended:
+            self._num_running += 1
+
+    def _end(self, copy: Copy, *, is_read: bool, is_complete: bool) -> None:
+        with self._ended:
+            self._num_running -= 1
+            self._results.append((copy, is_read, is_complete))
+            self._ended.notify_all()

@@ -1,0 +1,237 @@
+"""The store's part of the scheduler side. It tells the planner what vLLM's requests do, and carries its orders."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import count, takewhile
+
+from kvferry.keys import Namespace
+from kvferry.types import RequestId
+from kvferry.workers.vllm.compat.hints import read_retention_seconds
+from kvferry.workers.vllm.compat.requests import can_store, disable_cascade_attention, get_adapter, mark_junction
+from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, Request, Step
+from kvferry.workers.vllm.events import Change, EventAggregator
+from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
+from kvferry.workers.vllm.store.blocks import EngineBlocks
+from kvferry.workers.vllm.store.chains import Chains, Entry
+from kvferry.workers.vllm.store.index import Indexes
+from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN, Find, Inputs, Order, StoreAccess, StorePlan, StoreReport
+from kvferry.workers.vllm.store.planner import StorePlanner, Tables
+from kvferry.workers.vllm.store.rank import identify_socket
+from kvferry.workers.vllm.store.tails import Tails
+
+__all__ = ["StoreScheduler"]
+
+# How long a step waits for answers, which take 1 ms for a short prompt. A request that misses a step waits for all of it.
+_WAIT_SECONDS = 0.005
+_STOP_SECONDS = 2.0
+
+
+class StoreScheduler:
+    """The store as vLLM's scheduler uses it. It does nothing until all ``num_ranks`` ranks are attached to their pools.
+
+    Args:
+        pool: vLLM's block pool.
+        has_events: Whether KV events are enabled. They cover text prompts without an adapter, of models with full attention.
+    """
+
+    def __init__(
+        self, groups: Groups, pool: BlockPool, num_ranks: int, media: MediaHasher, adapters: AdapterFiles, *, has_events: bool
+    ) -> None:
+        self.chains = Chains(groups)
+        self._blocks = EngineBlocks(pool)
+        self._planner = StorePlanner(self.chains, self._blocks, num_ranks)
+        self._tails = Tails(self.chains, self._blocks, self._planner)
+        self._num_ranks = num_ranks
+        self._media = media
+        self._adapter_files = adapters
+        self._adapters: Mapping[int, str | None] = {}
+        self._has_events = has_events and groups.has_all_tokens
+        self._events, self._generation = EventAggregator(1), 0
+        self._retracted: list[Change] = []
+        self._accesses: dict[int, StoreAccess | None] = {}
+        self._local: list[StoreAccess] = []
+        self._relays: dict[int, StoreAccess] = {}
+        self._relayed: list[Order] = []
+        self._indexes: Indexes | None = None
+        self._loop: asyncio.AbstractEventLoop
+        self._offered: dict[RequestId, int] = {}  # the tokens that vLLM had when it was offered more
+        self._outputs = (RequestId(f"output-{name}-{number}") for name in (secrets.token_hex(4),) for number in count())
+        self._wait_seconds = _WAIT_SECONDS
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the engine must run further steps, even without requests. KV events are published only with a step."""
+        awaits_events = self._has_events and self._indexes is not None and self._indexes.is_busy
+        return self._planner.is_busy or self._tails.is_busy or bool(self._relayed) or awaits_events
+
+    def close(self) -> None:
+        if self._indexes is not None:
+            closing, self._indexes = asyncio.run_coroutine_threadsafe(self._indexes.close(), self._loop), None
+            closing.add_done_callback(lambda _: self._loop.call_soon_threadsafe(self._loop.stop))
+            closing.result(_STOP_SECONDS)
+
+    def update_ranks(self, accesses: Mapping[int, StoreAccess | None]) -> None:
+        """Apply the ranks' reports about their pools."""
+        if accesses.items() <= self._accesses.items():
+            return
+        self._accesses.update(accesses)
+        attached = {rank: access for rank, access in sorted(self._accesses.items(), reverse=True) if access is not None}
+        firsts = {access.pool: (rank, access) for rank, access in attached.items()}
+        sizes = Counter(access.pool for access in attached.values())
+        is_whole = len(attached) == self._num_ranks and all(sizes[each.pool] == each.num_ranks for each in attached.values())
+        self.reset(list(firsts) if is_whole else [])
+        self._local = [access for _, access in firsts.values() if _is_reachable(access)]
+        self._relays = {rank: access for rank, access in firsts.values() if access not in self._local}
+        if self._local and self._indexes is None:
+            self._loop = asyncio.new_event_loop()
+            threading.Thread(target=_run, args=(self._loop,), name="kvferry-store", daemon=True).start()
+            self._indexes = Indexes(self._loop, self.chains, self._adapter_files.hash)
+        if self._indexes is not None:
+            self._indexes.submit(self._local, ())
+
+    def reset(self, pools: Sequence[str] | None = None) -> None:
+        """Make all requests go on without the store, and retract its KV events."""
+        self._tails.cancel()
+        self._planner.reset(self._planner.pools if pools is None else pools)
+        self._events.end()
+        self._retracted += self._events.take()
+        self._events, self._generation = EventAggregator(len(self._planner.pools)), self._generation + 1
+        self._send_orders()
+
+    def release_blocks(self) -> None:
+        """Drop the writes that have not started. vLLM resets its prefix cache only if no block is held."""
+        self._tails.cancel()
+        self._planner.cancel_waiting()
+        self._send_orders()
+
+    def add_request(self, request: Request, weights: str) -> None:
+        """Start the lookup for a new request, under the weights that will compute it."""
+        skips = (request.kv_transfer_params or {}).get("skip_peer_fetch") is True
+        if find := self._describe(RequestId(request.request_id), request, request.num_prompt_tokens, weights, skips=skips):
+            self._planner.look_up(find)
+            self._send_orders()
+
+    def count_stored(self, request: Request, num_cached: int) -> int | None:
+        """Return the number of stored tokens after the first ``num_cached``, or None while the lookup is pending."""
+        name = RequestId(request.request_id)
+        while (hit := self._planner.get_hit(name)) is None and self._collect(may_wait=True):
+            pass
+        if hit is None:
+            return None
+        if junction := self._planner.find_junction(name):
+            mark_junction(request, junction * self.chains.unit_tokens)
+        self._offered[name] = num_cached
+        return max(0, hit * self.chains.unit_tokens - num_cached)
+
+    def was_asked(self, name: RequestId) -> bool:
+        """Return whether a request's load comes from the store."""
+        return name in self._offered
+
+    def read(self, request: Request, num_tokens: int, tables: Tables) -> None:
+        """Read ``num_tokens`` of the tokens that :meth:`count_stored` returned into the request's blocks."""
+        num_cached = self._offered.get(name := RequestId(request.request_id), 0)
+        self._planner.read(name, num_cached, num_cached + num_tokens, tables)
+
+    def finish_request(self, request: Request, tables: Tables, weights: str | None) -> None:
+        """Release a request. With ``weights``, store its response too, so that a conversation's next turn hits on it."""
+        name, chains = RequestId(request.request_id), self.chains
+        boundary = (request.num_tokens - 1) // chains.unit_tokens  # The last token has no KV.
+        if weights is not None and boundary > request.num_prompt_tokens // chains.unit_tokens:
+            find = self._describe(next(self._outputs), request, boundary * chains.unit_tokens, weights, skips=None)
+            if find is not None and (find.inputs.adapter is None or find.inputs.adapter_digest):
+                self._planner.look_up(find, self._list_blocks(chains.list_chain(0, boundary * chains.blocks_per_unit), tables))
+                self._tails.store_response(find.request, request, boundary, tables)
+        self._tails.forget(name)
+        self._offered.pop(name, None)
+        self._planner.finish(name)
+        self._send_orders()
+
+    def build_plan(self, step: Step, requests: Mapping[RequestId, Request]) -> StorePlan:
+        """Return the ranks' work for a step whose blocks have been allocated."""
+        planner = self._planner
+        if not self._accesses:
+            return EMPTY_STORE_PLAN
+        if planner.pools:
+            for name, num_tokens in step.num_scheduled_tokens.items():
+                if planner.lacks_chain(name):
+                    tables = step.kv_connector_block_state.get_block_ids(name)
+                    planner.write_chain(name, requests[name].num_computed_tokens + num_tokens, tables)
+            self._tails.follow(step, requests)
+            self._send_orders()
+        self._collect(may_wait=not requests and (planner.awaits_room or (self._has_events and not planner.is_busy)))
+        reads, writes = planner.take_copies()
+        self._send_orders()
+        if self._blocks.num_held:
+            disable_cascade_attention(step)
+        orders, self._relayed, self._wait_seconds = tuple(self._relayed), [], _WAIT_SECONDS
+        return StorePlan(reads, writes, orders, self._relays if orders else {})
+
+    def apply(self, report: StoreReport) -> None:
+        """Take in what the ranks report after a step."""
+        if report.adapters is not None:
+            self._adapters = report.adapters
+        self._planner.apply(report)
+        self._events.follow(change for generation, change in report.changes if generation == self._generation)
+        self._send_orders()
+
+    def take_changes(self) -> tuple[Change, ...]:
+        """Return and clear the changes to publish as KV events."""
+        if self._has_events:
+            self._collect(may_wait=False)
+        retracted, self._retracted = self._retracted, []
+        return (*retracted, *self._events.take())
+
+    def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
+        """Return the lookup for a request's first tokens, or None if they cannot be stored. ``skips`` is None for a response."""
+        unit = self.chains.unit_tokens
+        if not (self._planner.pools and num_tokens >= unit and can_store(request)):
+            return None
+        adapter, media = get_adapter(request), self._media.list_by_block(request, unit)
+        digest = self._adapters.get(adapter.id, "") if adapter else ""
+        if media is None or digest is None:
+            return None
+        inputs = Inputs(
+            Namespace(request.cache_salt or ""), tuple(request.all_token_ids[:num_tokens]), weights, media, adapter, digest
+        )
+        names = tuple(request.block_hashes[: num_tokens // unit]) if self._has_events and not (adapter or media) else ()
+        return Find(name, inputs, names, skips is None, bool(skips), read_retention_seconds(request), self._generation)
+
+    def _list_blocks(self, entries: Iterable[Entry], tables: Tables) -> list[KVCacheBlock]:
+        blocks = (self._blocks.get(tables[group], position) for group, position in entries)
+        return list(takewhile(lambda block: block is not None, blocks))
+
+    def _collect(self, *, may_wait: bool) -> bool:
+        """Apply the results of this process's indexes, and return whether there was an answer."""
+        if self._indexes is None:
+            return False
+        if may_wait and self._wait_seconds > 0:
+            started = time.monotonic()
+            self._indexes.wait(self._wait_seconds)
+            self._wait_seconds -= time.monotonic() - started
+        if report := self._indexes.take_report():
+            self.apply(report)
+        return bool(report.answers)
+
+    def _send_orders(self) -> None:
+        if orders := self._planner.take_orders():
+            if self._indexes is not None and self._local:
+                self._indexes.submit(self._local, orders)
+            if self._relays:
+                self._relayed += orders
+
+
+def _is_reachable(access: StoreAccess) -> bool:
+    """Return whether this process can call a pool. Pods on one host can have different sockets at the same path."""
+    return bool(access.membership and access.socket_id) and identify_socket(access.directory) == access.socket_id
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    loop.run_forever()
+    loop.close()

@@ -1,0 +1,64 @@
+"""Describes the store pool that the tensor-parallel ranks of one host and pipeline stage share. Pure.
+
+Its blocks have the heads of all those ranks, once. If that is every rank, they are the blocks of an engine without tensor
+parallelism, under the same keys, so instances of different sizes share them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from kvferry.layout import Layout
+from kvferry.workers.device.pages import PageArray
+
+__all__ = ["Share"]
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The part of a pool's blocks that belongs to the rank with ``layout``, as one of ``num_ranks`` consecutive ranks."""
+
+    layout: Layout
+    num_ranks: int = 1
+
+    @staticmethod
+    def fit(layout: Layout, num_ranks: int) -> Share:
+        """Return a share among ``num_ranks`` ranks, or a pool for this rank alone if their heads form no shard."""
+        is_aligned = (
+            layout.tp_size % num_ranks == 0 and max(num_ranks, layout.head_copies) % min(num_ranks, layout.head_copies) == 0
+        )
+        return Share(layout, num_ranks if is_aligned else 1)
+
+    @property
+    def index(self) -> int:
+        """The rank's index among those of the pool."""
+        return self.layout.tp_rank % self.num_ranks
+
+    @property
+    def num_copies(self) -> int:
+        """The number of the pool's ranks that hold the same heads."""
+        return min(self.layout.head_copies, self.num_ranks)
+
+    @property
+    def pool_layout(self) -> Layout:
+        ours, count = self.layout, self.num_ranks
+        heads, copies = ours.heads * count // self.num_copies, ours.head_copies // self.num_copies
+        return replace(ours, heads=heads, tp_rank=ours.tp_rank // count, tp_size=ours.tp_size // count, head_copies=copies)
+
+    def list_layouts(self) -> list[Layout]:
+        """Return the layout of each of the pool's ranks."""
+        return [replace(self.layout, tp_rank=self.layout.tp_rank - self.index + index) for index in range(self.num_ranks)]
+
+    def view_pages(self, arena: Any, pool_layout: Layout) -> list[Any]:
+        """Return this rank's heads of each layer's pages in the pool. Heads are the outermost axis of a page."""
+        num_parts, part = self.num_ranks // self.num_copies, self.index // self.num_copies
+        return [
+            PageArray(offset + part * (nbytes // num_parts), stride, nbytes // num_parts).view(arena, pool_layout.blocks)
+            for offset, stride, nbytes in pool_layout.locate_pages()
+        ]
+
+    def select_writes(self, num_blocks: int) -> slice:
+        """Return which blocks of a write this rank copies. Ranks with the same heads divide them among their links."""
+        replica = self.index % self.num_copies
+        return slice(num_blocks * replica // self.num_copies, num_blocks * (replica + 1) // self.num_copies)

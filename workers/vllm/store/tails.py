@@ -1,0 +1,134 @@
+"""Chooses the boundaries at which windows and recurrent states are stored, and finds their blocks. Pure.
+
+A tail is large, so it is stored only where a later prompt is likely to resume: at the end of a prompt, at the end of a response,
+and where a prompt branches off a stored chain. The boundary before an end is included if vLLM still has it, because chat
+templates often change the last few tokens of a turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+
+from kvferry.types import RequestId
+from kvferry.workers.vllm.compat.types import KVCacheBlock, Request, Step
+from kvferry.workers.vllm.store.blocks import EngineBlocks
+from kvferry.workers.vllm.store.chains import Chains, Entry
+from kvferry.workers.vllm.store.planner import StorePlanner, Tables
+
+__all__ = ["Tails"]
+
+_Blocks = Mapping[Entry, KVCacheBlock]
+
+
+@dataclass(frozen=True, slots=True)
+class _Response:
+    """A finished response with its held window ``blocks``. vLLM caches its last state only when it frees the request."""
+
+    name: RequestId
+    request: Request
+    boundary: int
+    blocks: _Blocks
+
+
+class Tails:
+    """Has ``planner`` write the tails of the requests that it follows."""
+
+    def __init__(self, chains: Chains, blocks: EngineBlocks, planner: StorePlanner) -> None:
+        self._chains = chains
+        self._blocks = blocks
+        self._planner = planner
+        self._edges: dict[RequestId, _Blocks] = {}  # held blocks that have just left a decoding request's windows
+        self._responses: list[_Response] = []
+
+    def follow(self, step: Step, requests: Mapping[RequestId, Request]) -> None:
+        """Write the tails that a step completes, and those of the responses that have finished since the last step."""
+        if not self._chains.tailed:
+            return
+        for response in self._responses:
+            self._write(response.name, response.request, (response.boundary - 1, response.boundary), response.blocks.get)
+        self._end_responses()
+        for name in step.preempted_req_ids or ():
+            self.forget(name)
+        unit = self._chains.unit_tokens
+        for name, num_tokens in step.num_scheduled_tokens.items():
+            if (request := requests.get(name)) is None:
+                continue
+            start, end = request.num_computed_tokens, request.num_computed_tokens + num_tokens
+            if start < request.num_prompt_tokens and self._planner.has(name):
+                self._follow_prefill(name, request, start, end, step.kv_connector_block_state.get_block_ids(name))
+            if start // unit < end // unit > request.num_prompt_tokens // unit:
+                edges = self._chains.list_edges(end // unit)
+                held = self._hold(name, edges, step.kv_connector_block_state.get_block_ids(name))
+                self.forget(name)
+                self._edges[name] = held
+
+    def store_response(self, name: RequestId, request: Request, boundary: int, tables: Tables) -> None:
+        """Write the tail of a finished response, which the planner follows as ``name``, and then finish it there."""
+        if self._chains.tailed:
+            entries = self._chains.list_tail((boundary - 1, boundary))
+            self._responses.append(_Response(name, request, boundary, self._hold(RequestId(request.request_id), entries, tables)))
+        else:
+            self._planner.finish(name)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._responses)
+
+    def forget(self, name: RequestId) -> None:
+        """Release what is held for a request that has finished or was preempted."""
+        if edges := self._edges.pop(name, None):
+            self._blocks.release(list(edges.values()))
+
+    def cancel(self) -> None:
+        """Release all blocks."""
+        self._end_responses()
+        for name in list(self._edges):
+            self.forget(name)
+
+    def _follow_prefill(self, name: RequestId, request: Request, start: int, end: int, tables: Tables) -> None:
+        unit, hit, junction = self._chains.unit_tokens, self._planner.get_hit(name) or 0, self._planner.find_junction(name)
+        last, is_last_step = request.num_prompt_tokens // unit, end >= request.num_prompt_tokens
+
+        def get(entry: Entry) -> KVCacheBlock | None:
+            return self._get_window_block(entry, tables)
+
+        if junction and start <= junction * unit < end and not (is_last_step and junction >= last - 1):
+            self._write(name, request, (junction,), get)
+        if is_last_step and last > hit:
+            self._write(name, request, (each for each in (last - 1, last) if each > hit), get)
+
+    def _write(
+        self, name: RequestId, request: Request, boundaries: Iterable[int], get: Callable[[Entry], KVCacheBlock | None]
+    ) -> None:
+        """Write the tails of those ``boundaries`` whose blocks the request has, or vLLM's prefix cache."""
+        chains, blocks, complete = self._chains, {}, []
+        for boundary in filter(None, boundaries):
+            entries = chains.list_tail([boundary])
+            for entry in entries:
+                if entry not in blocks:
+                    blocks[entry] = get(entry) or self._blocks.find_cached(
+                        request.block_hashes, chains.find_end(entry), entry.group
+                    )
+            if entries and all(blocks[entry] is not None for entry in entries):
+                complete.append(boundary)
+        if complete and self._planner.has(name):
+            self._planner.write_tail(name, complete, map(blocks.__getitem__, chains.list_tail(complete)))
+
+    def _get_window_block(self, entry: Entry, tables: Tables) -> KVCacheBlock | None:
+        """Return a block from a request's table. That does not tell at which token a recurrent state was saved."""
+        return None if self._chains.groups[entry.group].is_state else self._blocks.get(tables[entry.group], entry.position)
+
+    def _hold(self, name: RequestId, entries: Iterable[Entry], tables: Tables) -> _Blocks:
+        """Hold and return those window blocks that a request has."""
+        edges = self._edges.get(name, {})
+        found = ((entry, edges.get(entry) or self._get_window_block(entry, tables)) for entry in entries)
+        held = {entry: block for entry, block in found if block is not None}
+        self._blocks.hold(list(held.values()))
+        return held
+
+    def _end_responses(self) -> None:
+        responses, self._responses = self._responses, []
+        for response in responses:
+            self._blocks.release(list(response.blocks.values()))
+            self._planner.finish(response.name)

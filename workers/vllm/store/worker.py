@@ -1,0 +1,76 @@
+"""The store's part of the worker side. It runs a step's copies, and the orders for a pool that the scheduler cannot reach."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from kvferry.workers.vllm.identity.inputs import AdapterFiles, Adapters
+from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.index import Indexes
+from kvferry.workers.vllm.store.messages import Copy, StorePlan, StoreReport
+from kvferry.workers.vllm.store.rank import Fetched, RankStore
+
+__all__ = ["StoreWorker", "refuse_copies"]
+
+# How long an idle step waits for a copy or a call. Waiting also delays new requests.
+_IDLE_STEP_SECONDS = 0.005
+
+
+def refuse_copies(plan: StorePlan) -> StorePlan:
+    """Return a plan whose copies fail, for a step that was planned for other weights."""
+    reads, writes = (tuple(replace(copy, slots={}) for copy in copies) for copies in (plan.reads, plan.writes))
+    return replace(plan, reads=reads, writes=writes)
+
+
+class StoreWorker:
+    """The store in rank ``rank``, which is attached to ``pool``. Engine thread only."""
+
+    def __init__(
+        self, pool: RankStore, rank: int, loop: asyncio.AbstractEventLoop, chains: Chains, adapters: Adapters | None
+    ) -> None:
+        self.pool = pool
+        self._rank = rank
+        self._adapters = adapters
+        self._reported: Mapping[int, str | None] = {}
+        self._indexes = Indexes(loop, chains, (adapters.files if adapters else AdapterFiles()).hash)
+        self._copies: tuple[tuple[int, bool], ...] = ()
+        self._loop = loop
+
+    def close(self) -> None:
+        self.pool.close()
+        if not self._loop.is_closed():
+            asyncio.run_coroutine_threadsafe(self._indexes.close(), self._loop).result()
+
+    def begin(self, plan: StorePlan) -> None:
+        self.pool.pin()
+        if (access := plan.relays.get(self._rank)) is not None:
+            self._indexes.submit([access], plan.orders)
+        self.pool.read(self._check_adapters(plan.reads))
+
+    def end(self, plan: StorePlan) -> None:
+        self.pool.write(self._check_adapters(plan.writes))
+
+    def wait_briefly(self) -> None:
+        """Wait in an idle step for whatever the scheduler is waiting for."""
+        self.pool.wait_briefly(_IDLE_STEP_SECONDS)
+        self._indexes.wait(_IDLE_STEP_SECONDS)
+
+    def take_fetched(self) -> Fetched:
+        """Return and clear the finished reads. The next report has them too."""
+        fetched, copies = self.pool.take_results()
+        self._copies += copies
+        return fetched
+
+    def take_report(self) -> StoreReport:
+        copies, self._copies = self._copies, ()
+        loaded = self._adapters.list_loaded() if self._adapters and not self._rank else self._reported
+        changed, self._reported = None if loaded == self._reported else loaded, loaded
+        return self._indexes.take_report() + StoreReport(copies=copies, adapters=changed)
+
+    def _check_adapters(self, copies: Iterable[Copy]) -> Iterable[Copy]:
+        """Fail the copies whose keys name other adapter weights than this rank uses."""
+        for copy in copies:
+            is_current = copy.adapter is None or (self._adapters and self._adapters.identify(copy.adapter) == copy.adapter_digest)
+            yield copy if is_current else replace(copy, slots={})
