@@ -29,6 +29,8 @@ class Block:
         let_go: Sequence number of the latest release. Higher is more recent.
         stored_at: Time at which the block was sealed.
         used_at: Time of the latest release.
+        retained_until: Time until which the block is protected from eviction, or 0.
+        is_tail: Whether the block belongs to a hybrid model's tail, and so does not extend its parent's prefix.
     """
 
     id: BlockId
@@ -46,6 +48,8 @@ class Block:
     stored_at: float = 0.0
     used_at: float = 0.0
     hits: int = 0
+    retained_until: float = 0.0
+    is_tail: bool = False
 
     def judged(self) -> BlockState:
         """Return the state that the writer and the reference counts imply."""
@@ -67,6 +71,7 @@ class Hold:
         places: Index of each block in ``blocks``.
         keys: Key of each block, or None until it is sealed.
         after: Parent key of the first block, if the hold does not start at the first token.
+        retention_seconds: How long the stored blocks are protected from eviction after their release.
     """
 
     since: float
@@ -77,6 +82,7 @@ class Hold:
     state: HoldState
     namespace: Namespace = NO_NAMESPACE
     after: BlockKey | None = None
+    retention_seconds: float = 0.0
 
     def parent(self, place: int) -> BlockKey | None:
         """Return the parent key of the block at index ``place``."""

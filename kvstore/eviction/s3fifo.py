@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from itertools import islice, takewhile
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.policy import Policy
@@ -57,25 +58,35 @@ class S3Fifo(Policy):
 
     def evict(self, count: int) -> list[Block]:
         evicted: list[Block] = []
-        while len(evicted) < count and len(self):
-            if self._should_evict_small():
-                block, _ = self._small.popitem(last=False)
-                self._ghosts[block.key] = None
+        small, main, ghosts = self._small, self._main, self._ghosts
+        while len(evicted) < count and (small or main):
+            if num_small := self._count_small_victims(count - len(evicted)):
+                for _ in range(num_small):
+                    block = small.popitem(False)[0]
+                    ghosts[block.key] = None
+                    evicted.append(block)
+                continue
+            block, _ = main.popitem(False)
+            if block.uses > 1:
+                block.uses -= 1
+                main[block] = self._sequence
             else:
-                block, _ = self._main.popitem(last=False)
-                if block.uses > 1:
-                    block.uses -= 1
-                    self._main[block] = self._sequence
-                    continue
-            evicted.append(block)
-        while len(self._ghosts) > self._max_ghosts:
-            self._ghosts.popitem(last=False)
+                evicted.append(block)
+        for _ in range(len(ghosts) - self._max_ghosts):
+            ghosts.popitem(False)
         return evicted
 
     def __len__(self) -> int:
         return len(self._small) + len(self._main)
 
-    def _should_evict_small(self) -> bool:
-        if not self._small or not self._main:
-            return bool(self._small)
-        return len(self._small) > self._max_small or next(iter(self._main.values())) >= next(iter(self._small.values()))
+    def _count_small_victims(self, count: int) -> int:
+        """Return how many of the next ``count`` evictions are certain to come from the small queue."""
+        small, main = self._small, self._main
+        if not small or not main:
+            return min(count, len(small))
+        if len(small) > self._max_small:
+            return min(count, len(small) - self._max_small)
+        oldest = next(iter(main.values()))
+        if oldest < next(iter(small.values())):
+            return 0
+        return len(list(takewhile(oldest.__ge__, islice(small.values(), count))))

@@ -10,20 +10,21 @@ Each block is in exactly one state (invariant I3)::
 An owner holds its blocks in token order: a shared read-only prefix, followed by private blocks. The hold either has a deadline or
 lasts as long as the attached worker. A *lease* is a read-only hold whose deadline is renewed while the read runs.
 
-Allocation takes empty blocks first, then cached blocks in the eviction policy's order, then soft-pinned blocks. A block is never
-evicted before its cached descendants (the blocks that extend its prefix), so pinning a block also pins its ancestors. A namespace
-at its quota evicts its own cached blocks first.
+Allocation takes empty blocks first, then cached blocks in the eviction policy's order, then retained blocks by deadline, then
+soft-pinned blocks. A block is never evicted before its cached descendants (the blocks that extend its prefix), so pinning a block
+also pins its ancestors. A namespace at its quota evicts its own cached blocks first.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 
 from kvferry.control import Acquired
 from kvferry.errors import OutOfBlocksError, ProtocolError
-from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.eviction.s3fifo import S3Fifo
 from kvferry.kvstore.hold_steps import Event, HoldState, follow
@@ -33,6 +34,7 @@ from kvferry.kvstore.pool.deadlines import Deadlines
 from kvferry.kvstore.pool.free_runs import FreeRuns
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.kvstore.pool.quotas import Quotas
+from kvferry.kvstore.pool.tree import Tree
 from kvferry.node import Holding, ranges_of
 from kvferry.types import BlockId, BlockState, OwnerId, Pin, PoolCounts
 
@@ -83,6 +85,21 @@ class BlockPool:
     def available(self) -> int:
         """Number of blocks that can be allocated now: the free blocks without a hard pin."""
         return self._counts[BlockState.FREE] - len(self._claimed) - self._cache.kept
+
+    @property
+    def num_unprotected(self) -> int:
+        """Number of blocks that can be allocated without evicting a pinned or retained one."""
+        return self.available + self._cache.kept - self._cache.num_protected
+
+    @property
+    def num_retained(self) -> int:
+        """Number of cached blocks without a pin that a retention protects."""
+        return len(self._cache.retained)
+
+    @property
+    def tree(self) -> Tree:
+        """A live view of the stored blocks and their links. Do not modify it."""
+        return self._cache.tree
 
     @property
     def quotas(self) -> Quotas:
@@ -152,8 +169,10 @@ class BlockPool:
         )
 
     def pass_time(self, now: float) -> None:
-        """Advance the pool's clock to ``now`` and evict cached blocks whose TTL has passed."""
+        """Advance the pool's clock to ``now``, end expired retentions, and evict cached blocks whose TTL has passed."""
         self._now = max(self._now, now)
+        if self._cache.retained:
+            self._quotas.let_go(self._cache.end_retention(self._now))
         expiry = self._cache.next_expiry()
         if expiry is not None and expiry <= now:
             self._empty.add(self._uncharge(self._cache.expire(now)))
@@ -188,7 +207,8 @@ class BlockPool:
         self.pass_time(now)
         prefix = self._cache.prefix(keys[:blocks])
         new = blocks - len(prefix)
-        needed = new + sum(entry.state is BlockState.FREE and entry.pin is not Pin.HARD for entry in prefix)
+        free, hard = BlockState.FREE, Pin.HARD
+        needed = new + len([entry for entry in prefix if entry.state is free and entry.pin is not hard])
         self._require_free(owner, needed, blocks)
         hold = self._create_hold(owner, state, prefix, keys, deadline, now, counts=counts)
         if namespace:
@@ -253,6 +273,15 @@ class BlockPool:
         self._step(owner, Event.RENEWED)
         self._deadlines.set(owner, deadline)
 
+    def retain(self, owner: OwnerId, seconds: float) -> None:
+        """Protect the owner's stored blocks, if it has any, from eviction for ``seconds`` after their release."""
+        if owner in self._holds:
+            self._holds[owner].retention_seconds = seconds
+
+    def retention_of(self, owner: OwnerId) -> float:
+        """Return the seconds that :meth:`retain` set for the owner, or 0."""
+        return self._holds.get(owner, _NO_HOLD).retention_seconds
+
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
         """Append ``blocks`` new blocks to the owner's hold and return them. Raises OutOfBlocksError or ProtocolError."""
         hold = self._step(owner, Event.USED)
@@ -279,17 +308,30 @@ class BlockPool:
                 f"{owner} cannot seal {len(blocks)} blocks with {len(keys)} keys", why="each block needs exactly one distinct key"
             )
         places = [hold.places.get(block, -1) for block in blocks]
+        known, now = hold.keys, self._now
         for place, block, key in zip(places, blocks, keys, strict=True):
-            known = hold.keys[place] if place >= 0 else None
-            if place < 0 or (known != key and (known is not None or place < hold.shared)):
+            if place < 0 or (known[place] is not None and known[place] != key):
                 raise self._make_seal_error(owner, hold, block, place)
         if after is not None:
             hold.after = after
-        for place, block, key in zip(places, blocks, keys, strict=True):
-            hold.keys[place] = key
-            if self._blocks[block].key is None:
-                self._blocks[block].stored_at = self._now
-            self._cache.store(self._blocks[block], key, hold.parent(place), place)
+        entries, parents = [self._blocks[block] for block in blocks], []
+        for entry, place, key in zip(entries, places, keys, strict=True):
+            known[place] = key
+            parents.append(known[place - 1] if place else hold.after)
+            if entry.key is None:
+                entry.stored_at = now
+        self._cache.tree.add(zip(entries, keys, parents, places, strict=True))
+
+    def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
+        """Record the stored blocks of ``keys`` as the tail of the prefix that ends at ``boundary``, whose pin covers them."""
+        self._cache.tree.add_tail(boundary, keys)
+        if boundary in self.pinned and (pin := self.stored()[boundary].pin):
+            with contextlib.suppress(OutOfBlocksError):
+                self.pin((boundary,), pin)
+
+    def keys_of(self, owner: OwnerId) -> tuple[BlockKey, ...]:
+        """Return the keys of the owner's shared and sealed blocks, in token order."""
+        return tuple(filter(None, self._holds.get(owner, _NO_HOLD).keys))
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
         """Release the owner's blocks, if it has any. Raises InternalError if they are in quarantine.
@@ -348,17 +390,19 @@ class BlockPool:
         return min((time for time in (due and due[1], self._cache.next_expiry()) if time is not None), default=None)
 
     def pin(self, keys: Collection[BlockKey], pin: Pin) -> int:
-        """Pin the stored blocks among ``keys`` and their ancestors, and return how many there are.
+        """Pin the stored blocks among ``keys``, their tails and their ancestors, and return how many there are.
 
         A hard pin is never downgraded. Raises OutOfBlocksError if hard pins would cover more than half of the pool.
         """
         return self._cache.pin(keys, pin, self._now)
 
     def unpin(self, keys: Collection[BlockKey]) -> int:
-        """Unpin ``keys`` and their descendants, and return the number of blocks unpinned. O(stored blocks)."""
-        unpinned = self._cache.unpin(keys, self._now)
-        self._quotas.let_go(block for block in unpinned if block.state is BlockState.FREE)
-        return len(unpinned)
+        """Unpin ``keys`` and their descendants, and return the number of blocks unpinned."""
+        return self._requeue(self._cache.unpin(keys, self._now))
+
+    def unpin_prefix(self, last: BlockKey) -> int:
+        """Unpin the prefix that ends at ``last`` except for blocks that other pins need, and return how many were unpinned."""
+        return self._requeue(self._cache.unpin_prefix(last, self._now))
 
     def forget_pin(self, key: BlockKey) -> bool:
         """Remove ``key`` from :attr:`pinned` and return whether it was there. Its blocks stay pinned for longer prefixes."""
@@ -367,13 +411,13 @@ class BlockPool:
         return found
 
     def evict(self, keys: Collection[BlockKey]) -> int:
-        """Evict ``keys`` and their descendants, except held or hard-pinned blocks. Returns the count. O(stored blocks)."""
+        """Evict ``keys`` and their descendants, except held or hard-pinned blocks. Returns the count."""
         removed = self._cache.evict_from(keys)
         self._empty.add(self._uncharge(removed))
         return len(removed)
 
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
-        """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(stored blocks).
+        """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(prefixes + count).
 
         ``may_go`` must accept only cached blocks. Older prefixes are evicted first, each from its last block backwards.
         """
@@ -386,7 +430,7 @@ class BlockPool:
         return self._cache.stored
 
     def stored_prompts(self, known: Collection[BlockKey] = ()) -> tuple[tuple[BlockKey, ...], ...]:
-        """Return the key chains of the cached prefixes, most recently used first. O(cached blocks), 0.1 s per 100,000.
+        """Return the key chains of the cached prefixes, most recently used first. O(prefixes + blocks held or returned).
 
         A chain is omitted if a longer one contains it or its last key is in ``known``. At most 256 are returned, because
         thousands of conversations may repeat one long shared prefix.
@@ -468,11 +512,11 @@ class BlockPool:
         blocks = [entry.id for entry in prefix]
         places = dict(zip(blocks, range(len(blocks)), strict=True))
         hold = self._holds[owner] = Hold(now, len(prefix), blocks, places, list(keys[: len(prefix)]), state)
-        cached = 0
+        cached, free, leased = 0, BlockState.FREE, BlockState.LEASED
         for entry in prefix:
             entry.holders += 1
-            if entry.state is BlockState.FREE:
-                entry.state = BlockState.LEASED
+            if entry.state is free:
+                entry.state = leased
                 cached += 1
             else:
                 self._update_state(entry)
@@ -523,7 +567,7 @@ class BlockPool:
         if hold.keys.count(None) == len(hold.keys):
             self._free_unsealed(hold)
         else:
-            self._return_to_cache(owner, hold)
+            self._return_to_cache(hold)
         if not wanted:
             self._enforce_quota(hold.namespace, 0)
 
@@ -538,50 +582,66 @@ class BlockPool:
         self._empty.add(hold.blocks)
         self._quotas.give_back(hold.namespace, len(hold.blocks))
 
-    def _return_to_cache(self, owner: OwnerId, hold: Hold) -> None:
+    def _return_to_cache(self, hold: Hold) -> None:
         """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        free = 0
+        entries, keys, now = [self._blocks[block] for block in hold.blocks], hold.keys, self._now
+        free, leased, owned = BlockState.FREE, BlockState.LEASED, BlockState.OWNED
+        num_leased = num_owned = 0
         empty: list[BlockId] = []
         cached: dict[Block, None] = {}
-        duplicates = {
-            place for place, block in enumerate(hold.blocks) if hold.keys[place] is not None and self._blocks[block].key is None
-        }
-        for place in sorted(duplicates):
-            self._cache.store_copied(self._blocks[hold.blocks[place]], hold, place)
-        for place in reversed(range(len(hold.blocks))):
-            entry = self._blocks[hold.blocks[place]]
-            if place in duplicates:
-                self._cache.use_copied(entry, hold, place, cached)
+        duplicates = {entry: place for place, entry in enumerate(entries) if entry.key is None and keys[place] is not None}
+        for entry, place in duplicates.items():
+            self._cache.store_copied(entry, hold, place)
+        for entry in entries[hold.shared :]:
+            entry.writer = None
+        for entry in reversed(entries):
+            if duplicates and entry in duplicates:
+                self._cache.use_copied(entry, hold, duplicates[entry], cached)
             entry.holders -= 1
-            if entry.writer == owner:
-                entry.writer = None
             if entry.holders:
                 self._update_state(entry)
                 continue
-            self._counts[entry.state] -= 1
-            entry.state = BlockState.FREE
-            free += 1
+            if entry.state is leased:
+                num_leased += 1
+            elif entry.state is owned:
+                num_owned += 1
+            else:
+                self._move_count(1, entry.state, free)
+            entry.state = free
             if entry.key is None:
                 empty.append(entry.id)
             else:
-                entry.used_at = self._now
+                entry.used_at = now
                 cached[entry] = None
-        self._counts[BlockState.FREE] += free
+        self._move_count(num_leased, leased, free)
+        self._move_count(num_owned, owned, free)
+        if hold.retention_seconds:
+            stored, deadline = self._cache.stored, now + hold.retention_seconds
+            for entry in map(stored.__getitem__, filter(None, keys)):
+                entry.retained_until = max(entry.retained_until, deadline)
         self._empty.add(empty)
-        self._cache.let_go(cached, self._now)
+        self._cache.let_go(cached, now)
         self._quotas.give_back(hold.namespace, len(empty))
-        self._quotas.let_go(cached)
+        self._requeue(cached)
 
     def _enforce_quota(self, namespace: Namespace, more: int) -> None:
         """Evict the namespace's own cached blocks until ``more`` new ones fit within its quota."""
         excess = self._quotas.excess(namespace, more)
         if excess:
             self._empty.add(self._uncharge(self._cache.give_up(excess)))
+        if self._cache.retained and (count := self._quotas.count_excess(tenant := get_tenant(namespace), more)):
+            self._empty.add(self._uncharge(self._cache.give_up_retained(count, tenant)))
+
+    def _requeue(self, blocks: Collection[Block]) -> int:
+        """Account for blocks that were released or unpinned, children before parents, and return their number."""
+        self._quotas.let_go(blocks)
+        if self._cache.retained:
+            self._quotas.let_go(self._cache.end_retention(self._now, self._quotas.most))
+        return len(blocks)
 
     def _uncharge(self, blocks: Sequence[Block]) -> list[BlockId]:
         """Remove evicted blocks from their namespaces' usage and return their IDs."""
-        for entry in blocks:
-            self._quotas.give_back(entry.namespace, 1)
+        self._quotas.uncharge(blocks)
         return [entry.id for entry in blocks]
 
     def _update_state(self, entry: Block) -> None:

@@ -1,20 +1,23 @@
-"""The prefix cache of a block pool: lookup by key, pinning and eviction.
+"""The prefix cache of a block pool: lookup by key, pinning, retention and eviction.
 
 A block with a key is *stored*. A stored block that no owner holds is *cached*, and can be evicted unless it has a hard pin.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from itertools import islice
+from operator import attrgetter
 
 from kvferry.errors import InternalError, OutOfBlocksError
-from kvferry.keys import BlockKey
+from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.holds import Block, Hold, holds_true
 from kvferry.kvstore.pool import chains
-from kvferry.kvstore.pool.journal import Changes, Journal, Removal, Stored
+from kvferry.kvstore.pool.journal import Changes, Removal, Stored
+from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION, Retained
+from kvferry.kvstore.pool.tree import Tree
 from kvferry.types import BlockState, Pin
 
 __all__ = ["Cache"]
@@ -23,6 +26,7 @@ _MAX_PREFIXES = 256
 _MAX_USES = 3
 # Fraction of the pool. The remainder can still serve requests, at lower concurrency.
 _MAX_HARD_PIN_FRACTION = 0.5
+_FREE = BlockState.FREE  # Looking up an enum member costs as much as the rest of a loop's step.
 
 
 class Cache:
@@ -31,18 +35,21 @@ class Cache:
     def __init__(self, blocks: int, policy: Policy) -> None:
         self._size = blocks
         self._policy = policy
-        self._stored: dict[BlockKey, Block] = {}
-        self._num_children: dict[BlockKey, int] = {}
+        self.tree = Tree()
+        self._stored = self.tree.stored
+        self.retained = Retained()
+        """The cached blocks without a pin whose retention has not ended."""
         self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}  # Cached blocks only.
         self._hard_pins = 0
         self.pinned: set[BlockKey] = set()
         """The last key of each pinned prefix."""
-        self._journal = Journal()
+        self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}  # By the last key of their prefix.
+        self._journal = self.tree.journal
         self._sequence = 0
 
     def __len__(self) -> int:
         """Return the number of cached blocks."""
-        return len(self._policy) + sum(map(len, self._pinned.values()))
+        return len(self._policy) + len(self.retained) + sum(map(len, self._pinned.values()))
 
     @property
     def stored(self) -> Mapping[BlockKey, Block]:
@@ -52,12 +59,17 @@ class Cache:
     @property
     def num_children(self) -> Mapping[BlockKey, int]:
         """Number of stored children of each key that has any."""
-        return self._num_children
+        return self.tree.num_children
 
     @property
     def kept(self) -> int:
         """Number of cached blocks that a hard pin protects from eviction."""
         return len(self._pinned[Pin.HARD])
+
+    @property
+    def num_protected(self) -> int:
+        """Number of cached blocks that are pinned or retained."""
+        return len(self) - len(self._policy)
 
     def get(self, key: BlockKey) -> Block | None:
         """Return the block stored under ``key``, or None."""
@@ -69,17 +81,11 @@ class Cache:
 
     def store(self, block: Block, key: BlockKey, parent: BlockKey | None, place: int) -> None:
         """Store a held block under ``key``, unless another block has that key. ``place`` is its index in the owner's hold."""
-        if self._stored.setdefault(key, block) is not block:
-            return
-        if block.key is None:
-            self._journal.stored(key, parent)
-        before = self._stored.get(parent) if parent is not None else None
-        block.key, block.place = key, place if before is None else max(place, before.place + 1)
-        self._set_parent(block, parent)
+        self.tree.add([(block, key, parent, place)])
 
     def use(self, blocks: Collection[Block], *, counts: bool = True) -> None:
         """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``. Call before their state changes."""
-        self._dequeue([block for block in blocks if block.state is BlockState.FREE])
+        self._dequeue([block for block in blocks if block.state is _FREE])
         for block in blocks if counts else ():
             block.hits += 1
             if block.uses < _MAX_USES:
@@ -111,23 +117,42 @@ class Cache:
         child = keys[place + 1] if place + 1 < len(keys) else None
         if child is not None:
             block.uses = max(block.uses, self._stored[child].uses)
+            block.retained_until = max(block.retained_until, self._stored[child].retained_until)
             if block.pin is None and self._stored[child].pin is not None:
                 block.pin = Pin.SOFT  # The evicted original cannot have had a hard pin.
 
     def let_go(self, blocks: Collection[Block], now: float) -> None:
         """Mark released blocks as cached. ``blocks`` must list children before parents."""
-        self._sequence += 1
-        pinned = False
+        self._sequence = sequence = self._sequence + 1
+        plain, retained = [], []
         for block in blocks:
-            block.let_go = self._sequence
+            block.let_go = sequence
             if block.pin is not None:
                 self._pinned[block.pin][block] = None
-                pinned = True
-        self._policy.add([block for block in blocks if block.pin is None] if pinned else blocks, now)
+            elif block.retained_until and block.retained_until > now:
+                retained.append(block)
+            else:
+                block.retained_until = 0.0
+                plain.append(block)
+        self.retained.add(retained)
+        self._policy.add(plain, now)
+
+    def end_retention(self, now: float, exempt: Container[Namespace] | None = None) -> list[Block]:
+        """Hand retained blocks to the eviction policy, and return them.
+
+        These are the expired ones and, if the tenants with a quota are given as ``exempt``, those beyond the others' share.
+        """
+        ended = self.retained.take_expired(now)
+        if exempt is not None:
+            ended += self.retained.take_excess(int(self._size * MAX_RETAINED_FRACTION), exempt)
+        if ended:
+            self._policy.add(ended, now)
+        return ended
 
     def evict(self, count: int, spare: int = 0) -> list[Block]:
-        """Evict and return ``count`` cached blocks, plus up to ``spare`` more unpinned ones."""
+        """Evict and return ``count`` cached blocks, plus up to ``spare`` more that are neither pinned nor retained."""
         evicted = self._policy.evict(count + spare)
+        evicted += self.retained.take_first(count - len(evicted))
         soft = self._pinned[Pin.SOFT]
         evicted += [soft.popitem(last=False)[0] for _ in range(min(count - len(evicted), len(soft)))]
         if len(evicted) < count:
@@ -143,28 +168,43 @@ class Cache:
         return self._policy.next_expiry()
 
     def pin(self, keys: Collection[BlockKey], pin: Pin, now: float) -> int:
-        """Pin the stored blocks among ``keys`` and their ancestors, and return how many there are."""
+        """Pin the stored blocks among ``keys``, their tails and their ancestors, and return how many there are."""
         wanted = chains.up_to(self._stored, keys, whole=True)
+        ends = [key for key in keys if key in wanted]
+        tails = {key: self.tree.tails[key] for key in ends if key in self.tree.tails}
+        wanted |= chains.up_to(self._stored, (key for tail in tails.values() for key in tail))
         changed = [block for block in reversed(wanted.values()) if block.pin is not Pin.HARD]
         if pin is Pin.HARD:
             self._require_room_for_pins(len(changed))
             self._hard_pins += len(changed)
-        self.pinned.update(key for key in keys if key in wanted)
+        self.pinned.update(ends)
+        self._pinned_tails |= tails
         self._set_pin(changed, pin, now)
         return len(wanted)
 
+    def unpin_prefix(self, last: BlockKey, now: float) -> list[Block]:
+        """Unpin the blocks up to ``last`` and its tail, except those that other pins need. Returns them children first."""
+        tail = self._pinned_tails.get(last, ())
+        self._forget_pins((last,))
+        needed, found = self.pinned.union(*self._pinned_tails.values()), dict[Block, None]()
+        for first in (*reversed(tail), last):
+            block = self._stored.get(first)
+            while block and block.key and block.pin and block not in found and block.key not in needed:
+                if any(child.pin and child not in found for child in self.tree.get_children(block.key)):
+                    break
+                found[block] = None
+                block = self._stored.get(block.parent) if block.parent else None
+        return self._clear_pins(list(found), now)
+
     def unpin(self, keys: Collection[BlockKey], now: float) -> list[Block]:
         """Unpin ``keys`` and their descendants. Returns the blocks that had a pin, children before parents."""
-        found = chains.from_on(self._stored, keys)
-        self.pinned.difference_update(found)
-        pinned = [block for block in reversed(found.values()) if block.pin is not None]
-        self._hard_pins -= sum(block.pin is Pin.HARD for block in pinned)
-        self._set_pin(pinned, None, now)
-        return pinned
+        found = self.tree.find_descendants(keys)
+        self._forget_pins(found)
+        return self._clear_pins([block for block in reversed(found.values()) if block.pin is not None], now)
 
     def evict_from(self, keys: Collection[BlockKey], why: Removal = Removal.ASKED) -> list[Block]:
         """Evict and return the cached blocks among ``keys`` and their descendants, except those with a hard pin."""
-        found = chains.from_on(self._stored, keys).values()
+        found = self.tree.find_descendants(keys).values()
         evicted = [block for block in reversed(found) if block.state is BlockState.FREE and block.pin is not Pin.HARD]
         self._dequeue(evicted)
         return self._remove(evicted, why)
@@ -176,14 +216,19 @@ class Cache:
         request uses them, and a shorter request assigns only the start of such a chain.
         """
         keys = {block.key for block in blocks if block.key is not None}
-        if sum(self._num_children.get(key, 0) for key in keys) > sum(block.parent in keys for block in blocks):
+        if sum(map(len, map(self.tree.get_children, keys))) > sum(block.parent in keys for block in blocks):
             return self.evict_from(keys, Removal.QUOTA)
         self._dequeue(blocks)
         return self._remove(blocks, Removal.QUOTA)
 
+    def give_up_retained(self, count: int, tenant: Namespace) -> list[Block]:
+        """Evict and return up to ``count`` of a tenant's retained blocks, earliest deadline first."""
+        return self._remove(self.retained.take_first(count, tenant), Removal.QUOTA)
+
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> list[Block]:
         """Evict and return exactly ``count`` blocks that ``may_go`` accepts, or none if there are too few."""
-        found = list(islice(chains.loose(self._stored, self._num_children, may_go), count))
+        leaves = sorted(self.tree.leaves, key=attrgetter("let_go"))
+        found = list(islice(chains.loose(self._stored, self.num_children, may_go, leaves), count))
         if len(found) < count:
             return []
         self._dequeue(found)
@@ -191,10 +236,21 @@ class Cache:
 
     def prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
         """Return the key chains of the most recently used cached prefixes whose last keys are not in ``known``."""
-        cached = [block for block in self._stored.values() if block.state is BlockState.FREE]
-        parents = {block.parent for block in cached}
-        leaves = [block for block in cached if block.key not in parents and block.key not in known]
-        leaves.sort(key=lambda block: block.let_go, reverse=True)
+        ends: dict[Block, None] = {}
+        for leaf in self.tree.leaves:
+            block: Block | None = leaf
+            while block is not None and block not in ends:  # Go up through held blocks.
+                ends[block] = None
+                block = self._stored.get(block.parent) if block.parent and block.state is not _FREE else None
+        leaves = [
+            block
+            for block in ends
+            if block.state is _FREE
+            and block.key
+            and block.key not in known
+            and not any(child.state is _FREE for child in self.tree.get_children(block.key))
+        ]
+        leaves.sort(key=attrgetter("let_go"), reverse=True)
         return tuple(islice(filter(None, (chains.prompt(self._stored, block) for block in leaves)), _MAX_PREFIXES))
 
     @property
@@ -216,16 +272,16 @@ class Cache:
         keyed = [block for block in blocks if block.key is not None]
         pinned = [block for block in keyed if block.pin is not None]
         cached = len([block for block in keyed if block.state is BlockState.FREE])
-        holds_true(self._stored == {block.key: block for block in keyed}, "each key must map to its block")
-        parents = dict(Counter([block.parent for block in keyed if block.parent is not None]))
-        holds_true(self._num_children == parents, "child counts must match the parent links")
+        self.tree.check_invariants(keyed)
         for pin, queue in self._pinned.items():
             expected = {block for block in pinned if block.pin is pin and block.state is BlockState.FREE}
             holds_true(queue.keys() == expected, "each pin queue must hold the cached blocks with that pin")
             cached -= len(expected)
-        holds_true(len(self._policy) == cached, "the eviction policy must track all unpinned cached blocks")
+        retained = [block for block in keyed if block.retained_until and block.pin is None and block.state is _FREE]
+        holds_true(len(retained) == len(self.retained) and all(map(self.retained.__contains__, retained)), "retention must match")
+        holds_true(len(self._policy) == cached - len(retained), "the eviction policy must track all other cached blocks")
         holds_true(self._hard_pins == sum(block.pin is Pin.HARD for block in pinned), "the hard pin count must match the blocks")
-        rest = [block for block in blocks if block.key is None and (block.pin is not None or block.uses)]
+        rest = [block for block in blocks if block.key is None and (block.pin is not None or block.uses or block.retained_until)]
         holds_true(not rest, "only stored blocks may have a pin or a hit count")
         leaves = [self._stored.get(key) for key in self.pinned]
         holds_true(
@@ -233,37 +289,35 @@ class Cache:
         )
 
     def _dequeue(self, blocks: Sequence[Block]) -> None:
-        """Remove cached blocks from the eviction policy or from their pin queue."""
-        pinned = [block for block in blocks if block.pin is not None]
-        for block in pinned:
+        """Remove cached blocks from the eviction policy, the retention queue or their pin queue."""
+        plain, retained = [], []
+        for block in blocks:
             if block.pin is not None:
                 del self._pinned[block.pin][block]
-        self._policy.remove([block for block in blocks if block.pin is None] if pinned else blocks)
+            elif block.retained_until:
+                retained.append(block)
+            else:
+                plain.append(block)
+        self.retained.remove(retained)
+        self._policy.remove(plain)
 
     def _remove(self, blocks: list[Block], why: Removal = Removal.NEEDED) -> list[Block]:
+        self._forget_pins(self.tree.remove(blocks, why))
         for block in blocks:
-            if block.key is None:
-                raise InternalError(f"cannot evict block {block.id}, which has no key")
-            del self._stored[block.key]
-            self.pinned.discard(block.key)
-            self._journal.removed(block.key, why)
-            self._set_parent(block, None)
-            block.key = block.pin = None
+            block.pin = None
             block.uses = block.hits = 0
+            block.retained_until = 0.0
         return blocks
 
-    def _set_parent(self, block: Block, parent: BlockKey | None) -> None:
-        """Set the block's parent and update the child counts."""
-        before = block.parent
-        if before == parent:
-            return
-        if before is not None:
-            self._num_children[before] -= 1
-            if not self._num_children[before]:
-                del self._num_children[before]
-        if parent is not None:
-            self._num_children[parent] = self._num_children.get(parent, 0) + 1
-        block.parent = parent
+    def _forget_pins(self, keys: Iterable[BlockKey]) -> None:
+        for key in self.pinned.intersection(keys) if self.pinned else ():
+            self.pinned.remove(key)
+            self._pinned_tails.pop(key, None)
+
+    def _clear_pins(self, blocks: list[Block], now: float) -> list[Block]:
+        self._hard_pins -= sum(block.pin is Pin.HARD for block in blocks)
+        self._set_pin(blocks, None, now)
+        return blocks
 
     def _set_pin(self, blocks: Sequence[Block], pin: Pin | None, now: float) -> None:
         """Change the pin of ``blocks``, which must list children before parents."""

@@ -69,15 +69,18 @@ def from_on(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) -> dict[
 
 
 def loose(
-    stored: Mapping[BlockKey, Block], continued: Mapping[BlockKey, int], may_go: Callable[[Block], bool]
+    stored: Mapping[BlockKey, Block],
+    continued: Mapping[BlockKey, int],
+    may_go: Callable[[Block], bool],
+    leaves: Iterable[Block] | None = None,
 ) -> Iterator[Block]:
     """Yield each block that ``may_go`` accepts along with all of its descendants: oldest prefix first, children before parents.
 
-    ``continued`` maps each key to its number of stored children.
+    ``continued`` maps each key to its number of stored children. ``leaves`` saves the search for the blocks without any.
     """
     num_yielded: Counter[BlockKey | None] = Counter()
-    for key, end in stored.items():
-        block: Block | None = end if key not in continued else None
+    for end in (block for key, block in stored.items() if key not in continued) if leaves is None else leaves:
+        block: Block | None = end
         while (
             block is not None
             and block.key is not None

@@ -7,6 +7,7 @@ from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from itertools import compress
+from typing import cast
 
 from kvferry.kvstore.holds import holds_true
 from kvferry.types import BlockId
@@ -86,7 +87,7 @@ class FreeRuns:
             self.remove(taken)
         rest: list[BlockId] = []
         while missing := count - len(taken) - len(rest):
-            run = [BlockId(block) for block in self._find(missing)]
+            run = cast("list[BlockId]", list(self._find(missing)))
             self.remove(run)
             rest += run
         return taken + sorted(rest)

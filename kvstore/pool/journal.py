@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
@@ -15,7 +16,8 @@ __all__ = ["Changes", "Journal", "Removal", "Removed", "Stored"]
 _MAX_EVENTS = 1 << 16
 
 
-@dataclass(frozen=True, slots=True)
+# Events are immutable, but not frozen: that would triple the cost of reading the journal.
+@dataclass(slots=True, unsafe_hash=True)
 class Stored:
     """Journal event: a block was stored under ``key``. ``parent`` is the key of the preceding block, if known."""
 
@@ -32,7 +34,7 @@ class Removal(Enum):
     QUOTA = "its namespace was at its quota"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class Removed:
     """Journal event: the block stored under ``key`` was evicted."""
 
@@ -56,35 +58,41 @@ class Journal:
     """
 
     def __init__(self) -> None:
-        self._events: deque[tuple[BlockKey, BlockKey | Removal | None] | BlockKey] = deque(maxlen=_MAX_EVENTS)
+        self._keys: deque[BlockKey] = deque(maxlen=_MAX_EVENTS)
+        self._details: deque[BlockKey | Removal | None] = deque(maxlen=_MAX_EVENTS)
         self._position = 0
 
     def stored(self, key: BlockKey, parent: BlockKey | None) -> None:
         """Append a :class:`Stored` event."""
-        self._events.append((key, parent))
-        self._position += 1
+        self.extend((key,), (parent,))
 
     def removed(self, key: BlockKey, why: Removal) -> None:
         """Append a :class:`Removed` event."""
-        self._events.append(key if why is Removal.NEEDED else (key, why))
-        self._position += 1
+        self.extend((key,), (why,))
+
+    def extend(self, keys: Sequence[BlockKey], details: Iterable[BlockKey | Removal | None]) -> None:
+        """Append one event per key. Its detail is the parent of a stored block, or the cause of a removal."""
+        self._keys += keys
+        self._details += details
+        self._position += len(keys)
 
     def since(self, position: int) -> Changes | None:
         """Return the events from ``position`` on. Returns None if it is outside the buffer; the reader then needs a snapshot."""
-        missing = self._position - position
-        if not 0 <= missing <= len(self._events):
+        if (entries := self.read(position)) is None:
             return None
-        latest = reversed([*islice(reversed(self._events), missing)])  # Reading from the left would walk the whole buffer.
-        return Changes(self._position, tuple(map(_make_event, latest)))
+        events = [Removed(key, detail) if isinstance(detail, Removal) else Stored(key, detail) for key, detail in entries]
+        return Changes(self._position, tuple(events))
+
+    def read(self, position: int) -> Iterator[tuple[BlockKey, BlockKey | Removal | None]] | None:
+        """Like :meth:`since`, but return the key and detail of each event, which is cheaper."""
+        missing = self._position - position
+        if not 0 <= missing <= len(self._keys):
+            return None
+        # Reading from the left would walk the whole buffer.
+        keys, details = [*islice(reversed(self._keys), missing)], [*islice(reversed(self._details), missing)]
+        return zip(reversed(keys), reversed(details), strict=True)
 
     @property
     def position(self) -> int:
         """The position of the next event."""
         return self._position
-
-
-def _make_event(entry: tuple[BlockKey, BlockKey | Removal | None] | BlockKey) -> Stored | Removed:
-    if not isinstance(entry, tuple):
-        return Removed(entry)
-    key, other = entry
-    return Removed(key, other) if isinstance(other, Removal) else Stored(key, other)

@@ -7,11 +7,13 @@ block is stored again.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress, repeat
+from operator import is_
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.pool.journal import Changes, Removal, Stored
+from kvferry.kvstore.pool.journal import Changes, Removal, Removed
 from kvferry.stored import LookupPart, MissReason
 
 __all__ = ["Misses"]
@@ -47,37 +49,36 @@ class Misses:
 
     def note(self, keys: Iterable[BlockKey], reason: MissReason, now: float, detail: str = "") -> None:
         """Record that ``keys`` became unavailable. ``detail`` is shown to operators and names, for example, a peer or field."""
-        cause = _Cause(reason, now, detail)
+        causes, cause = self._causes, _Cause(reason, now, detail)
         for key in keys:
-            self._causes[key] = cause
-            self._causes.move_to_end(key)
-        while len(self._causes) > self._max_keys:
-            self._causes.popitem(last=False)
+            causes[key] = cause
+            causes.move_to_end(key)
+        for _ in range(len(causes) - self._max_keys):
+            causes.popitem(False)
 
     def follow(self, changes: Changes, now: float) -> None:
         """Record the evictions in ``changes``, and clear the entries of blocks that were stored again."""
-        evicted: dict[BlockKey, Removal] = {}
-        for event in changes.events:
-            if isinstance(event, Stored):
-                evicted.pop(event.key, None)
-                self._causes.pop(event.key, None)
-            else:
-                evicted[event.key] = event.why
-        for why in Removal:
-            reason = MissReason.EXPIRED if why is Removal.EXPIRED else MissReason.EVICTED
-            self.note((key for key, removal in evicted.items() if removal is why), reason, now, _EVICTION_DETAILS[why])
+        self.apply({event.key: event.why if isinstance(event, Removed) else None for event in changes.events}, now)
+
+    def apply(self, latest: Mapping[BlockKey, BlockKey | Removal | None], now: float) -> None:
+        """Like :meth:`follow`, given the detail of each key's latest journal event."""
+        for key in filter(self._causes.__contains__, latest):
+            del self._causes[key]
+        for why, detail in _EVICTION_DETAILS.items():
+            keys = compress(latest, map(is_, latest.values(), repeat(why)))
+            self.note(keys, MissReason.EXPIRED if why is Removal.EXPIRED else MissReason.EVICTED, now, detail)
 
     def explain(self, keys: Sequence[BlockKey], stored: Sequence[bool], now: float) -> tuple[LookupPart, ...]:
         """Split a lookup into its cached prefix and ranges of missed blocks, each with its reason.
 
         ``stored`` has one flag per key. A stored block after a gap is unusable and inherits the reason of the gap.
         """
-        found = next((place for place, is_stored in enumerate(stored) if not is_stored), len(keys))
+        found = len(keys) if all(stored) else stored.index(False)
         parts = [LookupPart(0, found)] if found else []
         first, cause = found, _UNKNOWN
-        for place in range(found, len(keys)):
+        for place in () if self._causes.keys().isdisjoint(keys) else range(found, len(keys)):
             latest = cause if stored[place] else self._causes.get(keys[place], _UNKNOWN)
-            if latest != cause and place > first:
+            if latest is not cause and latest != cause and place > first:
                 parts.append(_make_part(first, place, cause, now))
                 first = place
             cause = latest

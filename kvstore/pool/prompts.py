@@ -1,13 +1,14 @@
-"""Lists, pins and evicts cached prefixes for ``kvferry blocks``. Functions are O(stored blocks) unless noted.
+"""Lists, pins and evicts cached prefixes for ``kvferry blocks``.
 
-An operator identifies a prefix by ``digits``, the leading hex digits of its last block key.
+An operator identifies a prefix by ``digits``, the leading hex digits of its last block key. With all digits, the functions that
+take a pool visit only the prefix. Otherwise they visit every stored block, as do :func:`copied` and those that take a mapping.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -65,9 +66,9 @@ def pin_prompt(pool: BlockPool, digits: str, pin: Pin | None) -> int:
         return 0
     if pin:
         return pool.pin((key,), pin)
-    if any(block.parent == key and block.pin is not None for block in pool.stored().values()):
-        return len(keys_up_to(pool, key)) if pool.forget_pin(key) else 0
-    return pool.unpin((stem(pool.stored(), key, lambda block: block.pin is not None, pool.pinned),))
+    was_pinned = key in pool.pinned
+    num_unpinned = pool.unpin_prefix(key)
+    return len(keys_up_to(pool, key)) if was_pinned and pool.stored()[key].pin else num_unpinned
 
 
 def evict_prompt(pool: BlockPool, digits: str) -> int:
@@ -75,12 +76,16 @@ def evict_prompt(pool: BlockPool, digits: str) -> int:
 
     Raises the errors of :func:`evictable`.
     """
-    first = evictable(pool.stored(), digits)
+    first = evictable(pool.stored(), digits, lambda key: sum(not child.is_tail for child in pool.tree.get_children(key)))
     return 0 if first is None else pool.evict((first,))
 
 
-def evictable(stored: Mapping[BlockKey, Entry], digits: str) -> BlockKey | None:
+def evictable(
+    stored: Mapping[BlockKey, Entry], digits: str, count_branches: Callable[[BlockKey], int] | None = None
+) -> BlockKey | None:
     """Return the first unshared key of the prefix whose last key starts with ``digits``, or None if no key matches.
+
+    ``count_branches`` returns the number of blocks that directly extend a key, which saves a scan.
 
     Raises:
         InvalidRequestError: Several keys match.
@@ -91,7 +96,7 @@ def evictable(stored: Mapping[BlockKey, Entry], digits: str) -> BlockKey | None:
     if isinstance(end := stored[key], Block) and end.pin is Pin.HARD:
         why = "the prefix is pinned with --hard, or is part of a longer one that is"
         raise ConfigError("no blocks were evicted", why=why, hint="Run `kvferry blocks unpin` first.")
-    return stem(stored, key, lambda _: True)
+    return stem(stored, key, lambda _: True) if count_branches is None else _find_stem(stored, key, count_branches)
 
 
 def keys_of(pool: BlockPool, digits: str) -> tuple[BlockKey, ...]:
@@ -150,7 +155,7 @@ def parse_key(digits: str) -> BlockKey | None:
     return BlockKey(bytes.fromhex(digits)) if re.fullmatch("[0-9a-f]{32}", digits) else None
 
 
-def named(stored: Mapping[BlockKey, Entry], digits: str) -> BlockKey | None:
+def named(stored: Collection[BlockKey], digits: str) -> BlockKey | None:
     """Return the key whose hex form starts with ``digits``, or None. Raises InvalidRequestError if several match."""
     if full := parse_key(digits):
         return full if full in stored else None
@@ -170,9 +175,11 @@ def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool
         ends: Last keys of other prefixes. These count as shared even without a branch.
     """
     num_children = Counter(block.parent for block in stored.values() if counts(block))
-    for _ in stored:  # Bounded, because an engine may have supplied keys that form a cycle.
-        parent = stored[key].parent
-        if parent is None or parent not in stored or num_children[parent] > 1 or parent in ends:
-            break
-        key = parent
+    return _find_stem(stored, key, lambda parent: 2 if parent in ends else num_children[parent])
+
+
+def _find_stem(stored: Mapping[BlockKey, Entry], key: BlockKey, count_branches: Callable[[BlockKey], int]) -> BlockKey:
+    passed = {key}  # An engine may have supplied keys that form a cycle.
+    while (parent := stored[key].parent) and parent in stored and parent not in passed and count_branches(parent) <= 1:
+        passed.add(key := parent)
     return key

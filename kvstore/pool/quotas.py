@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
 
 from kvferry.keys import Namespace, get_tenant
 from kvferry.kvstore.holds import Block, holds_true
 from kvferry.types import BlockState
 
 __all__ = ["Quotas"]
+
+_get_namespace = attrgetter("namespace")
 
 
 class Quotas:
@@ -25,7 +29,7 @@ class Quotas:
     def __init__(self, most: Mapping[Namespace, int]) -> None:
         self.most = dict(most)
         self._blocks: Counter[Namespace] = Counter()
-        # Ordered by time of release or unpinning. excess() skips entries that were since acquired, pinned or reassigned.
+        # Ordered by time of release or unpinning. excess() skips entries that were since acquired, protected or moved.
         self._cached: dict[Namespace, OrderedDict[Block, None]] = {namespace: OrderedDict() for namespace in most}
 
     def blocks(self, namespace: Namespace) -> int:
@@ -45,21 +49,31 @@ class Quotas:
 
     def claim(self, namespace: Namespace, blocks: Iterable[Block]) -> None:
         """Reassign blocks to a namespace. Blocks received from a peer have none until a request uses them."""
-        for block in blocks:
-            if block.namespace != namespace:
-                self.give_back(block.namespace, 1)
-                self.take(namespace, 1)
-                block.namespace = namespace
+        moved = [block for block in blocks if block.namespace != namespace]
+        if moved:
+            self.uncharge(moved)
+            self.take(namespace, len(moved))
+        for block in moved:
+            block.namespace = namespace
+
+    def uncharge(self, blocks: Iterable[Block]) -> None:
+        """Subtract blocks from their namespaces' usage."""
+        for namespace, count in Counter(map(_get_namespace, blocks)).items():
+            self.give_back(namespace, count)
 
     def let_go(self, blocks: Iterable[Block]) -> None:
         """Record released blocks as eviction candidates. ``blocks`` must list children before parents."""
         if not self._cached:
             return
-        for block in blocks:
-            cached = self._cached.get(get_tenant(block.namespace))
-            if cached is not None:
-                cached[block] = None
-                cached.move_to_end(block)
+        for namespace, run in groupby(blocks, _get_namespace):
+            if (cached := self._cached.get(get_tenant(namespace))) is not None:
+                for block in run:
+                    cached[block] = None
+                    cached.move_to_end(block)
+
+    def count_excess(self, tenant: Namespace, more: int) -> int:
+        """Return by how many blocks a tenant would exceed its quota with ``more`` new ones."""
+        return max(0, self._blocks[tenant] + more - self.most[tenant]) if tenant in self.most else 0
 
     def excess(self, namespace: Namespace, more: int) -> list[Block]:
         """Select the least recently used blocks that a namespace must evict to allocate ``more`` within its quota."""
@@ -67,7 +81,7 @@ class Quotas:
         cached = self._cached.get(tenant)
         if cached is None:
             return []
-        over = self._blocks[tenant] + more - self.most[tenant]
+        over = self.count_excess(tenant, more)
         victims: list[Block] = []
         while len(victims) < over and cached:
             block, _ = cached.popitem(last=False)
@@ -86,4 +100,4 @@ class Quotas:
 
 def _is_evictable(block: Block, tenant: Namespace) -> bool:
     is_cached = block.state is BlockState.FREE and block.key is not None
-    return is_cached and block.pin is None and get_tenant(block.namespace) == tenant
+    return is_cached and block.pin is None and not block.retained_until and get_tenant(block.namespace) == tenant

@@ -51,7 +51,7 @@ class Lookups:
 
     def serve(self, store: Store) -> None:
         """Switch to a new pool generation, and record why the previous one's blocks are gone."""
-        before, self._store, self._position = self._store, store, -1
+        before, self._store, self._position = self._store, store, 0
         if before is None or before.fingerprint != store.fingerprint:
             return  # Keys of another fingerprint are never looked up again.
         keys = [event.key for event in before.changes(-1).events]
@@ -128,9 +128,9 @@ class Lookups:
         return NamespaceUse(namespace, use.blocks[None], missed, blocks, quota, use.sent_bytes)
 
     def _apply_journal(self, store: Store) -> None:
-        changes = store.changes(self._position)
-        self._position = changes.position
-        self.misses.follow(changes, self._clock.now())
+        entries, self._position = store.ask(lambda pool, _: (pool.tree.journal.read(self._position), pool.position))
+        latest = store.ask(lambda pool, _: dict.fromkeys(pool.stored())) if entries is None else dict(entries)
+        self.misses.apply(latest, self._clock.now())
 
 
 def _belongs_to(recorded: str, request: str) -> bool:

@@ -1,0 +1,125 @@
+"""Tracks the blocks that requests have asked to keep for a time, in memory and on disk."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import groupby, islice
+from operator import attrgetter
+
+from kvferry.keys import BlockKey, Namespace, get_tenant
+from kvferry.kvstore.holds import Block
+from kvferry.kvstore.pool.deadlines import Deadlines
+
+__all__ = ["MAX_RETAINED_FRACTION", "Retained", "RetainedPrefixes"]
+
+MAX_RETAINED_FRACTION = 0.5
+"""The fraction of a pool, or of a disk tier, that tenants without a quota may retain together."""
+
+_Group = tuple[Namespace, float]  # tenant, deadline
+
+
+class Retained:
+    """Orders retained blocks by deadline, then by release. A parent's deadline is never earlier, so children come first.
+
+    The ``take_`` methods end the retention of the blocks that they return.
+    """
+
+    def __init__(self) -> None:
+        self._group_of: dict[Block, _Group] = {}
+        self._groups: dict[_Group, dict[Block, None]] = {}
+        self._deadlines: Deadlines[_Group] = Deadlines()
+        self._tenants: dict[Namespace, Deadlines[_Group]] = {}
+        self._counts: Counter[Namespace] = Counter()
+
+    def __len__(self) -> int:
+        return len(self._group_of)
+
+    def __contains__(self, block: Block) -> bool:
+        return block in self._group_of
+
+    def add(self, blocks: Iterable[Block]) -> None:
+        """Queue released blocks until their ``retained_until``. ``blocks`` lists children before parents."""
+        for (namespace, deadline), run in groupby(blocks, attrgetter("namespace", "retained_until")):
+            tenant, added = get_tenant(namespace), dict.fromkeys(run)
+            group = tenant, deadline
+            self._groups.setdefault(group, {}).update(added)
+            self._group_of.update(dict.fromkeys(added, group))
+            self._deadlines.set(group, deadline)
+            self._tenants.setdefault(tenant, Deadlines()).set(group, deadline)
+            self._counts[tenant] += len(added)
+
+    def remove(self, blocks: Iterable[Block]) -> None:
+        """Dequeue blocks, which keep their deadlines."""
+        for group, run in groupby(blocks, self._group_of.pop):
+            tenant, members = group[0], self._groups[group]
+            self._counts[tenant] -= len([members.pop(block) for block in run])
+            if not members:
+                del self._groups[group]
+                self._deadlines.drop(group)
+                self._tenants[tenant].drop(group)
+            if not self._counts[tenant]:
+                del self._counts[tenant], self._tenants[tenant]
+
+    def take_first(self, count: int, tenant: Namespace | None = None) -> list[Block]:
+        """Take up to ``count`` blocks with the earliest deadlines, of one tenant or of all."""
+        queue = self._deadlines if tenant is None else self._tenants.get(tenant)
+        taken: list[Block] = []
+        while len(taken) < count and queue and (due := queue.first()):
+            taken += self._take(due[0], count - len(taken))
+        return taken
+
+    def take_expired(self, now: float) -> list[Block]:
+        taken: list[Block] = []
+        while (due := self._deadlines.first()) and due[1] <= now:
+            taken += self._take(due[0], None)
+        return taken
+
+    def take_excess(self, max_blocks: int, exempt: Container[Namespace]) -> list[Block]:
+        """Take blocks, from the tenant with the most, until the tenants outside ``exempt`` retain ``max_blocks`` together."""
+        taken: list[Block] = []
+        while len(self) > max_blocks:
+            counts = {tenant: count for tenant, count in self._counts.items() if tenant not in exempt}
+            if (excess := sum(counts.values()) - max_blocks) <= 0:
+                break
+            largest = max(counts, key=counts.__getitem__)
+            taken += self.take_first(min(excess, -(-counts[largest] // 8)), largest)  # Another may then be the largest.
+        return taken
+
+    def _take(self, group: _Group, count: int | None) -> list[Block]:
+        blocks = list(islice(self._groups[group], count))
+        self.remove(blocks)
+        for block in blocks:
+            block.retained_until = 0.0
+        return blocks
+
+
+class RetainedPrefixes:
+    """The prefixes that a disk tier should retain, by their last keys. A block that several share counts for each."""
+
+    def __init__(self) -> None:
+        self._ends: dict[BlockKey, tuple[float, int, Namespace]] = {}  # deadline, number of blocks, tenant
+
+    def add(self, keys: Sequence[BlockKey], tenant: Namespace, deadline: float) -> None:
+        """Retain a prefix, in place of those that it contains and outlasts, such as a conversation's earlier turns."""
+        for key in self._ends.keys() & keys:
+            if self._ends[key][0] <= deadline:
+                del self._ends[key]
+        if keys:
+            self._ends.setdefault(keys[-1], (deadline, len(keys), tenant))
+
+    def trim(self, now: float, max_blocks: int, quotas: Mapping[Namespace, int]) -> list[BlockKey]:
+        """Drop the expired prefixes, then those with the earliest deadlines until the rest fit, and return the rest.
+
+        Tenants without an entry in ``quotas`` share ``max_blocks``.
+        """
+        room: dict[Namespace | None, int] = {None: max_blocks}
+        room.update(quotas.items())
+        for key in sorted(self._ends, key=self._ends.__getitem__, reverse=True):
+            deadline, num_blocks, tenant = self._ends[key]
+            payer = tenant if tenant in quotas else None
+            if deadline <= now or num_blocks > room[payer]:
+                del self._ends[key]
+            else:
+                room[payer] -= num_blocks
+        return list(self._ends)

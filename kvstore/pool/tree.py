@@ -1,0 +1,148 @@
+"""The prefix tree of a pool's stored blocks, with links in both directions."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.holds import Block, holds_true
+from kvferry.kvstore.pool.journal import Journal, Removal
+
+__all__ = ["Tree"]
+
+
+class Tree:
+    """Indexes stored blocks by key and by parent, and logs the changes. A parent need not be stored. Callers only read fields.
+
+    A *tail* is a short chain with what a hybrid model's windows and recurrent states need at one block of a prefix, its
+    *boundary*. It hangs off that prefix but does not extend it. Tails of nearby boundaries may share blocks.
+
+    Attributes:
+        leaves: The blocks without children.
+        forks: The children of each key that has several.
+        tails: The keys of each boundary's tail.
+        num_children: A live view of the number of children of each key that has any.
+    """
+
+    def __init__(self) -> None:
+        self.stored: dict[BlockKey, Block] = {}
+        self.leaves: dict[Block, None] = {}
+        self.forks: dict[BlockKey, dict[Block, None]] = {}
+        self.tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
+        self.journal = Journal()
+        self._child: dict[BlockKey, Block] = {}  # One child of each parent. Nearly all have no other.
+        self._boundaries: dict[BlockKey, BlockKey] = {}  # By the last key of their tails.
+        self.num_children: Mapping[BlockKey, int] = _ChildCounts(self._child, self.forks)
+
+    def get_children(self, key: BlockKey) -> Collection[Block]:
+        return self.forks.get(key) or ((child,) if (child := self._child.get(key)) else ())
+
+    def add(self, entries: Iterable[tuple[Block, BlockKey, BlockKey | None, int]]) -> None:
+        """Store each (block, key, parent key, index in its hold), unless another block has the key. A parent never changes."""
+        stored, leaves, child = self.stored, self.leaves, self._child
+        keys: list[BlockKey] = []
+        parents: list[BlockKey | None] = []
+        for block, key, parent, place in entries:
+            if stored.setdefault(key, block) is not block or block.parent is not None:
+                continue
+            if block.key is None:
+                block.key = key
+                keys.append(key)
+                parents.append(parent)
+                if key not in child:
+                    leaves[block] = None
+            block.place = place
+            if parent is None:
+                continue
+            block.parent = parent
+            if (before := stored.get(parent)) is not None:
+                leaves.pop(before, None)
+                block.is_tail |= before.is_tail
+                if before.place >= place:
+                    block.place = before.place + 1
+            if (sibling := child.setdefault(parent, block)) is not block:
+                self.forks.setdefault(parent, {sibling: None})[block] = None
+        self.journal.extend(keys, parents)
+
+    def remove(self, blocks: Iterable[Block], why: Removal) -> list[BlockKey]:
+        """Remove stored blocks, and return the keys that they had."""
+        stored, leaves, child, forks = self.stored, self.leaves, self._child, self.forks
+        keys: list[BlockKey] = []
+        for block in blocks:
+            key, parent = block.key, block.parent
+            assert key is not None  # noqa: S101 - the block is stored
+            keys.append(key)
+            del stored[key]
+            leaves.pop(block, None)
+            block.key = block.parent = None
+            if block.is_tail:
+                block.is_tail = False
+                self.tails.pop(self._boundaries.pop(key, key), None)
+            if parent is None:
+                continue
+            if parent in forks:
+                siblings = forks[parent]
+                del siblings[block]
+                child[parent] = siblings.popitem()[0]  # Unlike next(iter()), this does not rescan deleted entries.
+                siblings[child[parent]] = None
+                if len(siblings) == 1:
+                    del forks[parent]
+            else:
+                del child[parent]
+                if parent in stored:
+                    leaves[stored[parent]] = None
+        self.journal.extend(keys, [why] * len(keys))
+        return keys
+
+    def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
+        """Record the stored blocks among ``keys`` as the tail of ``boundary``, until the last of them is removed."""
+        found = {key: self.stored[key] for key in (*self.tails.get(boundary, ()), *keys) if key in self.stored}
+        if not found:
+            return
+        first, last = next(iter(found)), next(reversed(found))
+        self.add([(found[first], first, boundary, 0)])  # A restore does not know the parent.
+        for block in found.values():
+            block.is_tail = True
+        self.tails.pop(self._boundaries.get(last, boundary), None)
+        self.tails[boundary], self._boundaries[last] = tuple(found), boundary
+
+    def find_descendants(self, keys: Iterable[BlockKey]) -> dict[BlockKey, Block]:
+        """Return the stored blocks among ``keys`` and their descendants, parents before children. O(blocks found)."""
+        found: dict[BlockKey, Block] = {}  # Children before parents, until it is reversed.
+        for first in keys:
+            walked: dict[BlockKey, Block] = {}
+            pending = [self.stored[first]] if first in self.stored else list(self.get_children(first))
+            while pending:
+                block = pending.pop()
+                if (key := block.key) is not None and key not in found and key not in walked:
+                    walked[key] = block
+                    pending += self.get_children(key)
+            found.update(reversed(walked.items()))
+        return dict(reversed(found.items()))
+
+    def check_invariants(self, keyed: Sequence[Block]) -> None:
+        """Raise AssertionError unless the indexes describe exactly the blocks ``keyed``."""
+        holds_true(self.stored == {block.key: block for block in keyed}, "each key must map to its block")
+        parents = Counter([block.parent for block in keyed if block.parent is not None])
+        forks = {key: len(children) for key, children in self.forks.items()}
+        holds_true(dict.fromkeys(self._child, 1) | forks == parents, "child counts must match the parent links")
+        links = [*self._child.items(), *((key, block) for key, children in self.forks.items() for block in children)]
+        holds_true(not [key for key, block in links if block.parent != key], "child links must match the parent links")
+        holds_true(self.leaves.keys() == {block for block in keyed if block.key not in parents}, "leaves must have no children")
+        holds_true(all(keys[-1] in self.stored for keys in self.tails.values()), "each tail must end in a stored block")
+
+
+class _ChildCounts(Mapping[BlockKey, int]):
+    def __init__(self, child: Mapping[BlockKey, Block], forks: Mapping[BlockKey, Collection[Block]]) -> None:
+        self._child = child
+        self._forks = forks
+
+    def __getitem__(self, key: BlockKey) -> int:
+        return len(self._forks.get(key) or (self._child[key],))
+
+    def __iter__(self) -> Iterator[BlockKey]:
+        return iter(self._child)
+
+    def __len__(self) -> int:
+        return len(self._child)
