@@ -47,11 +47,12 @@ def test_delete_removes_descendants_but_not_ancestors_or_held_blocks(attach):
 def test_deleted_blocks_stay_gone_after_a_restart(worker, attach):
     worker.call(api.LEASE, Lease("reader", KEYS[:3]))
     worker.call(api.RELEASE, "reader")
-    assert worker.call(api.DELETE_BLOCKS, (KEYS[0], OTHER[0])) >= 203
-    assert not any(worker.probe(KEYS + OTHER))
+    assert worker.call(api.DELETE_BLOCKS, (KEYS[1], OTHER[100])) == 105
+    expected = [1] + [0] * 5 + [1] * 100 + [0] * 100
+    assert worker.probe(KEYS + OTHER) == expected
     worker = restart(worker, attach)
     wait_until(lambda: worker.status().disk)
-    assert not any(worker.probe(KEYS + OTHER))
+    assert worker.probe(KEYS + OTHER) == expected
 
 
 def test_prefetch_restores_without_a_lookup_or_a_hold(worker):

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import TYPE_CHECKING
 
 from kvferry.control import OpenGrant
-from kvferry.errors import Stage
+from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.base import BasePool
@@ -40,6 +40,7 @@ class CachePool(BasePool):
     """A pool with the lower tiers that ``open_tiers`` returns. ``replicas`` counts the hot prefixes that it copied to peers."""
 
     open_tiers: Callable[[CachePool], tuple[DiskTier | None, ObjectTier | None]] = lambda pool: (None, None)
+    max_retention_seconds: float = 24 * 3600.0
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -91,6 +92,19 @@ class CachePool(BasePool):
         blocks = self.last_generation.store.lease(owner, keys, seconds, namespace, counts=counts)
         self._sweep_within(seconds)
         return blocks
+
+    async def delete(self, keys: Collection[BlockKey]) -> int:
+        """Remove ``keys`` and their descendants from memory and disk, except held and hard-pinned blocks. Returns the count.
+
+        Raises PeerUnavailableError if the disk is out of service, because it may serve the blocks again when it recovers.
+        """
+        store, disk = self.last_generation.store, self.disk
+        num_on_disk_alone = await disk.delete(keys) if disk else 0
+        num_in_memory = store.ask(lambda pool, _: pool.evict(keys))
+        if disk and (num_on_disk_alone is None or (num_in_memory and await disk.delete(keys) is None)):
+            why, where = disk.describe_failure() or "the sidecar is stopping", Where(peer=str(self.address))
+            raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
+        return num_in_memory + (num_on_disk_alone or 0)
 
     def _is_stored(self, key: BlockKey) -> bool:
         store, index = self.store_or_none, self.disk.index() if self.disk else None

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
+from contextlib import aclosing
+from dataclasses import replace
 from random import Random
+from typing import cast
 
 from kvferry.control import (
     Acquire,
     Acquired,
+    CopyProgress,
+    CopyPrompt,
     Empty,
     Extend,
     Lease,
@@ -34,7 +39,9 @@ from kvferry.kvstore.daemon.replication.migration import Migration, MigrationRec
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Fetcher, Replicator
+from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
+from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
 from kvferry.kvstore.directory import Directory
@@ -60,6 +67,7 @@ class CacheServices:
         sources: list[Source] = [source for source in (node.disk, peers, node.objects) if source is not None]
         self._restorer = Restorer(node, sources, node.disk)
         self._prefetcher = Prefetcher(node, self._restorer)
+        self.keeper = Keeper(node, node.disk) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
         self._reporter, evictions = Reporter(directory, node.address, get_contents), EvictionFeed(get_contents)
         reads, fetcher = ReadServer(node, replicator, node.disk), Fetcher(node, directory)
@@ -69,7 +77,7 @@ class CacheServices:
             (api.TAKE_OVER, lambda request, _: migrations.take(request)),
             (api.READ_BLOCKS, lambda request, call: reads.lend(request, rpc.get_timeout(call))),
             (api.FETCH_BLOCKS, lambda request, call: fetcher.fetch(request, rpc.get_timeout(call))),
-            (api.COPY_PROMPT, lambda request, call: replicator.copy_prompt(request, call.peer)),
+            (api.COPY_PROMPT, self._copy_prompt),
             (api.PREFETCH, self._prefetch),
         ]
         self.attachment_handlers: rpc.Handlers = [
@@ -86,11 +94,21 @@ class CacheServices:
 
     def create_work(self) -> list[Coroutine[None, None, None]]:
         """Return the background work, which runs until cancelled."""
-        parts = (self._reporter, self._node.lookups, self._replicator, self._prefetcher, self._node.disk, self._node.objects)
+        parts = (
+            self._reporter,
+            self._node.lookups,
+            self._replicator,
+            self._prefetcher,
+            self.keeper,
+            self._node.disk,
+            self._node.objects,
+        )
         return [part.run() for part in parts if part is not None]
 
     def forget(self, owner: OwnerId) -> None:
-        """Cancel the restore and the cost measurement of an owner that is being released."""
+        """Cancel the restore and the cost measurement of an owner that is being released, and note its retention."""
+        if self.keeper is not None:
+            self.keeper.retain(owner)
         self._restorer.give_up(owner)
         self._node.costs.forget(owner)
 
@@ -131,6 +149,7 @@ class CacheServices:
             self._node.costs.begin(request.owner, self._node.clock.now())
             self._node.lookups.answered(request.owner, request.namespace, request.keys)
         self.members.require(request.owner)
+        self._retain(request)
         self._node.links.salt = request.key_salt
         self._node.links.record(request.owner, request.keys, request.engine_hashes)
         return acquired
@@ -140,10 +159,10 @@ class CacheServices:
         return self._node.generation.store.extend(request.owner, request.blocks)
 
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
-        if any(len(key) != KEY_BYTES for key in request.keys):  # One bad key would make the directory reject the inventory.
+        if set(map(len, request.keys)) - {KEY_BYTES}:  # One bad key would make the directory reject the inventory.
             why = f"every block key must have {KEY_BYTES} bytes"
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
-        self._node.generation.store.seal(request.owner, request.blocks, request.keys, request.after)
+        self._store_blocks(request)
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
 
@@ -158,6 +177,8 @@ class CacheServices:
             await self._pull(request)
         held = await self._restorer.acquire(wanted, hits_only=True)
         self.members.require(request.owner)
+        self._retain(request)
+        self._reconnect_tail(request.keys[: len(held.blocks)])
         # The statistics are recorded after the response, while the client copies.
         asyncio.get_running_loop().call_soon(node.lookups.answered, request.owner, request.namespace, request.keys)
         return held.blocks
@@ -185,12 +206,34 @@ class CacheServices:
         return bytes(block is not None or key in disk for key, block in zip(keys, found, strict=True))
 
     async def _delete_blocks(self, keys: tuple[BlockKey, ...], _: rpc.Call) -> int:
-        store, disk = self._node.last_generation.store, self._node.disk
-        num_deleted = store.ask(lambda pool, _: pool.evict(keys))
-        for key, block in zip(keys, store.find(keys), strict=True):
-            if disk is not None and block is None and ((index := disk.index()) is None or key in index):
-                num_deleted += await disk.evict(key.hex())
-        return num_deleted
+        return await self._node.delete(keys)
+
+    async def _copy_prompt(self, request: CopyPrompt, call: rpc.Call) -> AsyncIterator[CopyProgress]:
+        key = await Catalog(self._node.last_generation.store.ask(lambda pool, _: pool), None).resolve(request.key)
+        if key is None:
+            raise InvalidRequestError(f"{self._node.address.node} has no cached prefix {request.key!r}", field="key")
+        steps = self._replicator.copy_prompt(replace(request, key=key.hex()), call.peer)
+        async with aclosing(cast("AsyncGenerator[CopyProgress]", steps)):
+            async for progress in steps:
+                yield progress
+
+    def _retain(self, request: Acquire | Lease) -> None:
+        if seconds := min(request.retention_seconds, self._node.max_retention_seconds):
+            self._node.generation.store.ask(lambda pool, _: pool.retain(request.owner, seconds))
+
+    def _store_blocks(self, request: Seal) -> None:
+        store, after = self._node.generation.store, request.after
+        store.seal(request.owner, request.blocks, request.keys, after)
+        if after is not None:
+            store.ask(lambda pool, _: pool.add_tail(after, pool.keys_of(request.owner)))
+
+    def _reconnect_tail(self, keys: Sequence[BlockKey]) -> None:
+        """Hang a tail that was restored from disk off its prefix again."""
+        index = self._node.disk.index() if self._node.disk else None
+        if keys and index is not None and (record := index.get(keys[0])) and (parent := record.parent):
+            self._node.generation.store.ask(
+                lambda pool, _: pool.add_tail(parent, keys) if pool.stored()[keys[0]].parent is None else None
+            )
 
     async def _pull(self, request: Lease) -> None:
         """Read and cache the missing blocks, if the source has all of them."""

@@ -52,6 +52,7 @@ class PoolServices:
         self._node = node
         self._announcer = Announcer(directory, node.describe, node.changed)
         self._cache = CacheServices(node, directory, channels, random) if isinstance(node, CachePool) else None
+        self._keeper = self._cache.keeper if self._cache else None
         self.migration = self._cache.migration if self._cache else None
 
     def build_daemon_handlers(self, drain: Drain) -> rpc.Handlers:
@@ -59,7 +60,7 @@ class PoolServices:
             (api.GET_STATUS, self._get_status),
             (api.REVOKE_GRANT, self._revoke_grant),
             (api.DRAIN, lambda request, call: drain.ask(request.timeout_seconds, call.peer)),
-            *BlocksService(self._node).handlers(),
+            *BlocksService(self._node, self._keeper).handlers(),
             *(self._cache.daemon_handlers if self._cache else ()),
         ]
 
@@ -101,15 +102,21 @@ class PoolServices:
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
         if self._cache is not None and worker.engine_id and not worker.gives_blocks:
             async with self._cache.members.attached(worker) as (session, attached):
+                self._restore_pins()
                 yield attached
                 await asyncio.shield(session.over)
             return
         session, attached = await self._node.attach(worker)
         try:
+            self._restore_pins()
             yield attached
             await session.over
         finally:
             self._node.detach(session)
+
+    def _restore_pins(self) -> None:
+        if self._keeper is not None:
+            self._keeper.wake()
 
     async def _release(self, owner: OwnerId, _: rpc.Call) -> Empty:
         if self._cache is not None:

@@ -18,7 +18,7 @@ __all__ = ["Prefetcher"]
 
 # A quarter of the restorer's limit, so that requests can still restore.
 _MAX_AT_ONCE = 4
-# Fraction of the blocks that requests could allocate.
+# Fraction of the blocks that are neither held, pinned nor retained.
 _MAX_FRACTION = 0.5
 
 
@@ -51,7 +51,8 @@ class Prefetcher:
         if num_cached == len(keys):
             node.prefetches[PrefetchOutcome.CACHED] += 1
             return
-        keys = keys[: max(0, int(store.available * _MAX_FRACTION) - sum(each.blocks for each in self._running.values()))]
+        room = int(store.ask(lambda pool, _: pool.num_unprotected) * _MAX_FRACTION)
+        keys = keys[: num_cached + max(0, room - sum(each.blocks for each in self._running.values()))]
         is_running = any(each.keys[: len(keys)] == keys for each in self._running.values())
         if is_running or len(keys) <= num_cached or len(self._running) >= _MAX_AT_ONCE:
             node.prefetches[PrefetchOutcome.SKIPPED] += 1

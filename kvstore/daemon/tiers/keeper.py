@@ -1,0 +1,209 @@
+"""Keeps pinned and retained prefixes on disk, and brings the pins back after a restart.
+
+A saved pin lasts until it is unpinned or its last block is in neither tier. So a soft pin that was evicted from memory applies
+again once a request has restored its prefix.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Collection, Sequence
+from functools import partial
+from pathlib import Path
+
+from kvferry import logs
+from kvferry.errors import KvferryError, OutOfBlocksError
+from kvferry.keys import NO_NAMESPACE, BlockKey, get_tenant
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
+from kvferry.kvstore.disk.index import DiskIndex, Keep
+from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.pin_file import SavedPin, format_pins, parse_pins
+from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION, RetainedPrefixes
+from kvferry.types import OwnerId, Pin
+from kvferry.waiting import wait_for_event
+
+__all__ = ["Keeper"]
+
+log = logging.getLogger(__name__)
+
+_FILE = "pins"
+_POLL_SECONDS = 1.0
+_SETTLE_SECONDS = 2.0
+
+
+class Keeper:
+    """Follows the pins and retentions of a pool that has the tier ``disk``. Event loop only."""
+
+    def __init__(self, node: CachePool, disk: DiskTier) -> None:
+        self._node = node
+        self._disk = disk
+        self._store: Store | None = None  # The generation whose file has been read.
+        self._pins: dict[BlockKey, SavedPin] = {}
+        self._written: dict[BlockKey, SavedPin] | None = None  # None if the file's contents are unknown.
+        self._unrestored: list[BlockKey] = []
+        self._retained = RetainedPrefixes()
+        self._levels: dict[BlockKey, Keep] = {}
+        self._wakeup = asyncio.Event()
+        self._synced = asyncio.Event()  # Set after the next pass to start.
+        self._has_failed = False
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            restoring = None
+            while True:
+                self._wakeup.clear()
+                synced, self._synced = self._synced, asyncio.Event()
+                try:
+                    await self._sync()
+                    self._has_failed = False
+                except OSError as error:
+                    if not self._has_failed:
+                        log.error("pins will not survive a restart while their file is inaccessible: %s", error)
+                    self._has_failed = True
+                synced.set()
+                if self._unrestored and (restoring is None or restoring.done()):
+                    restoring = group.create_task(self._restore_all())
+                await wait_for_event(self._wakeup, _POLL_SECONDS)
+
+    def wake(self) -> None:
+        self._wakeup.set()
+
+    async def settle(self) -> Collection[BlockKey]:
+        """Wait briefly until the file has been read and reflects the pool. Return the last key of each saved pin."""
+        self.wake()
+        await wait_for_event(self._synced, _SETTLE_SECONDS)
+        return self._pins.keys()
+
+    def forget(self, key: BlockKey) -> bool:
+        """Drop the saved pin of a prefix that is being unpinned, and return whether it had one."""
+        return self._pins.pop(key, None) is not None
+
+    def retain(self, owner: OwnerId) -> None:
+        """Extend the retention of an owner that is being released, if it has one, to the disk."""
+        if (store := self._node.store_or_none) and (seconds := store.ask(lambda pool, _: pool.retention_of(owner))):
+            keys = store.ask(lambda pool, _: pool.keys_of(owner))
+            self._retained.add(keys, get_tenant(store.namespace_of(owner)), self._node.clock.now() + seconds)
+
+    async def _sync(self) -> None:
+        if (store := self._node.store_or_none) is None:
+            return
+        if store is not self._store:
+            await self._load(store)
+        if store is not self._store or store is not self._node.store_or_none or (index := self._disk.index()) is None:
+            self._written = None
+            return
+        store.ask(lambda pool, _: self._follow(pool, index))
+        self._set_levels(store, index)
+        if self._pins != self._written and (path := await self._find_file(store)):
+            pins = dict(self._pins)
+            await in_own_thread(partial(_replace, path, format_pins(pins)))
+            self._written = pins
+
+    async def _find_file(self, store: Store) -> Path | None:
+        folder = await self._disk.find_format_dir()
+        return folder / _FILE if folder is not None and store is self._node.store_or_none else None
+
+    async def _load(self, store: Store) -> None:
+        self._pins, self._levels, self._unrestored = {}, {}, []
+        if (path := await self._find_file(store)) is None:
+            return
+        pins, corrupt = parse_pins(await in_own_thread(partial(_read, path)))
+        if corrupt:
+            log.warning("ignoring corrupt lines of the pin file: %s", logs.shown(path=path, lines=len(corrupt), first=corrupt[0]))
+        self._store, self._pins, self._written = store, pins, dict(pins)
+        self._unrestored = sorted(pins, key=lambda key: pins[key].pin is not Pin.HARD)
+
+    def _follow(self, pool: BlockPool, index: DiskIndex) -> None:
+        """Apply saved pins to the prefixes that are back in memory, drop those of lost prefixes, and save new ones."""
+        for key in self._pins.keys() - pool.pinned:
+            if key in pool.stored():
+                self._pin(pool, key)
+            elif key not in index:
+                del self._pins[key]
+        for key in pool.pinned:
+            saved = self._pins.get(key, SavedPin(Pin.SOFT))
+            pin = Pin.HARD if pool.stored()[key].pin is Pin.HARD else saved.pin
+            self._pins[key] = SavedPin(pin, tuple(dict.fromkeys((*saved.tail, *pool.tree.tails.get(key, ())))))
+
+    def _pin(self, pool: BlockPool, key: BlockKey) -> None:
+        if (saved := self._pins.get(key)) is None:  # It was unpinned during its restore.
+            return
+        pool.add_tail(key, saved.tail)
+        try:
+            pool.pin((key,), saved.pin)
+        except OutOfBlocksError as error:
+            log.warning("restoring a hard pin as a soft one: %s", logs.shown(key=key.hex(), why=error.why))
+            pool.pin((key,), Pin.SOFT)
+
+    def _set_levels(self, store: Store, index: DiskIndex) -> None:
+        limits, room = store.ask(lambda pool, _: pool.quotas.most), len(index.slots)
+        quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in limits.items()}
+        retained = self._retained.trim(self._node.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
+        levels = dict.fromkeys(retained, Keep.RETAINED)
+        levels.update((each, Keep.PINNED) for key, saved in self._pins.items() for each in (key, *saved.tail))
+        self._disk.keep(self._levels.keys() - levels.keys(), Keep.NORMAL)
+        for level in (Keep.PINNED, Keep.RETAINED):
+            self._disk.keep([key for key, each in levels.items() if each is level and self._levels.get(key) is not level], level)
+        self._levels = levels
+
+    async def _restore_all(self) -> None:
+        """Restore the saved pins, hard ones first. A hard pin that finds no room is tried again later."""
+        store, pending = self._store, self._unrestored
+        for key in list(pending):
+            if store is None or not self._node.serves(store) or (index := self._disk.index()) is None:
+                return
+            keys, saved = _find_chain(index, key), self._pins.get(key)
+            if keys and saved:
+                with contextlib.suppress(KvferryError):  # The worker has left.
+                    await self._restore(store, index, keys, saved)
+                if store.count_prefix(keys) < len(keys) and (saved.pin is Pin.HARD or not self._node.serves(store)):
+                    continue
+            pending.remove(key)
+
+    async def _restore(self, store: Store, index: DiskIndex, keys: Sequence[BlockKey], saved: SavedPin) -> None:
+        limits, room = store.ask(lambda pool, _: (pool.quotas.most, pool.num_unprotected))
+        if saved.pin is Pin.SOFT and len(keys) + len(saved.tail) - store.count_prefix(keys) > room:
+            return
+        # The disk knows only a hash of the tenant. Other blocks get their namespace from the first request that uses them.
+        record = index.get(keys[0])
+        namespace = next((tenant for tenant in limits if record and tenant_of(tenant) == record.tenant), NO_NAMESPACE)
+        for part in (saved.tail, keys):
+            if (num_stored := store.count_prefix(part)) < len(part):
+                await self._disk.bring(part, num_stored, namespace)
+        store.ask(lambda pool, _: self._pin(pool, keys[-1]))
+
+
+def _find_chain(index: DiskIndex, last: BlockKey) -> tuple[BlockKey, ...]:
+    """Return the keys of the prefix that ends at ``last``, or none unless all of it is on disk."""
+    chain: dict[BlockKey, None] = {}
+    key: BlockKey | None = last
+    while key is not None and key not in chain and (record := index.get(key)):
+        chain[key], key = None, record.parent
+    return tuple(reversed(chain)) if key is None else ()
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+
+
+def _replace(path: Path, data: bytes) -> None:
+    """Replace the file atomically, or remove it if ``data`` is empty."""
+    if not data:
+        path.unlink(missing_ok=True)
+        return
+    with open(temporary := path.with_suffix(".new"), "wb", opener=partial(os.open, mode=0o600)) as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)

@@ -1,0 +1,69 @@
+"""Operations on one prefix do the same work in a small pool and in one with long unrelated prefixes."""
+
+import sys
+
+import pytest
+
+from kvferry.control import ListPrompts
+from kvferry.kvstore.daemon.rpc.catalog import Catalog
+from kvferry.kvstore.pool import BlockPool, prompts
+from kvferry.types import Pin
+
+
+def chain(name, num_blocks):
+    return [bytes([name]) + place.to_bytes(15) for place in range(num_blocks)]
+
+
+KEYS = chain(0, 8)
+LAST = KEYS[-1].hex()
+
+
+def finish(coroutine):
+    try:
+        while True:
+            coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+
+
+OPERATIONS = {
+    "pin": (lambda pool: prompts.pin_prompt(pool, LAST, Pin.HARD), 8),
+    "unpin": (lambda pool: prompts.pin_prompt(pool, LAST, None), 8),
+    "unpin_descendants": (lambda pool: pool.unpin(KEYS[2:3]), 6),
+    "evict": (lambda pool: prompts.evict_prompt(pool, LAST), 8),
+    "find_evictable": (lambda pool: finish(Catalog(pool, None).find_evictable(LAST)), KEYS[0]),
+    "list": (lambda pool: finish(Catalog(pool, None).list_prompts(ListPrompts("", 1), 9)).prompts[0].blocks, 8),
+    "stored_prompts": (lambda pool: pool.stored_prompts({b"end1", b"end2"}), (tuple(KEYS),)),
+    "give_way": (lambda pool: pool.give_way(8, lambda block: block.key in KEYS), True),
+}
+
+
+def count_lines(operation, pool):
+    num_lines, before = 0, sys.gettrace()
+
+    def trace(frame, event, argument):
+        nonlocal num_lines
+        num_lines += event == "line" and "kvstore" in frame.f_code.co_filename
+        return trace
+
+    sys.settrace(trace)
+    try:
+        return operation(pool), num_lines
+    finally:
+        sys.settrace(before)
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_work_does_not_grow_with_the_pool(name):
+    operation, expected = OPERATIONS[name]
+    outcomes = []
+    for size in (10, 1000):
+        pool = BlockPool(2 * size + 16)
+        for now, keys in enumerate(([*chain(1, size), b"end1"], [*chain(2, size), b"end2"], KEYS)):
+            pool.seal("o", pool.acquire("o", (), len(keys), None, now).blocks, keys)
+            pool.release("o")
+        pool.pin(KEYS[-1:], Pin.SOFT)
+        outcomes.append(count_lines(operation, pool))
+        pool.check_invariants()
+    assert outcomes[0] == outcomes[1]
+    assert outcomes[0][0] == expected
