@@ -1,13 +1,13 @@
 """The queue of stored blocks that have not been written to disk yet.
 
 The writer copies blocks without holding them, so it neither withholds memory from requests nor counts as a cache hit. It must
-call :meth:`Backlog.unchanged` after each copy, because a block that was evicted meanwhile may have been overwritten.
+check the journal after each copy, because a block that was evicted meanwhile may have been overwritten.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from itertools import islice
+from collections.abc import Callable, Iterable
+from itertools import chain, islice
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.pool.journal import Changes, Removed, Stored
@@ -28,9 +28,20 @@ class Backlog:
         self.missed = 0
         """Number of blocks that were evicted before they could be written."""
         self._waiting: dict[BlockKey, Stored] = {}
+        self._urgent: dict[BlockKey, Stored] = {}
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._waiting) + len(self._urgent)
+
+    @property
+    def num_due(self) -> int:
+        """The number of blocks that are not held back."""
+        return len(self._urgent) + max(0, len(self._waiting) - self._spared)
+
+    def hurry(self, blocks: Iterable[Stored]) -> None:
+        """Queue blocks of the pool before all others, and do not hold them back."""
+        for block in blocks:
+            self._urgent[block.key] = self._waiting.pop(block.key, block)
 
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:
         """Apply the pool's changes since :attr:`position`. ``written`` returns whether a key is already on disk."""
@@ -40,19 +51,20 @@ class Backlog:
         for event in changes.events:
             match event:
                 case Stored(key):
-                    if not written(key):
+                    if not written(key) and key not in self._urgent:
                         self._waiting[key] = event
                 case Removed(key):
-                    self.missed += self._waiting.pop(key, None) is not None
+                    self.missed += (self._waiting.pop(key, None) or self._urgent.pop(key, None)) is not None
 
     def next(self, most: int) -> tuple[Stored, ...]:
         """Return up to ``most`` of the oldest blocks, leaving them queued."""
-        return tuple(islice(self._waiting.values(), max(0, min(most, len(self._waiting) - self._spared))))
+        return tuple(islice(chain(self._urgent.values(), self._waiting.values()), max(0, min(most, self.num_due))))
 
     def unchanged(self, block: Stored) -> bool:
         """Return whether the block has stayed in the pool since :meth:`next` returned it."""
-        return self._waiting.get(block.key) is block
+        return (self._waiting.get(block.key) or self._urgent.get(block.key)) is block
 
     def done(self, block: Stored) -> None:
         """Remove a block that was written or skipped."""
         self._waiting.pop(block.key, None)
+        self._urgent.pop(block.key, None)

@@ -33,7 +33,7 @@ from kvferry.kvstore.disk.records import (
     read_records,
 )
 
-__all__ = ["Bytes", "DiskFiles", "DiskFolder", "measure_slot", "open_direct", "read_verified"]
+__all__ = ["Bytes", "DiskFiles", "DiskFolder", "lock_folders", "measure_slot", "open_direct", "read_verified"]
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class DiskFolder:
 
 
 class DiskFiles:
-    """Reads and writes the disk tier's slots. Several threads may read concurrently.
+    """Reads and writes the disk tier's slots. Several threads may use different slots concurrently.
 
     Every method raises OSError if the disk fails or is full.
 
@@ -112,6 +112,13 @@ class DiskFiles:
         os.close(self._index)
         os.close(self._content)
 
+    def grow(self, nbytes: int) -> None:
+        """Add slots until the files take ``nbytes``. Other threads may use the existing ones meanwhile."""
+        if (slots := nbytes // (self.slot_bytes + RECORD_BYTES)) > self.slots:
+            _reserve(self._content, slots * self.slot_bytes, self.slots * self.slot_bytes)
+            _reserve(self._index, DESCRIPTION_BYTES + slots * RECORD_BYTES, DESCRIPTION_BYTES + self.slots * RECORD_BYTES)
+            self.slots = slots
+
     def records(self) -> Iterator[Record]:
         """Return the valid records in the index file."""
         size = self.slots * RECORD_BYTES
@@ -133,13 +140,20 @@ class DiskFiles:
             memory: A page-aligned buffer, divided into slots.
             blocks: For each block, its slot in ``memory`` and the record that names its slot on disk.
         """
-        for _, first, count in _coalesce(blocks):
-            _write(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
+        self.write_contents(memory, blocks)
+        self.write_records([record for _, record in blocks])
+
+    def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
+        """Erase the records of the blocks' slots, and then write their contents. The arguments are those of :meth:`write`."""
         for place, first, count in _coalesce(blocks):
+            _write(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
             part = memory[place * self.slot_bytes : (place + count) * self.slot_bytes]
             _write(self._content, part.data, first * self.slot_bytes)
-        for _, record in blocks:
-            _write(self._index, record.packed(), DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
+
+    def write_records(self, records: Sequence[Record]) -> None:
+        """Write the records of blocks whose contents are on disk."""
+        for at, first, count in _coalesce(list(enumerate(records))):
+            _write(self._index, b"".join(map(Record.packed, records[at : at + count])), DESCRIPTION_BYTES + first * RECORD_BYTES)
 
     def read(self, memory: Bytes, records: Sequence[Record]) -> int:
         """Read blocks into consecutive slots of ``memory`` and return how many precede the first corrupt one.
@@ -162,13 +176,20 @@ class DiskFiles:
                 log.warning("discarding the disk cache, which does not match the attached engine: %s", logs.shown(why=why))
             os.ftruncate(self._index, 0)
             os.ftruncate(self._content, 0)
-        size = self.slots * self.slot_bytes
-        os.ftruncate(self._content, size)
+        size, index_size = self.slots * self.slot_bytes, DESCRIPTION_BYTES + self.slots * RECORD_BYTES
+        os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))  # The order is that which formats.py needs.
         _reserve(self._content, size)
-        size = DESCRIPTION_BYTES + self.slots * RECORD_BYTES
-        os.ftruncate(self._index, size)
-        _reserve(self._index, size)
+        os.ftruncate(self._content, size)
+        _reserve(self._index, index_size)
         _write(self._index, header, 0)
+
+
+def lock_folders(paths: Sequence[Path]) -> list[DiskFolder]:
+    """Lock all of ``paths``, or none if ``DiskFolder`` raises for one."""
+    with contextlib.ExitStack() as stack:
+        folders = [stack.enter_context(contextlib.closing(DiskFolder(path))) for path in paths]
+        stack.pop_all()
+    return folders
 
 
 def measure_slot(block_bytes: int) -> int:
@@ -217,14 +238,14 @@ def _check_format(folder: Path) -> str | None:
     return feature and f"it was written by a newer kvferry release and uses {feature}"
 
 
-def _reserve(fd: int, size: int) -> None:
+def _reserve(fd: int, size: int, start: int = 0) -> None:
     """Preallocate a file so that later writes cannot run out of space. Allocates nothing if it does not fit."""
     stats, allocated = os.fstatvfs(fd), os.fstat(fd).st_blocks * 512
     free = stats.f_bavail * stats.f_frsize
     if size - allocated > free:
         raise OSError(errno.ENOSPC, f"the disk tier needs {size} bytes, but only {allocated + free} are available")
     if size:
-        os.posix_fallocate(fd, 0, size)
+        os.posix_fallocate(fd, start, size - start)
 
 
 def _coalesce(blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[int, int, int]]:

@@ -17,7 +17,7 @@ from kvferry.kvstore.disk.records import NOBODY, Record
 from kvferry.kvstore.pool.deadlines import Deadlines
 from kvferry.kvstore.pool.journal import Journal, Removal, Stored
 
-__all__ = ["DiskIndex", "Keep"]
+__all__ = ["DiskIndex", "Keep", "SlotBusyError"]
 
 _LEVEL_SHIFT = 64  # Sequence numbers have 64 bits.
 
@@ -30,6 +30,10 @@ class Keep(IntEnum):
     PINNED = 2
 
 
+class SlotBusyError(Exception):
+    """The block that would be evicted next is still being written."""
+
+
 class DiskIndex:
     """Maps block keys to disk slots, and logs insertions and evictions in ``journal``.
 
@@ -37,14 +41,22 @@ class DiskIndex:
         slots: Number of slots on disk.
         records: Existing records. If two have the same key, the newer one wins.
         quotas: Block limits by tenant ID.
+        allocated: The slots that may be used before :meth:`add_slots`. By default, all.
     """
 
-    def __init__(self, slots: int, records: Iterable[Record] = (), quotas: Mapping[int, int] = MappingProxyType({})) -> None:
+    def __init__(
+        self,
+        slots: int,
+        records: Iterable[Record] = (),
+        quotas: Mapping[int, int] = MappingProxyType({}),
+        allocated: Iterable[int] | None = None,
+    ) -> None:
         self.journal = Journal()
         self._records: dict[BlockKey, Record] = {}
         self._slots: list[Record | None] = [None] * slots
         self._used: dict[BlockKey, int] = {}  # Sequence number of each block's latest use.
         self._free: list[int] = []  # A min-heap, so that consecutive blocks get adjacent slots and share one write.
+        self._locked: set[int] = set()
         self._num_children: Counter[BlockKey] = Counter()  # Includes parents that are not on disk.
         # Leaves in LRU order: one queue per tenant with a quota, and one under None for all other tenants.
         self._leaves: dict[int | None, Deadlines[BlockKey]] = {tenant: Deadlines() for tenant in (None, *quotas)}
@@ -58,7 +70,7 @@ class DiskIndex:
                 self._add(record)
                 self._sequence = record.turn
         taken = {record.slot for record in self._records.values()}
-        self._free = [slot for slot in range(slots) if slot not in taken]
+        self._free = sorted(slot for slot in (range(slots) if allocated is None else allocated) if slot not in taken)
 
     def __len__(self) -> int:
         return len(self._records)
@@ -75,6 +87,32 @@ class DiskIndex:
     def num_children(self) -> Mapping[BlockKey, int]:
         """A live view of the number of children on disk of each key that has any."""
         return self._num_children
+
+    @property
+    def num_free(self) -> int:
+        """The number of blocks that can be placed without evicting any."""
+        return len(self._free)
+
+    def add_slots(self, slots: Iterable[int]) -> None:
+        """Make newly allocated slots available."""
+        for slot in slots:
+            self._free_slot(slot)
+
+    def lock(self, slot: int) -> None:
+        """Keep a slot from being reused while it is written, even if its block is forgotten."""
+        self._locked.add(slot)
+
+    def unlock(self, slot: int) -> None:
+        """End :meth:`lock`."""
+        self._locked.remove(slot)
+        if self._slots[slot] is None:
+            self._free_slot(slot)
+
+    def set_checksum(self, record: Record, checksum: int) -> Record:
+        """Replace a current record with one that has ``checksum``, and return that."""
+        record = Record(record.slot, record.key, record.parent, checksum, record.turn, record.tenant)
+        self._records[record.key] = self._slots[record.slot] = record
+        return record
 
     def get(self, key: BlockKey) -> Record | None:
         """Return a block's record without marking it as used."""
@@ -120,7 +158,8 @@ class DiskIndex:
         """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
 
         Returns None if only the block's own ancestors could be evicted, or if the tenant is at its quota and the parent is not
-        on disk. A prefix that is longer than the quota therefore keeps its first blocks.
+        on disk. A prefix that is longer than the quota therefore keeps its first blocks. Raises SlotBusyError if the slot
+        that is needed is locked.
         """
         before = None if block.parent is None else self._records.get(block.parent)
         if tenant == NOBODY and before is not None:
@@ -135,6 +174,8 @@ class DiskIndex:
                 oldest = self._find_oldest((tenant,) if at_quota else self._leaves)
                 if oldest is None:
                     return None
+                if self._records[oldest].slot in self._locked:
+                    raise SlotBusyError
                 slot = self._remove(oldest).slot
             else:
                 slot = heapq.heappop(self._free)
@@ -153,7 +194,7 @@ class DiskIndex:
             while self._blocks[tenant] > limit and (oldest := self._find_oldest((tenant,))) is not None:
                 evicted.append(self._remove(oldest))
         for record in evicted:
-            heapq.heappush(self._free, record.slot)
+            self._free_slot(record.slot)
         return evicted
 
     def forget(self, key: BlockKey) -> Record | None:
@@ -161,7 +202,7 @@ class DiskIndex:
         if key not in self._records:
             return None
         record = self._remove(key)
-        heapq.heappush(self._free, record.slot)
+        self._free_slot(record.slot)
         return record
 
     def forget_from(self, keys: Iterable[BlockKey], kept: Container[BlockKey] = ()) -> list[Record]:
@@ -184,6 +225,7 @@ class DiskIndex:
         """Raise AssertionError if the index is inconsistent."""
         slots = [record.slot for record in self._records.values()]
         _require(len({*slots, *self._free}) == len(slots) + len(self._free), "each slot must be free or hold one block")
+        _require(self._locked.isdisjoint(self._free), "a locked slot must not be free")
         parents = Counter(record.parent for record in self._records.values() if record.parent is not None)
         _require(parents == self._num_children, "child counts must match the parent links")
         for key, record in self._records.items():
@@ -195,6 +237,10 @@ class DiskIndex:
         _require(self._blocks == {tenant: usage[tenant] for tenant in self._quotas}, "tenant usage must match the records")
         for leaves in self._leaves.values():
             leaves.check_invariants()
+
+    def _free_slot(self, slot: int) -> None:
+        if slot not in self._locked:
+            heapq.heappush(self._free, slot)
 
     def _add(self, record: Record) -> None:
         self._records[record.key] = self._slots[record.slot] = record

@@ -90,7 +90,7 @@ async def test_mtls_files_that_fail_to_reload_are_reported(tmp_path, monkeypatch
     ("failing", "disk_bytes", "cause"),
     [
         ("_reserve", 1 << 20, "No space left"),
-        ("DiskFiles.write", 1 << 20, "No space left"),
+        ("DiskFiles.write_contents", 1 << 20, "No space left"),
         ("DiskFiles.read", 1, "single block"),
     ],
 )
@@ -102,7 +102,7 @@ async def test_a_full_disk_tier_is_reported(tmp_path, monkeypatch, failing, disk
     port = free_port()
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a", disk_dir=tmp_path / "disk", disk_bytes=disk_bytes, metrics_listen=f"127.0.0.1:{port}")
-        if failing == "DiskFiles.write":
+        if failing == "DiskFiles.write_contents":
             assert "disk tier" not in await list_warnings(admin)
         await admin.store("a")
 

@@ -1,29 +1,31 @@
 """Schedules the disk tier's writes, restores and evictions.
 
-One operation runs at a time. Restores take priority over writes, which use at most half of the disk's time. A failed or full disk
-causes cache misses but never fails a request, and is reopened with backoff.
+Restores run concurrently, and no write starts during one. An eviction waits for the restores before it and runs alone. A failed
+or full disk causes cache misses but never fails a request, and is reopened with backoff.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from kvferry import logs
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.threads import OwnThreads
-from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
-from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, ignore_progress
-from kvferry.kvstore.disk.files import DiskFiles, DiskFolder
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks
+from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
+from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, count_batch_slots, ignore_progress
+from kvferry.kvstore.disk.files import DiskFolder, lock_folders, measure_slot
 from kvferry.kvstore.disk.index import DiskIndex, Keep
 from kvferry.kvstore.disk.records import describe, tenant_of
+from kvferry.kvstore.disk.stripes import StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import prompts
 from kvferry.node import DiskUse
@@ -35,38 +37,54 @@ __all__ = ["DiskTier"]
 
 log = logging.getLogger(__name__)
 
-_POLL_SECONDS = 0.1
-# A disk that makes no progress for this long is considered stalled. A healthy one reports after every 4 MiB.
+# The pool's journal is polled, more often while a worker holds blocks that it may seal.
+_POLL_SECONDS, _BUSY_POLL_SECONDS = 0.1, 0.01
+_MAX_THREADS = 16
+# A disk on which one batch takes this long is considered stalled.
 _STALL_SECONDS = 1.0
 _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 1.0, 60.0
 
-_Operation = Callable[[DiskBlocks], Awaitable[int]]
+
+class _Operation(NamedTuple):
+    """A call that waits for the tier. ``done`` gets its result, or None if the disk fails or the tier stops first."""
+
+    run: Callable[[DiskBlocks], Awaitable[int]]
+    done: asyncio.Future[int | None]
+    is_exclusive: bool
 
 
 class DiskTier:
-    """The disk tier of one pool, and a source for ``Restorer``. It takes ownership of ``folder``. Event loop only."""
+    """The disk tier of one pool, and a source for ``Restorer``. Event loop only.
+
+    It takes ownership of ``folder`` and ``more_folders``, whose paths are ``directories``, and uses ``nbytes`` in each.
+    """
 
     def __init__(
-        self, node: CachePool, arena: Bytes, folder: DiskFolder, nbytes: int, write: DiskWrite = DiskWrite.THROUGH
+        self,
+        node: CachePool,
+        arena: Bytes,
+        folder: DiskFolder,
+        nbytes: int,
+        write: DiskWrite = DiskWrite.THROUGH,
+        more_folders: Sequence[DiskFolder] = (),
     ) -> None:
         self._node = node
         self._arena = arena
-        self._path = folder.path
-        self.directories = (folder.path,)
-        self._kept: dict[BlockKey, Keep] = {}
-        self._kept_in: Store | None = None
-        self._folder_lock = contextlib.ExitStack()
-        self._folder_lock.callback(folder.close)
+        self._folders = [folder, *more_folders]
+        self.directories = tuple(each.path for each in self._folders)
+        self._shown = ",".join(map(str, self.directories))
         self._nbytes = nbytes
         self._write = write
-        self._threads = OwnThreads()
+        self._num_threads = min(THREADS * len(self._folders), _MAX_THREADS)
+        self._threads = DiskThreads(self._num_threads)
         self._store: Store | None = None
-        self._files: DiskFiles | None = None
+        self._files: StripedFiles | None = None
         self._blocks: DiskBlocks | None = None
-        self._queue: deque[tuple[_Operation, asyncio.Future[int | None]]] = deque()
+        self._kept: dict[BlockKey, Keep] = {}
+        self._kept_in: Store | None = None
+        self._queue: deque[_Operation] = deque()
         self._wakeup = asyncio.Event()
         self._numbers = 0
-        self._progress_at = 0.0  # when the disk last started an operation or made progress
         self._is_stalled = False  # a restore timed out and the disk has not responded since
         self._is_disabled = False
         self._failure = ""  # kept after reopening, until the first pending blocks are written
@@ -96,7 +114,8 @@ class DiskTier:
         async def do_nothing(_: DiskBlocks) -> int:
             return 0
 
-        return None if self._is_disabled or self._is_stalled or await self._submit(do_nothing) is None else self._path
+        is_open = not self._is_disabled and not self._is_stalled and await self._submit(do_nothing) is not None
+        return self._files.path if is_open and self._files is not None else None
 
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
         """Set the level of the prefixes that end at ``keys``, until the pool generation changes."""
@@ -108,13 +127,13 @@ class DiskTier:
             else:
                 self._kept.pop(key, None)
             if self._blocks is not None and self._store is store:
-                self._blocks.index.keep(key, level)
+                self._blocks.keep(key, level)
 
     async def delete(self, keys: Collection[BlockKey]) -> int | None:
         """Remove ``keys`` and their descendants from disk unless they are in memory. Returns the count, or None on failure."""
         if self._is_disabled or self._is_stalled:
             return None
-        return await self._submit(lambda blocks: blocks.delete(keys), is_urgent=True)
+        return await self._submit(lambda blocks: blocks.delete(keys), is_exclusive=True)
 
     async def evict(self, digits: str) -> int:
         """Evict a prefix from memory and disk, and return the number of blocks.
@@ -126,7 +145,7 @@ class DiskTier:
         """
         if self._is_disabled or self._is_stalled:
             self._node.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
-        elif (num_evicted := await self._submit(lambda blocks: blocks.evict(digits), is_urgent=True)) is not None:
+        elif (num_evicted := await self._submit(lambda blocks: blocks.evict(digits), is_exclusive=True)) is not None:
             return num_evicted
         why, where = self.describe_failure() or "the sidecar is stopping", Where(peer=str(self._node.address))
         raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
@@ -143,27 +162,28 @@ class DiskTier:
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace = NO_NAMESPACE
     ) -> int:
-        """Restore like :meth:`bring`, but report progress to ``came`` and leave the blocks held by ``owner``."""
-        known = self._blocks is None or keys[stored] in self._blocks.index
-        if self._is_disabled or self._is_stalled or not known:
-            return stored
-        loop = asyncio.get_running_loop()
+        """Restore like :meth:`bring`, but report progress to ``came`` and leave the blocks held by ``owner``.
 
-        def on_progress(held: int, num_ready: int) -> None:
-            self._progress_at = loop.time()
-            came(held, num_ready)
+        The caller must not release ``owner`` until this call has ended.
+        """
+        is_open = self._store is self._node.store_or_none
+        if self._is_disabled or self._is_stalled or (is_open and self._blocks and keys[stored] not in self._blocks.index):
+            return stored
 
         async def restore(blocks: DiskBlocks) -> int:
             if self._store is None or not self._node.serves(self._store):  # The worker has left, or another owns the arena.
                 return stored
-            return await blocks.restore(keys, stored, owner, on_progress, namespace)
+            self._node.session.on_end(self._abort_restores)
+            return await blocks.restore(keys, stored, owner, came, namespace)
 
         try:
             return stored if (restored := await self._submit(restore)) is None else restored
         except asyncio.CancelledError:
             # Cancellation alone does not imply a stall: the caller may have had a short deadline.
-            self._is_stalled = self._is_stalled or loop.time() - self._progress_at >= _STALL_SECONDS
+            self._is_stalled = self._threads.measure_longest_wait() >= _STALL_SECONDS
             raise
+        finally:
+            self._abort_restores(owner)
 
     async def run(self) -> None:
         """Process operations until cancelled."""
@@ -172,98 +192,153 @@ class DiskTier:
             started = loop.time()
             try:
                 while True:
-                    await self._step()
+                    await self._serve(await self._open_current())
             except (OSError, ConfigError) as error:
                 if not self._failure:
-                    log.error("disk tier disabled after an I/O error: %s", logs.shown(folder=self._path, why=error))
+                    log.error("disk tier disabled after an I/O error: %s", logs.shown(folder=self._shown, why=error))
                 self._failure = f"{getattr(error, 'strerror', None) or error}. It resumes once the disk is freed or repaired."
             finally:
                 self._is_disabled = True
-                while self._queue:
-                    _resolve(self._queue.popleft()[1], None)
+                self._drop_queue()
             has_recurred = loop.time() - started < _MAX_RETRY_SECONDS
             pause = min(max(2 * pause * has_recurred, _MIN_RETRY_SECONDS), _MAX_RETRY_SECONDS)
             await asyncio.sleep(pause)
-            await self._discard_blocks()  # The index in memory may describe writes that failed.
 
     async def close(self) -> None:
         """Wait for pending I/O and close the files. Call this after :meth:`run` has ended.
 
         If I/O hangs, the files stay open: the stuck thread could otherwise write to a reused descriptor.
         """
-        if not await asyncio.to_thread(self._threads.is_quiet, _STALL_SECONDS):
-            log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._path))
-            return
-        if self._files is not None:
-            self._files.close()
-        self._folder_lock.close()
+        self._threads.shutdown(wait=False)
+        if await asyncio.to_thread(self._threads.is_quiet, _STALL_SECONDS):
+            self._close_files()
+            self._unlock_folders()
+        else:
+            log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._shown))
 
-    async def _submit(self, operation: _Operation, *, is_urgent: bool = False) -> int | None:
-        """Queue an operation and return its result, or None if the disk fails or the tier stops first."""
-        done: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self._queue.insert(0 if is_urgent else len(self._queue), (operation, done))
+    def _abort_restores(self, owner: OwnerId | None = None) -> None:
+        if self._blocks is not None:
+            self._blocks.abort(owner)
+
+    async def _submit(self, run: Callable[[DiskBlocks], Awaitable[int]], *, is_exclusive: bool = False) -> int | None:
+        """Queue an operation, ahead of the others if it is exclusive, and return its result."""
+        operation = _Operation(run, asyncio.get_running_loop().create_future(), is_exclusive)
+        self._queue.insert(0 if is_exclusive else len(self._queue), operation)
         self._wakeup.set()
-        return await done
+        return await operation.done
 
-    async def _step(self) -> None:
-        """Run the next operation, or write a batch and sleep briefly."""
-        self._wakeup.clear()
-        blocks = await self._current()
-        loop = asyncio.get_running_loop()
-        self._is_stalled, self._progress_at = False, loop.time()
-        if self._queue:
-            operation, done = self._queue.popleft()
-            try:
-                if blocks is not None and not done.done():
-                    _resolve(done, await operation(blocks))
-            except KvferryError as error:
-                if not done.done():
-                    done.set_exception(error)
-            finally:
-                _resolve(done, None)
-            return
-        started = loop.time()
-        written = await blocks.write() if blocks is not None else 0
-        if blocks is not None and self._failure:
-            log.info("disk tier is back in service: %s", logs.shown(folder=self._path))
+    def _drop_queue(self) -> None:
+        while self._queue:
+            _resolve(self._queue.popleft().done, None)
+
+    async def _serve(self, blocks: DiskBlocks) -> None:
+        """Start operations and writers until the pool has another generation. Raises the first error of any."""
+        running: dict[asyncio.Task[None], _Operation] = {}
+        writers: set[asyncio.Task[None]] = set()
+        try:
+            while (store := self._node.store_or_none) in (None, self._store):
+                self._wakeup.clear()
+                for task in [task for task in (*running, *writers) if task.done()]:
+                    if not task.cancelled():
+                        task.result()
+                    running.pop(task, None)
+                    writers.discard(task)
+                self._is_stalled &= self._threads.measure_longest_wait() >= _STALL_SECONDS
+                while self._queue and not (running and any(each.is_exclusive for each in (self._queue[0], *running.values()))):
+                    operation = self._queue.popleft()
+                    running[self._start(_run_operation(operation, blocks), operation.done)] = operation
+                num_writes = min(blocks.count_writes(), self._num_threads)
+                writers.update([self._start(self._keep_writing(blocks)) for _ in range(num_writes - len(writers))])
+                if not writers and not running:
+                    self._clear_failure()
+                is_busy = store is not None and store.counts().owned
+                await wait_for_event(self._wakeup, _BUSY_POLL_SECONDS if is_busy else _POLL_SECONDS)
+        finally:
+            blocks.abort()
+            for task in (*running, *writers):
+                task.cancel()
+            for operation in running.values():
+                _resolve(operation.done, None)
+
+    def _start(self, work: Coroutine[None, None, None], awaited: asyncio.Future[int | None] | None = None) -> asyncio.Task[None]:
+        """Start a task that wakes :meth:`_serve` when it ends, and that is cancelled once nothing waits for ``awaited``."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self._wakeup.set())
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Only the first error is raised.
+        if awaited is not None:
+            awaited.add_done_callback(lambda _: task.cancel())
+        return task
+
+    async def _keep_writing(self, blocks: DiskBlocks) -> None:
+        while blocks.count_writes():
+            if await blocks.write():
+                self._clear_failure()
+
+    def _clear_failure(self) -> None:
+        if self._failure:
+            log.info("disk tier is back in service: %s", logs.shown(folder=self._shown))
             self._failure = ""
-        await wait_for_event(self._wakeup, loop.time() - started if written else _POLL_SECONDS)
 
-    async def _discard_blocks(self) -> None:
-        before, self._blocks, self._store = self._blocks, None, None
-        if before is not None:
-            await before.buffers_free()  # Pending reads use descriptors that are about to be closed.
-
-    async def _current(self) -> DiskBlocks | None:
-        """Return the disk state of the current pool generation, opening it if needed. None before the first worker."""
-        while (store := self._node.store_or_none) is not None and store is not self._store:  # It may change during the await.
-            await self._discard_blocks()
-            self._blocks = await asyncio.get_running_loop().run_in_executor(self._threads, self._open, store)
-            self._store, self._is_disabled = store, False
-            for key, level in self._kept.items() if self._kept_in is store else ():
-                self._blocks.index.keep(key, level)
-        return self._blocks
+    async def _open_current(self) -> DiskBlocks:
+        """Wait for a pool generation, and open its files afresh. After a failure, the old index may describe lost writes."""
+        self._blocks, self._store = None, None
+        while True:
+            if (store := self._node.store_or_none) is None:
+                self._drop_queue()
+                self._wakeup.clear()
+                await wait_for_event(self._wakeup, _POLL_SECONDS)
+                continue
+            await in_own_thread(lambda: self._threads.is_quiet(None))  # Pending I/O uses descriptors that are about to be closed.
+            blocks = await asyncio.get_running_loop().run_in_executor(self._threads, self._open, store)
+            if store is self._node.store_or_none:
+                self._blocks, self._store, self._is_disabled = blocks, store, False
+                for key, level in self._kept.items() if self._kept_in is store else ():
+                    blocks.keep(key, level)
+                return blocks
 
     def _open(self, store: Store) -> DiskBlocks:
         """Open the files for the layout and fingerprint of ``store``."""
-        before, self._files = self._files, None
-        if before is not None:
-            before.close()
-        if self._is_disabled:  # A repair may have removed or replaced the directory.
-            self._folder_lock.close()
-            self._folder_lock.callback(DiskFolder(self._path).close)
-        layout = store.layout
-        files = self._files = DiskFiles(self._path, describe(layout, store.fingerprint), layout.block_bytes, self._nbytes)
+        self._close_files()
+        if self._is_disabled:  # A repair may have removed or replaced a directory.
+            self._unlock_folders()
+            self._folders = lock_folders(self.directories)
+        layout, description = store.layout, describe(store.layout, store.fingerprint)
+        stripe_slots = count_batch_slots(measure_slot(layout.block_bytes))
+        files = self._files = StripedFiles(self.directories, description, layout.block_bytes, self._nbytes, stripe_slots)
         limits = store.ask(lambda pool, _: pool.quotas.most)  # A namespace gets the same fraction of the disk as of memory.
         quotas = {tenant_of(namespace): blocks * files.slots // layout.blocks for namespace, blocks in limits.items()}
-        index = DiskIndex(files.slots, files.records(), quotas)
-        files.forget(index.keep_to_quotas())
-        fields = logs.shown(folder=self._path, room=files.slots, found=len(index), direct=files.direct)
+        records = list(files.records())
+        index = DiskIndex(files.slots, records, quotas, files.list_allocated())
+        index.keep_to_quotas()
+        files.forget([record for record in records if index.get(record.key) is not record])  # A duplicate could outlive an evict.
+        fields = logs.shown(folder=self._shown, room=files.slots, found=len(index), direct=files.direct)
         if files.slots:
             log.info("disk tier opened: %s", fields)
         else:
             log.warning("the disk tier cannot hold a single block: %s. Increase --disk-bytes.", fields)
-        return DiskBlocks(store, self._arena, files, index, self._threads, lambda: self._node.store_or_none is store, self._write)
+
+        def has_arena() -> bool:
+            return self._node.store_or_none is store
+
+        return DiskBlocks(store, self._arena, files, index, self._threads, has_arena, self._write, self._num_threads)
+
+    def _close_files(self) -> None:
+        files, self._files = self._files, None
+        if files is not None:
+            files.close()
+
+    def _unlock_folders(self) -> None:
+        while self._folders:
+            self._folders.pop().close()
+
+
+async def _run_operation(operation: _Operation, blocks: DiskBlocks) -> None:
+    try:
+        if not operation.done.done():
+            _resolve(operation.done, await operation.run(blocks))
+    except KvferryError as error:
+        if not operation.done.done():
+            operation.done.set_exception(error)
 
 
 def _resolve(done: asyncio.Future[int | None], result: int | None) -> None:

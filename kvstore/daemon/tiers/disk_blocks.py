@@ -1,28 +1,35 @@
 """Writes one pool generation's blocks to disk in the background and restores them.
 
-File I/O runs on threads. Only the event loop writes to the arena, a few megabytes at a time and while the destination blocks are
-still held, so a restore never overwrites a reallocated block.
+The event loop decides, and threads copy, checksum and do the I/O. A block gets its slot before it is copied, and its record only
+if it stayed in the pool until its contents were on disk. The index file is updated in the order in which the loop decided.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+import threading
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor
-from typing import TypeVar
+from functools import partial
+from itertools import takewhile
 
 from kvferry import logs
+from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, ProgressCallback, SlotBuffer, fill, ignore_progress
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.disk_restore import Restore
+from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
 from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.files import DiskFiles
-from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError
 from kvferry.kvstore.disk.records import Record, tenant_of
+from kvferry.kvstore.disk.stripes import StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import prompts
-from kvferry.kvstore.pool.journal import Removal, Removed
+from kvferry.kvstore.pool.journal import Removal, Removed, Stored
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, DiskWrite, OwnerId
@@ -31,35 +38,34 @@ __all__ = ["THREADS", "DiskBlocks"]
 
 log = logging.getLogger(__name__)
 
-R = TypeVar("R")
-
 # Fraction of the pool that may be dirty under write-back. The rest can be evicted at once without losing data.
 _MAX_DIRTY_FRACTION = 0.75
-_STOP_SECONDS = 1.0
-THREADS = 2
-"""Number of concurrent disk reads. One thread verifies checksums while the other waits for I/O."""
+THREADS = 4
+"""Number of batches in flight for each directory. Some are copied and checksummed while the others wait for the disk."""
 
 
 class DiskBlocks:
-    """Moves blocks between ``arena`` and ``files``. Run one method at a time; each raises OSError if the disk fails.
+    """Moves blocks between ``arena`` and ``files``. Event loop only; each coroutine raises OSError if the disk fails.
 
-    ``stored`` is the combined view of memory and disk.
+    Writes and restores may run concurrently. ``stored`` is the combined view of memory and disk.
 
     Args:
-        threads: Executor for file I/O.
+        threads: Executor for copies and file I/O.
         has_arena: Returns whether ``store`` still owns the arena.
         write: Write-through or write-back policy.
+        num_threads: Number of threads that ``threads`` has.
     """
 
     def __init__(
         self,
         store: Store,
         arena: Bytes,
-        files: DiskFiles,
+        files: DiskFiles | StripedFiles,
         index: DiskIndex,
         threads: Executor,
         has_arena: Callable[[], bool],
         write: DiskWrite = DiskWrite.THROUGH,
+        num_threads: int = THREADS,
     ) -> None:
         self.index = index
         self.stored = Tiers(store, index)
@@ -70,40 +76,59 @@ class DiskBlocks:
         self._arena = arena
         self._files = files
         self._threads = threads
+        self._num_threads = num_threads
         self._has_arena = has_arena
         self._backlog = Backlog(int(store.layout.blocks * _MAX_DIRTY_FRACTION) if write is DiskWrite.BACK else 0)
-        self._batch = max(1, BATCH_BYTES // files.slot_bytes)
-        # The event loop empties one buffer while the threads fill the others.
-        self._buffers = [SlotBuffer(store.layout, files.slot_bytes, self._batch) for _ in range(THREADS + 1)]
-        self._reading: list[asyncio.Future[int]] = []  # reads started by the last restore
+        self._buffers = SlotBuffers(store.layout, files.slot_bytes, count_batch_slots(files.slot_bytes))
+        self._restores: dict[OwnerId, Restore] = {}
+        self._unwritten: set[BlockKey] = set()  # blocks that have a slot, but whose contents are not on disk yet
+        self._placing = asyncio.Lock()
+        self._slot_unlocked = asyncio.Event()
+        self._updates: deque[Callable[[], None]] = deque()  # of the index file
+        self._updating = threading.Lock()
 
     def use(self) -> DiskUse:
         """Return the occupancy and counters."""
         return DiskUse(self._written, self._restored, self._num_corrupt, len(self.index), self._files.slots)
 
+    def count_writes(self) -> int:
+        """Return how many calls of :meth:`write` have work now. None has during a restore."""
+        self._apply_journal()
+        if self._restores or not self._has_arena():
+            return 0
+        return -(-self._backlog.num_due // self._buffers.slots) or bool(self._updates)
+
     async def write(self) -> int:
         """Write one batch of newly cached blocks and return its size."""
-        await self.buffers_free()
-        await self._delete_records(self._apply_journal())
-        waiting = self._backlog.next(self._batch)
-        found = self._store.ask(lambda pool, _: [pool.stored().get(each.key) for each in waiting])
-        blocks = [(block.id, tenant_of(get_tenant(block.namespace))) for block in found if block is not None]
-        if not waiting or len(blocks) < len(waiting):  # A block was just evicted; the next call sees that in the journal.
-            return 0
-        checksums = await self._in_thread(lambda: self._gather([block for block, _ in blocks]))
-        if not self._has_arena():
-            return 0
-        obsolete = self._apply_journal()
-        placed = []
-        for place, (block, (_, tenant), checksum) in enumerate(zip(waiting, blocks, checksums, strict=True)):
-            if self._backlog.unchanged(block):
-                self._backlog.done(block)
-                record = self.index.place(block, checksum, tenant)
-                if record is not None:
-                    placed.append((place, record))
-        await self._in_thread(lambda: self._write(obsolete, placed))
-        self._written += len(placed)
-        return len(placed)
+        async with self._placing:
+            placed = await self._place_batch()
+        placed.sort(key=lambda block: block[1].slot)  # Adjacent slots share one request.
+        checksums = await asyncio.get_running_loop().run_in_executor(self._threads, self._copy_out, placed) if placed else []
+        self._apply_journal()
+        written = []
+        for (_, record), checksum in zip(placed, checksums, strict=True):
+            if self.index.get(record.key) is record and self._has_arena():
+                self._unwritten.remove(record.key)
+                written.append(self.index.set_checksum(record, checksum))
+        await self._update(partial(self._files.write_records, written))
+        for _, record in placed:
+            self.index.unlock(record.slot)
+            self._slot_unlocked.set()
+        self._written += len(written)
+        return len(written)
+
+    def keep(self, key: BlockKey, level: Keep) -> None:
+        """Set the level of the prefix that ends at ``key``, and write what the disk lacks of a kept one before other blocks."""
+        self.index.keep(key, level)
+        if not level:
+            return
+        self._apply_journal()
+        stored, missing = self._store.ask(lambda pool, _: pool.stored()), dict[BlockKey, Stored]()
+        last: BlockKey | None = key
+        while last is not None and last not in self.index and last not in missing and (block := stored.get(last)):
+            missing[last] = Stored(last, block.parent)
+            last = block.parent
+        self._backlog.hurry(reversed(missing.values()))
 
     async def restore(
         self,
@@ -115,27 +140,40 @@ class DiskBlocks:
     ) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
 
-        ``owner`` holds the blocks, and releasing it aborts the restore. ``came`` is called after each batch.
+        ``owner`` holds the blocks. To release it earlier, call :meth:`abort` first. ``came`` is called after each batch.
         """
-        obsolete = self._apply_journal()  # Update the files last: during an await, a new generation could take the arena.
-        records = self.index.find(keys[stored:])
+        self._apply_journal()
+        records = list(takewhile(lambda record: record.key not in self._unwritten, self.index.find(keys[stored:])))
+        if not records:
+            return stored
         try:
-            if not records:
-                return stored
-            restored = await fill(
-                self._store,
-                self._arena,
-                owner,
-                keys[: stored + len(records)],
-                stored,
-                lambda done: self._read(records[done - stored :]),
-                came,
-                namespace,
-            )
+            held = self._store.acquire(owner, keys[: stored + len(records)], stored + len(records), namespace)
+        except OutOfBlocksError:
+            return stored
+        first = held.cached_blocks  # Other requests may have extended the cached prefix.
+        if first < stored:  # Part of it was evicted because the caller did not lease it.
+            return first
+        restore = Restore(self._store, self._arena, self._files, self._buffers, owner, held.blocks, records[first - stored :])
+        self._restores[owner] = restore
+        try:
+            came(len(held.blocks), first)
+            await restore.run(self._threads, 2 * self._num_threads, lambda: came(len(held.blocks), restore.num_ready))
         finally:
-            await self._delete_records(obsolete)
-        self._restored += len(restored)
-        return restored.stop
+            if self._restores.get(owner) is restore:
+                del self._restores[owner]
+            self._restored += restore.num_ready - first
+        if (record := restore.corrupt) is not None and self.index.get(record.key) is record:
+            self.index.forget(record.key)
+            self._num_corrupt += 1
+            log.warning("dropping a corrupt block from disk: %s", logs.shown(slot=record.slot, key=record.key.hex()))
+            await self._update(partial(self._files.forget, [record]))
+        return restore.num_ready
+
+    def abort(self, owner: OwnerId | None = None) -> None:
+        """Stop the owner's restore, or all restores, from writing to the arena."""
+        for each, restore in self._restores.items():
+            if owner in (None, each):
+                restore.abort()
 
     async def evict(self, digits: str) -> int:
         """Evict a prefix from memory and disk, except for shared and held blocks. Return the number evicted.
@@ -144,94 +182,96 @@ class DiskBlocks:
             InvalidRequestError: The hex ``digits`` match more than one key.
             ConfigError: The prefix has a hard pin.
         """
-        obsolete = self._apply_journal()
-        try:
-            first, on_disk_alone = await self._in_thread(lambda: self._find_evictable(digits))
-            if first is None:
-                return 0
-            blocks = self._store.ask(lambda pool, _: pool.evict((first,)))
-            gone = self._store.ask(lambda pool, _: self.index.forget_from((first,), pool.stored()))
-            obsolete += gone
-            return blocks + sum(record.key in on_disk_alone for record in gone)
-        finally:
-            await self._delete_records(obsolete)
+        self._apply_journal()
+        first, on_disk_alone = await in_own_thread(lambda: self._find_evictable(digits))
+        if first is None:
+            return 0
+        blocks = self._store.ask(lambda pool, _: pool.evict((first,)))
+        return blocks + sum(record.key in on_disk_alone for record in await self._forget_from((first,)))
 
     async def delete(self, keys: Collection[BlockKey]) -> int:
         """Remove ``keys`` and their descendants from disk unless they are in memory, and return the number removed."""
-        obsolete = self._apply_journal()
-        gone = self._store.ask(lambda pool, _: self.index.forget_from(keys, pool.stored()))
-        await self._delete_records(obsolete + gone)
-        return len(gone)
+        self._apply_journal()
+        return len(await self._forget_from(keys))
+
+    async def buffers_free(self) -> None:
+        """Wait until no thread uses a buffer, as the reads of an aborted restore may."""
+        await in_own_thread(self._buffers.wait_until_free)
 
     def _find_evictable(self, digits: str) -> tuple[BlockKey | None, Collection[BlockKey]]:
         """Return the prefix's first unshared key, and the keys that are only on disk. Takes seconds per million blocks."""
         records, stored = self.index.records(), self._store.ask(lambda pool, _: prompts.copied(pool))
         return prompts.evictable({**records, **stored}, digits), records.keys() - stored.keys()
 
-    async def _read(self, records: Sequence[Record]) -> AsyncGenerator[tuple[SlotBuffer, int]]:
-        """Yield (buffer, number of blocks) with read-ahead, stopping at the first corrupt block."""
-        await self.buffers_free()
-        parts = [records[first : first + self._batch] for first in range(0, len(records), self._batch)]
-        ahead = len(self._buffers) - 1
-        reading = self._reading = [self._start(number, part) for number, part in enumerate(parts[:ahead])]
-        for number, part in enumerate(parts):
-            num_valid = await reading[number]
-            reading += [self._start(number + ahead, next_part) for next_part in parts[number + ahead : number + ahead + 1]]
-            if num_valid:
-                yield self._buffers[number % len(self._buffers)], num_valid
-            if num_valid < len(part):
-                self._drop(part[num_valid])
-                return
+    async def _forget_from(self, keys: Collection[BlockKey]) -> list[Record]:
+        gone = self.index.forget_from(keys, self._store.ask(lambda pool, _: pool.stored()))
+        self._unwritten.difference_update(record.key for record in gone)
+        await self._update(partial(self._files.forget, gone))
+        return gone
 
-    async def buffers_free(self) -> None:
-        """Wait for reads that an aborted restore left in flight, so that the buffers can be reused."""
-        await asyncio.gather(*self._reading, return_exceptions=True)
+    async def _place_batch(self) -> list[tuple[BlockId, Record]]:
+        """Give locked slots to the next blocks of the backlog. Inactive formats shrink before any block is evicted."""
+        files = self._files
+        while self.count_writes() and self.index.num_free < min(self._backlog.num_due, self._buffers.slots):
+            if not isinstance(files, StripedFiles) or not files.can_grow:
+                break
+            self.index.add_slots(await asyncio.get_running_loop().run_in_executor(self._threads, files.grow))
+        waiting = self._backlog.next(0 if self._restores else self._buffers.slots)
+        found = self._store.ask(lambda pool, _: [(each, pool.stored().get(each.key)) for each in waiting])
+        placed: list[tuple[BlockId, Record]] = []
+        for each, block in found:
+            try:
+                if block is not None and (record := self.index.place(each, 0, tenant_of(get_tenant(block.namespace)))):
+                    self.index.lock(record.slot)
+                    self._unwritten.add(each.key)
+                    placed.append((block.id, record))
+            except SlotBusyError:
+                if not placed:
+                    self._slot_unlocked.clear()
+                    await self._slot_unlocked.wait()
+                break
+            self._backlog.done(each)
+        return placed
 
-    def _start(self, number: int, part: Sequence[Record]) -> asyncio.Future[int]:
-        memory = self._buffers[number % len(self._buffers)].memory
-        return self._in_thread(lambda: self._files.read(memory, part))
+    def _copy_out(self, placed: Sequence[tuple[BlockId, Record]]) -> list[int]:
+        """Write the contents of blocks to their slots on this thread, and return their checksums."""
+        with self._buffers.borrow() as buffer:
+            buffer.fill(self._arena, [block for block, _ in placed])
+            checksums = [self._files.checksum(buffer.memory, place) for place in range(len(placed))]
+            self._files.write_contents(buffer.memory, [(place, record) for place, (_, record) in enumerate(placed)])
+        return checksums
 
-    def _drop(self, record: Record) -> None:
-        self.index.forget(record.key)
-        self._num_corrupt += 1
-        log.warning("dropping a corrupt block from disk: %s", logs.shown(slot=record.slot, key=record.key.hex()))
-
-    async def _delete_records(self, obsolete: Sequence[Record]) -> None:
-        if obsolete:
-            forgetting, task = self._in_thread(lambda: self._files.forget(obsolete)), asyncio.current_task()
-            if task is not None and task.cancelling():  # A hung disk must not block shutdown.
-                await asyncio.wait({forgetting}, timeout=_STOP_SECONDS)
-            else:
-                await forgetting
-
-    def _apply_journal(self) -> list[Record]:
-        """Apply the pool's journal to the index. Insertions and capacity evictions count as uses.
-
-        Returns:
-            Records of expired or explicitly evicted blocks. Remove them from the files before their slots are reused.
-        """
+    def _apply_journal(self) -> None:
+        """Apply the pool's journal to the index. Insertions and capacity evictions count as uses."""
         changes = self._store.changes(self._backlog.position)
+        if not changes.events and not changes.anew:
+            return
         evicted, expired = set[BlockKey](), set[BlockKey]()
+        changed = set(self._unwritten if changes.anew else ())  # Their copies may hold another block's bytes.
         for event in changes.events:
+            if isinstance(event, Removed) and event.key in self._unwritten:
+                changed.add(event.key)
             if isinstance(event, Removed) and event.why is Removal.ASKED:
                 evicted.add(event.key)
             elif isinstance(event, Removed) and event.why is Removal.EXPIRED:
                 expired.add(event.key)
             else:
                 self.index.use(event.key)
-        obsolete = [record for key in expired if (record := self.index.forget(key)) is not None]
+        obsolete = [record for key in expired | changed if (record := self.index.forget(key)) is not None]
         obsolete += self.index.forget_from(evicted)
         self._backlog.follow(changes, self.index.__contains__)
-        return obsolete
+        if obsolete:
+            self._unwritten.difference_update(record.key for record in obsolete)
+            self._updates.append(partial(self._files.forget, obsolete))
+            self._threads.submit(self._run_updates)  # If this fails, the next write repeats it and raises.
 
-    def _write(self, obsolete: Sequence[Record], placed: Sequence[tuple[int, Record]]) -> None:
-        self._files.forget(obsolete)
-        self._files.write(self._buffers[0].memory, placed)
+    async def _update(self, change: Callable[[], None]) -> None:
+        """Change the index file, after all changes that were decided earlier."""
+        self._updates.append(change)
+        await asyncio.get_running_loop().run_in_executor(self._threads, self._run_updates)
 
-    def _gather(self, blocks: Sequence[BlockId]) -> list[int]:
-        """Copy blocks from the arena into the first buffer and return their checksums."""
-        self._buffers[0].fill(self._arena, blocks)
-        return [self._files.checksum(self._buffers[0].memory, place) for place in range(len(blocks))]
-
-    def _in_thread(self, work: Callable[[], R]) -> asyncio.Future[R]:
-        return asyncio.get_running_loop().run_in_executor(self._threads, work)
+    def _run_updates(self) -> None:
+        with self._updating:
+            while self._updates:
+                self._updates[0]()
+                self._updates.popleft()

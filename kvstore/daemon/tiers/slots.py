@@ -1,15 +1,18 @@
 """Moves blocks between a pool and the contiguous slots in which the disk and the object store keep them.
 
-Each batch is copied on the event loop after checking that its blocks are still held, so reallocated blocks are never overwritten.
+``fill`` copies each batch on the event loop after checking that its blocks are still held, so reallocated blocks are never
+overwritten.
 """
 
 from __future__ import annotations
 
 import contextlib
 import mmap
-from collections.abc import AsyncGenerator, Callable, Sequence
+import threading
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,10 +25,22 @@ from kvferry.transfer.plan import Offsets, Plan, plan
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, OwnerId
 
-__all__ = ["BATCH_BYTES", "ProgressCallback", "SlotBuffer", "fill", "ignore_progress"]
+__all__ = [
+    "BATCH_BYTES",
+    "ProgressCallback",
+    "SlotBuffer",
+    "SlotBuffers",
+    "allocate_buffer",
+    "count_batch_slots",
+    "fill",
+    "ignore_progress",
+]
 
 BATCH_BYTES = 4 << 20
 """Number of bytes copied per batch."""
+_MAX_BATCH_SLOTS = 256  # Bounds the time that the event loop spends on a batch of small blocks.
+_HUGE_PAGE_BYTES = 2 << 20
+_MIN_ROW_BYTES = 1024
 
 ProgressCallback = Callable[[int, int], None]
 """Called at the start and after each batch, with the number of blocks held and the number of leading blocks that are ready."""
@@ -35,20 +50,31 @@ class SlotBuffer:
     """A page-aligned buffer, ``memory``, with ``slots`` slots of ``slot_bytes`` bytes for blocks of ``layout``.
 
     In most layouts a block's pages are scattered. Gathering them makes each block one aligned I/O request, as O_DIRECT requires.
+    Where blocks divide into equal rows, NumPy copies them. Its stores go through the CPU cache, unlike those of the native core,
+    so a checksum need not fetch the block from memory again.
     """
 
     def __init__(self, layout: Layout, slot_bytes: int, slots: int) -> None:
-        self.memory: Bytes = np.frombuffer(mmap.mmap(-1, slots * slot_bytes), dtype=np.uint8)
+        self.memory: Bytes = allocate_buffer(slots * slot_bytes)
         self._slot_bytes = slot_bytes
         self._runs, self._block_steps = _plan_first_block(layout)
+        self._rows = _split_into_rows(self._runs, self._block_steps) if slot_bytes == layout.block_bytes else None
 
     def fill(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
         """Gather ``blocks`` from ``pool`` into the first slots."""
+        if self._rows is not None:
+            pool_rows, numbers, slot_rows = self._rows.locate(pool, blocks, self.memory)
+            np.take(pool_rows, numbers, axis=0, out=slot_rows, mode="clip")  # The default mode copies twice.
+            return
         pool_offsets, slot_offsets, lengths = self._locate(blocks)
         native.copy(self.memory, pool, slot_offsets, pool_offsets, lengths)
 
     def empty(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
         """Scatter the first slots into ``blocks`` of ``pool``."""
+        if self._rows is not None:
+            pool_rows, numbers, slot_rows = self._rows.locate(pool, blocks, self.memory)
+            pool_rows[numbers] = slot_rows
+            return
         pool_offsets, slot_offsets, lengths = self._locate(blocks)
         native.copy(pool, self.memory, pool_offsets, slot_offsets, lengths)
 
@@ -63,6 +89,76 @@ class SlotBuffer:
         pool_offsets = np.array(blocks, np.int64)[:, None] * self._block_steps + self._runs.src_offsets
         slot_offsets = np.add.outer(np.arange(len(blocks)) * self._slot_bytes, self._runs.dst_offsets)
         return pool_offsets.ravel(), slot_offsets.ravel(), np.tile(self._runs.lengths, len(blocks))
+
+
+class _Rows(NamedTuple):
+    """A block as rows of ``nbytes`` in the pool: their numbers for block 0, and how far they shift with each further block."""
+
+    nbytes: int
+    first: Offsets
+    steps: Offsets
+
+    def locate(self, pool: Bytes, blocks: Sequence[BlockId], memory: Bytes) -> tuple[Bytes, Offsets, Bytes]:
+        """Return the pool as rows, the numbers of the rows of ``blocks``, and as many rows of ``memory``."""
+        numbers = (np.array(blocks, np.int64)[:, None] * self.steps + self.first).ravel()
+        pool_rows = pool[: len(pool) - len(pool) % self.nbytes].reshape(-1, self.nbytes)
+        return pool_rows, numbers, memory[: len(numbers) * self.nbytes].reshape(-1, self.nbytes)
+
+
+def _split_into_rows(runs: Plan, block_steps: Offsets | int) -> _Rows | None:
+    """Return the longest equal rows into which the runs of a block divide, in slot order, or None if they are short."""
+    order = np.argsort(runs.dst_offsets)
+    offsets, lengths, steps = runs.src_offsets[order], runs.lengths[order], np.broadcast_to(block_steps, order.shape)[order]
+    nbytes = int(np.gcd.reduce(np.concatenate([offsets, lengths, steps])))
+    if nbytes < _MIN_ROW_BYTES:
+        return None
+    first = np.concatenate([np.arange(start, start + length, nbytes) for start, length in zip(offsets, lengths, strict=True)])
+    return _Rows(nbytes, first // nbytes, np.repeat(steps, lengths // nbytes) // nbytes)
+
+
+class SlotBuffers:
+    """Lends buffers of ``slots`` slots to threads, and allocates them as needed."""
+
+    def __init__(self, layout: Layout, slot_bytes: int, slots: int) -> None:
+        self.slots = slots
+        self._first = SlotBuffer(layout, slot_bytes, slots)
+        self._free = [self._first]
+        self._num_lent = 0
+        self._returned = threading.Condition()
+
+    @contextlib.contextmanager
+    def borrow(self) -> Iterator[SlotBuffer]:
+        with self._returned:
+            buffer = self._free.pop() if self._free else self._first.over(allocate_buffer(len(self._first.memory)))
+            self._num_lent += 1
+        try:
+            yield buffer
+        finally:
+            with self._returned:
+                self._free.append(buffer)
+                self._num_lent -= 1
+                self._returned.notify_all()
+
+    def wait_until_free(self) -> None:
+        """Block until no buffer is lent."""
+        with self._returned:
+            self._returned.wait_for(lambda: not self._num_lent)
+
+
+def count_batch_slots(slot_bytes: int) -> int:
+    """Return the number of slots in one batch of disk I/O."""
+    return max(1, min(BATCH_BYTES // slot_bytes, _MAX_BATCH_SLOTS))
+
+
+def allocate_buffer(nbytes: int) -> Bytes:
+    """Return page-aligned memory, in huge pages if it is large. Direct I/O then needs far fewer DMA segments."""
+    if nbytes < _HUGE_PAGE_BYTES // 2:
+        return np.frombuffer(mmap.mmap(-1, nbytes), np.uint8)
+    mapping = mmap.mmap(-1, nbytes + 2 * _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)  # The margins are never touched.
+    with contextlib.suppress(OSError):  # The kernel may lack transparent huge pages.
+        mapping.madvise(mmap.MADV_HUGEPAGE)
+    memory = np.frombuffer(mapping, np.uint8)
+    return memory[-memory.ctypes.data % _HUGE_PAGE_BYTES :][:nbytes]
 
 
 def _plan_first_block(layout: Layout) -> tuple[Plan, Offsets | int]:

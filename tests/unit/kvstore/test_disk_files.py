@@ -204,17 +204,28 @@ def test_two_daemons_cannot_share_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("order", [NHD, HND, FUSED, CROSS_LAYER, (Axis.LAYER, Axis.BLOCK, Axis.TENSOR, Axis.TOKEN, Axis.HEAD)])
-def test_a_buffer_has_blocks_one_after_the_other(order: tuple[Axis, ...]) -> None:
-    layout = replace(LAYOUT, order=order, windows=(0, 2, 0))
+@pytest.mark.parametrize("head_dim", [8, 64])
+def test_a_buffer_has_blocks_one_after_the_other(order: tuple[Axis, ...], head_dim: int) -> None:
+    layout = replace(LAYOUT, order=order, head_dim=head_dim, windows=(0, 2, 0))
+    slot_bytes = max(4096, layout.block_bytes)
     pool = np.random.default_rng(3).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
     blocks = [BlockId(block) for block in (5, 6, 0, 3)]
-    buffer = SlotBuffer(layout, 4096, 4)
+    buffer = SlotBuffer(layout, slot_bytes, 4)
     buffer.fill(pool, blocks)
     by_block = np.moveaxis(pool.view(np.float32).reshape(layout.pool_shape), order.index(Axis.BLOCK), 0)
     for place, block in enumerate(blocks):
-        slot = buffer.memory[place * 4096 :][: layout.block_bytes]
+        slot = buffer.memory[place * slot_bytes :][: layout.block_bytes]
         assert slot.tobytes() == by_block[block].tobytes()
     other = np.zeros_like(pool)
     buffer.empty(other, blocks)
     back = np.moveaxis(other.view(np.float32).reshape(layout.pool_shape), order.index(Axis.BLOCK), 0)
     assert all((back[block].tobytes() == by_block[block].tobytes()) == (block in blocks) for block in range(layout.blocks))
+
+
+def test_large_layers_of_different_sizes_are_gathered_in_model_order() -> None:
+    layout = Layout(3, 1, 1, 3072, DType.UINT8, 1, 2, FUSED, layer_dims=(1024, 3072, 1024), layer_order=(0, 2, 1))
+    pool, buffer = np.arange(10, dtype=np.uint8).repeat(1024), SlotBuffer(layout, 5 * 1024, 2)
+    buffer.fill(pool, [BlockId(1), BlockId(0)])
+    assert np.array_equal(buffer.memory, np.repeat([1, 7, 8, 9, 3, 0, 4, 5, 6, 2], 1024))
+    buffer.empty(pool, [BlockId(0), BlockId(1)])
+    assert np.array_equal(pool, np.repeat([1, 0, 3, 2, 7, 8, 9, 4, 5, 6], 1024))

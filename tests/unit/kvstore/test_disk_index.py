@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 
+import pytest
 import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.disk.backlog import Backlog
-from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError
 from kvferry.kvstore.disk.records import NOBODY, RECORD_BYTES, Record, read_records
 from kvferry.kvstore.pool.journal import Changes, Removed, Stored
 
@@ -235,3 +236,26 @@ def test_what_leaves_the_pool_while_it_is_read_is_not_taken_for_whole() -> None:
     assert (len(backlog), backlog.missed) == (0, 2)
     backlog.follow(Changes(9, (block("q"),), anew=True), lambda _: False)
     assert [each.key for each in backlog.next(5)] == [key("q")]
+
+
+def test_a_locked_slot_is_not_reused_until_it_is_unlocked() -> None:
+    index, (first, second) = DiskIndex(1), (Stored(BlockKey(bytes([number]) * 16), None) for number in (1, 2))
+    index.place(first, 0)
+    index.lock(0)
+    with pytest.raises(SlotBusyError):
+        index.place(second, 0)
+    index.forget(first.key)
+    assert index.place(second, 0) is None
+    index.unlock(0)
+    assert index.place(second, 0) is not None
+    index.check_invariants()
+
+
+def test_blocks_are_evicted_by_level_and_then_by_age() -> None:
+    index, keys = DiskIndex(4), [BlockKey(bytes([number + 1]) * 16) for number in range(8)]
+    for key, level in zip(keys, (Keep.PINNED, Keep.RETAINED, Keep.PINNED, Keep.NORMAL), strict=False):
+        index.keep(key, level)
+        index.place(Stored(key, None), 0)
+    index.keep(keys[2], Keep.NORMAL)
+    records = [index.place(Stored(key, parent), 0) for parent, key in zip((None, *keys[4:]), keys[4:], strict=False)]
+    assert [record and record.slot for record in records] == [2, 3, 1, 0]

@@ -23,16 +23,18 @@ from kvferry.kvstore.daemon.pools.base import WorkerSession
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
 from kvferry.kvstore.daemon.tiers import disk as disk_tier
+from kvferry.kvstore.daemon.tiers import slots
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer, ignore_progress
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
+from kvferry.kvstore.disk.index import Keep
 from kvferry.kvstore.disk.records import Record
 from kvferry.layout import DType, Layout
 from kvferry.node import DiskUse, WorkerInfo
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
-from kvferry.types import BlockId, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Role
+from kvferry.types import BlockId, DiskWrite, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Role
 
 BLOCKS = 8
 LAYOUT = Layout(layers=2, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=4, blocks=BLOCKS)
@@ -51,16 +53,16 @@ class Gate:
         self.open.set()
         self.reached = threading.Event()
         self.error: OSError | None = None
-        read = DiskFiles.read
+        read = DiskFiles.read_into
 
-        def gated(files: DiskFiles, memory: Bytes, records: Sequence[Record]) -> int:
+        def gated(files: DiskFiles, memory: Bytes, records: Sequence[tuple[int, Record]]) -> list[int]:
             self.reached.set()
             assert self.open.wait(60)
             if self.error is not None:
                 raise self.error
             return read(files, memory, records)
 
-        monkeypatch.setattr(DiskFiles, "read", gated)
+        monkeypatch.setattr(DiskFiles, "read_into", gated)
 
 
 @dataclass
@@ -384,7 +386,7 @@ async def test_a_full_disk_is_retried_with_backoff_until_a_write_succeeds(
     world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(disk_tier, "_MIN_RETRY_SECONDS", 0.01)
-    attempts, write = list[tuple[float, str]](), DiskFiles.write
+    attempts, write = list[tuple[float, str]](), DiskFiles.write_contents
 
     def write_when_freed(*arguments: Any) -> None:
         attempts.append((time.monotonic(), world.tier.describe_failure()))
@@ -392,7 +394,7 @@ async def test_a_full_disk_is_retried_with_backoff_until_a_write_succeeds(
             raise OSError(28, "No space left on device")
         write(*arguments)
 
-    monkeypatch.setattr(DiskFiles, "write", write_when_freed)
+    monkeypatch.setattr(DiskFiles, "write_contents", write_when_freed)
     await world.keep(2)
     assert world.tier.describe_failure() == ""
     assert all("No space left" in failure for _, failure in attempts[1:]), "reopening alone does not clear the alert"
@@ -414,3 +416,169 @@ async def test_a_deleted_directory_is_created_and_locked_again(world: World, mon
     await wait_until(lambda: not world.tier.describe_failure())
     with pytest.raises(ConfigError, match="another daemon"):
         DiskFolder(world.folder)
+
+
+async def switch_model(world: World, revision: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PoolGeneration, "close", lambda _: None)
+    world.node.detach(world.attendance)
+    world.attendance, _ = await world.node.attach(replace(WORKER, fingerprint=Fingerprint("m", revision, "float32")))
+
+
+async def store_chain(world: World, name: bytes, count: int) -> list[BlockKey]:
+    """Store a new prefix and wait until it is on disk."""
+    await world.tier.find_format_dir()
+    keys, before = [BlockKey((name + bytes([number])).ljust(16)) for number in range(count)], count_written(world)
+    world.store.seal(W, world.store.acquire(W, (), count).blocks, keys)
+    world.store.release(W)
+    await wait_until(lambda: count_written(world) == before + count)
+    return keys
+
+
+def count_written(world: World) -> int:
+    return use.written if (use := world.tier.use()) else 0
+
+
+async def test_another_model_takes_only_the_space_that_it_fills(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    content = await world.keep(6)
+    await switch_model(world, "other", monkeypatch)
+    others = [await store_chain(world, name, 6) for name in (b"a", b"b")]
+    await switch_model(world, "r", monkeypatch)
+    assert await world.tier.bring(KEYS[:6], 0) == 4
+    restored = world.content(world.store.acquire(W, KEYS[:4], 4).blocks)
+    assert restored == np.frombuffer(content, np.uint8).reshape(4, 6, -1)[:, :4].tobytes()
+    await switch_model(world, "other", monkeypatch)
+    assert [await world.tier.bring(keys, 0) for keys in others] == [6, 6]
+
+
+async def test_directories_of_separate_engines_open_as_one_and_forget_duplicates(world: World) -> None:
+    await world.keep(3)
+    await world.stop()
+    second = shutil.copytree(world.folder, world.folder.with_name("second"))
+    await world.restart()
+    own = await store_chain(world, b"own", 2)
+    for num_found in (3, 0):
+        await world.stop()
+        world.tier = DiskTier(world.node, world.arena, DiskFolder(second), DISK_BYTES, more_folders=[DiskFolder(world.folder)])
+        world.running = asyncio.create_task(world.tier.run())
+        world.store.acquire(W, (), BLOCKS)
+        world.store.release(W)
+        assert await world.tier.bring(own, 0) == 2
+        assert await world.tier.delete(KEYS[:1]) == num_found
+        assert world.tier.use() == DiskUse(blocks=2, room=32, written=0, restored=2, damaged=0)
+
+
+async def test_a_slow_read_holds_up_writes_but_not_other_restores(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    await world.keep(3)
+    other = await store_chain(world, b"other", 2)
+    world.store.acquire(W, (), BLOCKS)
+    world.store.release(W)
+    world.gate.open.clear()
+    slow = asyncio.create_task(world.tier.bring(KEYS[:3], 0))
+    await wait_until(world.gate.reached.is_set)
+    monkeypatch.undo()
+    world.store.seal(W, world.store.acquire(W, (), 1).blocks, KEYS[-1:])
+    assert await world.tier.bring(other, 0) == 2
+    assert KEYS[-1] not in (world.tier.index() or ())
+    world.gate.open.set()
+    assert await slow == 3
+    await wait_until(lambda: count_written(world) == 6)
+
+
+@pytest.mark.parametrize("end", ["cancel", "detach"])
+async def test_blocks_are_not_released_while_a_thread_copies_into_them(
+    world: World, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    copying, empty, seen = threading.Event(), SlotBuffer.empty, []
+    await world.keep(3)
+    store = world.store
+
+    def slow(*arguments: Any) -> None:
+        copying.set()
+        time.sleep(0.2)
+        empty(*arguments)
+        seen.append(store.counts().owned)
+
+    monkeypatch.setattr(SlotBuffer, "empty", slow)
+    bringing = asyncio.create_task(world.tier.bring(KEYS[:3], 0))
+    await wait_until(copying.is_set)
+    if end == "cancel":
+        bringing.cancel()
+    else:
+        world.node.detach(world.attendance)
+    await asyncio.wait({bringing})
+    assert (seen, store.counts().owned) == ([3], 0)
+
+
+async def test_a_block_that_is_replaced_during_its_write_gets_no_record(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The key returns in another block meanwhile, and that copy is the one on disk."""
+    copying, go, fill = threading.Event(), threading.Event(), SlotBuffer.fill
+
+    def late(*copied: Any) -> None:
+        if not copying.is_set():
+            copying.set()
+            assert go.wait(30)
+        fill(*copied)
+
+    monkeypatch.setattr(SlotBuffer, "fill", late)
+    world.store.seal(W, world.store.acquire(W, (), 1).blocks, KEYS[:1])
+    world.store.release(W)
+    await wait_until(copying.is_set)
+    last = world.store.acquire(W, (), BLOCKS).blocks[-1:]
+    world.arena[:] = np.random.default_rng(2).integers(0, 256, len(world.arena), dtype=np.uint8)
+    content = world.content(last)
+    world.store.seal(W, last, KEYS[:1])
+    world.store.release(W)
+    go.set()
+    await wait_until(lambda: count_written(world))
+    await world.stop()
+    world.store.acquire(W, (), BLOCKS)
+    world.store.release(W)
+    world.arena[:] = 0
+    await world.restart()
+    assert await world.tier.bring(KEYS[:1], 0) == 1
+    assert world.content(world.store.acquire(W, KEYS[:1], 1).blocks) == content
+
+
+async def test_many_batches_in_flight_wrap_around_a_small_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slots, "BATCH_BYTES", 2 * 4096)
+    await world.restart()
+    for name in b"abc":
+        await store_chain(world, bytes([name]), 7)
+    held = world.store.acquire(W, (), BLOCKS).blocks
+    world.arena[:] = np.random.default_rng(3).integers(0, 256, len(world.arena), dtype=np.uint8)
+    content = world.content(held)
+    world.store.seal(W, held, KEYS)
+    world.store.release(W)
+    await wait_until(lambda: count_written(world) == 21 + BLOCKS)
+    world.store.acquire(W, (), BLOCKS)
+    world.store.release(W)
+    world.arena[:] = 0
+    await world.restart()
+    assert await world.tier.bring(KEYS, 0) == BLOCKS
+    assert world.content(world.store.acquire(W, KEYS, BLOCKS).blocks) == content
+
+
+async def test_a_kept_prefix_is_written_at_once_and_outlasts_newer_ones(world: World) -> None:
+    await world.stop()
+    world.tier = DiskTier(world.node, world.arena, DiskFolder(world.folder), DISK_BYTES, DiskWrite.BACK)
+    world.running = asyncio.create_task(world.tier.run())
+    world.store.seal(W, world.store.acquire(W, (), 3).blocks, KEYS[:3])
+    world.store.release(W)
+    world.tier.keep(KEYS[1:2], Keep.PINNED)
+    await wait_until(lambda: count_written(world) == 2)
+    world.store.acquire(W, (), BLOCKS)
+    world.store.release(W)
+    await world.restart()
+    world.tier.keep(KEYS[1:2], Keep.PINNED)
+    oldest, *_ = [await store_chain(world, name, 7) for name in (b"a", b"b", b"c")]
+    assert (await world.tier.bring(oldest, 0), await world.tier.bring(KEYS[:3], 0)) == (0, 2)
+
+
+async def test_a_restored_chain_hangs_off_its_parent_again(world: World) -> None:
+    world.store.seal(W, world.store.acquire(W, (), 2).blocks, KEYS[1:3], KEYS[0])
+    world.store.release(W)
+    await wait_until(lambda: count_written(world) == 2)
+    world.store.acquire(W, (), BLOCKS)
+    world.store.release(W)
+    assert await world.tier.bring(KEYS[1:3], 0) == 2
+    assert world.store.ask(lambda pool, _: pool.stored()[KEYS[1]].parent) == KEYS[0]

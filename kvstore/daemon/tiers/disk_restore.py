@@ -1,0 +1,111 @@
+"""One restore from disk. Threads read, verify and scatter its batches, and the event loop seals them in order.
+
+A thread writes to the arena only after its read and before :meth:`Restore.abort` returns. Whoever releases the blocks aborts the
+restore first, so a late read never lands in a reallocated block or in another generation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from itertools import islice
+
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.tiers.slots import SlotBuffers
+from kvferry.kvstore.disk.files import DiskFiles
+from kvferry.kvstore.disk.records import Record
+from kvferry.kvstore.disk.stripes import StripedFiles
+from kvferry.transfer.regions import Bytes
+from kvferry.types import BlockId, OwnerId
+
+__all__ = ["Restore"]
+
+
+class Restore:
+    """Fills the last blocks of ``held``, which are all of the owner's blocks, with one of ``records`` each.
+
+    Attributes:
+        num_ready: Number of leading blocks of ``held`` that are sealed.
+        corrupt: The record at which the restore stopped, if it failed its checksum.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        arena: Bytes,
+        files: DiskFiles | StripedFiles,
+        buffers: SlotBuffers,
+        owner: OwnerId,
+        held: Sequence[BlockId],
+        records: Sequence[Record],
+    ) -> None:
+        self.num_ready = len(held) - len(records)
+        self.corrupt: Record | None = None
+        self._store = store
+        self._arena = arena
+        self._files = files
+        self._buffers = buffers
+        self._owner = owner
+        self._held = held
+        self._blocks = list(zip(held[self.num_ready :], records, strict=True))
+        self._copying = threading.Condition()
+        self._num_copying = 0
+        self._is_aborted = False
+
+    async def run(self, threads: Executor, max_batches: int, on_progress: Callable[[], None]) -> None:
+        """Keep ``max_batches`` submitted until the end, a corrupt block or an abort. Raises OSError if the disk fails."""
+        loop, size = asyncio.get_running_loop(), self._buffers.slots
+        batches = (self._blocks[first : first + size] for first in range(0, len(self._blocks), size))
+        reads = ((batch, loop.run_in_executor(threads, self._load, batch)) for batch in batches)
+        reading = deque(islice(reads, max_batches))
+        try:
+            while reading and self.corrupt is None:
+                batch, read = reading.popleft()
+                num_intact = await read
+                if not self._is_held():
+                    return
+                if num_intact < len(batch):
+                    self.corrupt = batch[num_intact][1]
+                else:
+                    reading.extend(islice(reads, 1))
+                if intact := batch[:num_intact]:
+                    after = None if self.num_ready else intact[0][1].parent  # The chain may hang off another prefix.
+                    self._store.seal(self._owner, [block for block, _ in intact], [record.key for _, record in intact], after)
+                    self.num_ready += num_intact
+                    on_progress()
+        finally:
+            self.abort()
+            for _, read in reading:
+                if not read.cancel():
+                    read.exception()  # Mark it as retrieved.
+
+    def abort(self) -> None:
+        """Stop writing to the arena. It waits for the memory copies in progress, but never for the disk."""
+        with self._copying:
+            self._is_aborted = True
+            self._copying.wait_for(lambda: not self._num_copying)
+
+    def _is_held(self) -> bool:
+        return not self._is_aborted and self._store.blocks_of(self._owner) == self._held
+
+    def _load(self, batch: Sequence[tuple[BlockId, Record]]) -> int:
+        """Read a batch into the arena on this thread, and return how many blocks precede the first corrupt one."""
+        if self._is_aborted:
+            return 0
+        order = sorted(range(len(batch)), key=lambda index: batch[index][1].slot)  # Adjacent slots share one request.
+        with self._buffers.borrow() as buffer:
+            failed = self._files.read_into(buffer.memory, [(place, batch[index][1]) for place, index in enumerate(order)])
+            with self._copying:
+                if not self._is_held():
+                    return 0
+                self._num_copying += 1
+            try:
+                buffer.empty(self._arena, [batch[index][0] for index in order])  # Corrupt blocks are never sealed.
+            finally:
+                with self._copying:
+                    self._num_copying -= 1
+                    self._copying.notify()
+        return min((order[place] for place in failed), default=len(batch))

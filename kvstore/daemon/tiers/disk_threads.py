@@ -1,0 +1,78 @@
+"""The threads on which a disk tier copies, checksums and waits for I/O."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from concurrent.futures import Executor, Future
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, ParamSpec, TypeVar
+
+from kvferry.kvstore.daemon.threads import OwnThreads
+
+__all__ = ["DiskThreads"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class DiskThreads(Executor):
+    """Runs work in order of submission on up to ``max_threads`` threads. Submit from an event loop.
+
+    Unlike those of a ThreadPoolExecutor, the threads do not delay process exit if the disk hangs.
+    """
+
+    def __init__(self, max_threads: int) -> None:
+        self._max_threads = max_threads
+        self._num_threads = 0
+        self._queue: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
+        self._unfinished: set[Future[Any]] = set()
+        self._started_at: dict[int, float] = {}  # by thread
+
+    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
+        done: Future[R] = Future()
+        done.set_running_or_notify_cancel()  # An update of the index must run even if its caller is cancelled.
+        self._unfinished.add(done)
+        done.add_done_callback(self._unfinished.discard)
+        self._queue.put((partial(fn, *args, **kwargs), done))
+        if self._num_threads < min(self._max_threads, len(self._unfinished)):
+            self._num_threads += 1
+            OwnThreads().submit(self._work)
+        return done
+
+    def measure_longest_wait(self) -> float:
+        """Return the seconds for which the oldest running work has run."""
+        now = time.monotonic()
+        return now - min(self._started_at.copy().values(), default=now)
+
+    def is_quiet(self, seconds: float | None) -> bool:
+        """Wait up to ``seconds`` for all submitted work, and return whether it has finished."""
+        return not futures.wait(self._unfinished.copy(), seconds).not_done
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """End each thread once the submitted work has finished."""
+        for _ in range(self._num_threads):
+            self._queue.put(None)
+        self._num_threads = 0
+        if wait:
+            self.is_quiet(None)
+
+    def _work(self) -> None:
+        while self._run_next():
+            pass
+
+    def _run_next(self) -> bool:
+        if (item := self._queue.get()) is None:
+            return False
+        work, done = item
+        self._started_at[threading.get_ident()] = time.monotonic()
+        try:
+            done.set_result(work())
+        except Exception as error:  # noqa: BLE001 - passed to the future
+            done.set_exception(error)
+        finally:
+            del self._started_at[threading.get_ident()]
+        return True

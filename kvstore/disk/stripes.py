@@ -1,0 +1,118 @@
+"""One format's files in several directories, as one array of slots.
+
+Slot numbers alternate between the directories in stripes, so that consecutive batches go to different drives. The numbering
+exists only in memory: each directory is a complete tier, and may be opened alone or beside any others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from kvferry.kvstore.disk.files import Bytes, DiskFiles, measure_slot
+from kvferry.kvstore.disk.formats import FormatSpace
+from kvferry.kvstore.disk.records import RECORD_BYTES, Record
+
+__all__ = ["StripedFiles"]
+
+# Each step takes this fraction of a directory's space from its inactive formats, up to the limit.
+_GROWTH_FRACTION = 1 / 64
+_MAX_GROWTH_BYTES = 256 << 20
+
+
+class StripedFiles:
+    """Has the methods of ``DiskFiles``, for ``nbytes`` in each of the locked ``directories``.
+
+    Attributes:
+        slots: Number of slots once no inactive format is left. Until then, only :meth:`list_allocated` ones may be used.
+        path: The format's directory within the first of ``directories``.
+    """
+
+    def __init__(self, directories: Sequence[Path], description: bytes, block_bytes: int, nbytes: int, stripe_slots: int) -> None:
+        self.slot_bytes = measure_slot(block_bytes)
+        self._slots_each = nbytes // (self.slot_bytes + RECORD_BYTES)
+        self.slots = self._slots_each * len(directories)
+        self._stripe_slots = stripe_slots
+        self._spaces: list[FormatSpace] = []
+        self._files: list[DiskFiles] = []
+        try:
+            for directory in directories:
+                self._spaces.append(space := FormatSpace(directory, description, nbytes))
+                self._files.append(DiskFiles(space.path, description, block_bytes, space.free_bytes))
+        except OSError:
+            self.close()
+            raise
+        self.path = self._spaces[0].path
+        self.direct = all(files.direct for files in self._files)
+        self.checksum = self._files[0].checksum
+
+    def close(self) -> None:
+        for space, files in zip(self._spaces, self._files, strict=False):
+            with contextlib.suppress(OSError):
+                space.touch()
+            files.close()
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether inactive formats still occupy space that would hold a block."""
+        return any(files.slots < self._slots_each for files in self._files)
+
+    def list_allocated(self) -> list[int]:
+        """Return the slots that exist in the files."""
+        return [self._join(number, slot) for number, files in enumerate(self._files) for slot in range(files.slots)]
+
+    def grow(self) -> list[int]:
+        """Take one step of space from the inactive formats of each directory, and return the new slots."""
+        step = max(1, min(int(self._slots_each * _GROWTH_FRACTION), _MAX_GROWTH_BYTES // self.slot_bytes))
+        added: list[int] = []
+        for number, (space, files) in enumerate(zip(self._spaces, self._files, strict=True)):
+            before = files.slots
+            space.reclaim(min(before + step, self._slots_each) * (self.slot_bytes + RECORD_BYTES))
+            files.grow(space.free_bytes)
+            added += (self._join(number, slot) for slot in range(before, files.slots))
+        return added
+
+    def records(self) -> Iterator[Record]:
+        for number, files in enumerate(self._files):
+            for record in files.records():
+                yield _move(record, self._join(number, record.slot))
+
+    def forget(self, records: Sequence[Record]) -> None:
+        for files, blocks in self._split(list(enumerate(records))):
+            files.forget([record for _, record in blocks])
+
+    def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
+        for files, own in self._split(blocks):
+            files.write_contents(memory, own)
+
+    def write_records(self, records: Sequence[Record]) -> None:
+        for files, blocks in self._split(list(enumerate(records))):
+            files.write_records([record for _, record in blocks])
+
+    def read_into(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> list[int]:
+        return [place for files, own in self._split(blocks) for place in files.read_into(memory, own)]
+
+    def _split(self, blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[DiskFiles, list[tuple[int, Record]]]]:
+        """Group blocks by directory, with the slot numbers of that directory."""
+        groups: dict[int, list[tuple[int, Record]]] = {}
+        for place, record in blocks:
+            row, within = divmod(record.slot, self._stripe_slots * len(self._files))
+            first = row * self._stripe_slots
+            number, offset = divmod(within, self._measure_stripe(first))
+            groups.setdefault(number, []).append((place, _move(record, first + offset)))
+        return ((self._files[number], own) for number, own in groups.items())
+
+    def _join(self, number: int, slot: int) -> int:
+        """Return the overall number of a slot in the directory with this index."""
+        offset = slot % self._stripe_slots
+        first = slot - offset
+        return first * len(self._files) + number * self._measure_stripe(first) + offset
+
+    def _measure_stripe(self, first: int) -> int:
+        """Return the length of the stripe that starts at a directory's slot ``first``. The last one may be short."""
+        return min(self._stripe_slots, self._slots_each - first)
+
+
+def _move(record: Record, slot: int) -> Record:
+    return record if slot == record.slot else Record(slot, record.key, record.parent, record.checksum, record.turn, record.tenant)
