@@ -17,9 +17,11 @@ _workload = partial(option, group="workload")
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class BenchDiskConfig(Common):
-    """Compare the disk tier's read and write throughput with raw sequential I/O on the same disk."""
+    """Compare the read and write throughput of a sidecar's disk tier with raw direct I/O on the same disk."""
 
     disk_dir: Path = _workload(MISSING, "Directory on the disk to measure. The test files are removed afterwards.", metavar="DIR")
     total: int = _workload(256 << 20, "Bytes to write and read per round.", parse_size)
-    rounds: int = _workload(5, "Number of rounds. Raw I/O and the disk tier each run once per round.", positive=True)
+    rounds: int = _workload(
+        5, "Number of rounds after the warm-up. Raw I/O and the disk tier each run once per round.", positive=True
+    )
     json: bool = option(False, "Print the results as JSON.", group="output")
