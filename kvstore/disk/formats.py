@@ -25,7 +25,7 @@ MAX_INACTIVE = 15
 """Number of inactive formats that a directory keeps. Every weight update creates one."""
 
 _PREFIX = "format-"
-_FILES = ("index", "blocks", "pins")
+_FILES = ("index", "blocks", "pins", "pins.new")
 
 
 def list_formats(directory: Path) -> list[Path]:

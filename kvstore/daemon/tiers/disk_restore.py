@@ -72,8 +72,7 @@ class Restore:
                 else:
                     reading.extend(islice(reads, 1))
                 if intact := batch[:num_intact]:
-                    after = None if self.num_ready else intact[0][1].parent  # The chain may hang off another prefix.
-                    self._store.seal(self._owner, [block for block, _ in intact], [record.key for _, record in intact], after)
+                    self._store.seal(self._owner, [block for block, _ in intact], [record.key for _, record in intact])
                     self.num_ready += num_intact
                     on_progress()
         finally:

@@ -572,13 +572,3 @@ async def test_a_kept_prefix_is_written_at_once_and_outlasts_newer_ones(world: W
     world.tier.keep(KEYS[1:2], Keep.PINNED)
     oldest, *_ = [await store_chain(world, name, 7) for name in (b"a", b"b", b"c")]
     assert (await world.tier.bring(oldest, 0), await world.tier.bring(KEYS[:3], 0)) == (0, 2)
-
-
-async def test_a_restored_chain_hangs_off_its_parent_again(world: World) -> None:
-    world.store.seal(W, world.store.acquire(W, (), 2).blocks, KEYS[1:3], KEYS[0])
-    world.store.release(W)
-    await wait_until(lambda: count_written(world) == 2)
-    world.store.acquire(W, (), BLOCKS)
-    world.store.release(W)
-    assert await world.tier.bring(KEYS[1:3], 0) == 2
-    assert world.store.ask(lambda pool, _: pool.stored()[KEYS[1]].parent) == KEYS[0]
