@@ -96,7 +96,7 @@ class DiskTier:
         return self._failure or ("the disk is not responding" if self._is_stalled else "")
 
     def use(self) -> DiskUse | None:
-        """Return usage including pending writes, or None before the first worker and during a disk failure."""
+        """Return the usage, or None before the first worker and during a disk failure."""
         return None if self._blocks is None or self._is_disabled else self._blocks.use()
 
     def stored(self) -> Store | Tiers | None:

@@ -89,7 +89,8 @@ class DiskBlocks:
 
     def use(self) -> DiskUse:
         """Return the occupancy and counters."""
-        return DiskUse(self._written, self._restored, self._num_corrupt, len(self.index), self._files.slots)
+        num_blocks = len(self.index) - len(self._unwritten)
+        return DiskUse(self._written, self._restored, self._num_corrupt, num_blocks, self._files.slots)
 
     def count_writes(self) -> int:
         """Return how many calls of :meth:`write` have work now. None has during a restore."""
