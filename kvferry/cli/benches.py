@@ -50,7 +50,11 @@ _BENCHES = {
         BenchHandoffConfig,
         ("--peer nixl,mooncake", "--paths noop"),
     ),
-    "reuse": _Benchmark("TTFT with and without a prefix read from a peer.", BenchReuseConfig, ("--tokens 256,2048 --path tcp",)),
+    "reuse": _Benchmark(
+        "TTFT with and without prefix reuse, and with vLLM's other KV stores.",
+        BenchReuseConfig,
+        ("--engine vllm --model ~/models/my-llama --plot reuse.svg", "--tokens 256,2048 --path tcp"),
+    ),
     "store": _Benchmark(
         "Batch put and get through the Python client.", BenchStoreConfig, ("--against mooncake,mooncake-local,redis",)
     ),

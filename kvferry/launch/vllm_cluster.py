@@ -17,7 +17,16 @@ from kvferry.options import to_arguments
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 
-__all__ = ["HOST", "Stores", "configure_sidecars", "require_vllm", "router_over", "vllm_processes", "vllm_server"]
+__all__ = [
+    "HOST",
+    "Stores",
+    "configure_connector",
+    "configure_sidecars",
+    "require_vllm",
+    "router_over",
+    "vllm_processes",
+    "vllm_server",
+]
 
 HOST = "127.0.0.1"
 
@@ -54,7 +63,7 @@ def vllm_processes(
     specs = [router_over(config, port, (), (), directory_of(run_dir))]
     for role, engine_port, sidecar in configure_sidecars(config, run_dir, store_bytes, "vllm", options.decode_store_bytes):
         node = sidecar.node
-        connector = _connector(socket_dir=str(sidecar.socket_dir), **settings or {})
+        connector = configure_connector(socket_dir=str(sidecar.socket_dir), **settings or {})
         server = vllm_server(config, f"{node}-vllm", model_dir, engine_port, connector)
         server = replace(server, environment=(*server.environment, *(variables or {}).items()))
         parallel = [f"--tensor-parallel-size={sizes[role]}"] if sizes[role] > 1 else []
@@ -136,7 +145,8 @@ def vllm_server(
     return ProcessSpec(name, arguments, module, tuple(environment.items()))
 
 
-def _connector(**extra: object) -> dict[str, object]:
+def configure_connector(**extra: object) -> dict[str, object]:
+    """Return the ``--kv-transfer-config`` of kvferry's connector with the settings in ``extra``."""
     return {
         "kv_connector": "KvferryConnector",
         "kv_connector_module_path": "kvferry.workers.vllm.connector",

@@ -1,10 +1,11 @@
-"""``kvferry bench vllm`` with real vLLMs."""
+"""``kvferry bench vllm`` and ``kvferry bench reuse`` with real vLLMs."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -47,3 +48,19 @@ async def test_every_setup_is_measured(tmp_path: Path) -> None:
     for row in rows.values():
         assert 0 < row["ttft_p50"]["least"] <= row["ttft_p50"]["median"] <= row["ttft_p50"]["most"]
         assert row["cpu"]["median"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
+def test_stores_serve_what_the_engine_has_evicted(tmp_path: Path) -> None:
+    model = tiny_llama(tmp_path / "tiny", head_dim=32)
+    flags = [f"--model={model}", "--against=kvferry,offloading", "--turns=4", "--system-tokens=64", "--vllm-args=--enforce-eager"]
+    environment = {name: value for name, value in (os.environ | ENVIRONMENT).items() if name != "VLLM_CPU_KVCACHE_SPACE"}
+    command = [PYTHON, "-m", "kvferry.cli", "bench", "reuse", "--engine=vllm", "--json", *flags]
+    none, *stores = json.loads(subprocess.check_output(command, env=environment, timeout=850))["rows"]
+    assert [row["setup"] for row in stores] == ["kvferry", "offloading"]
+    for row in stores:
+        assert row["hit_ratio"] > none["hit_ratio"] + 0.1
+        assert row["num_different"] == 0
