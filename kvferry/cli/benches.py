@@ -12,6 +12,7 @@ from kvferry.bench.directory.config import BenchDirectoryConfig
 from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.eviction.config import BenchEvictionConfig
 from kvferry.bench.handoff.config import BenchHandoffConfig
+from kvferry.bench.index.config import BenchIndexConfig
 from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
@@ -54,6 +55,9 @@ _BENCHES = {
         "TTFT with and without prefix reuse, and with vLLM's other KV stores.",
         BenchReuseConfig,
         ("--engine vllm --model ~/models/my-llama --plot reuse.svg", "--tokens 256,2048 --path tcp"),
+    ),
+    "index": _Benchmark(
+        "Sidecar CPU to store and hit a prompt, by tensor-parallel size.", BenchIndexConfig, ("--tp-sizes 1,2,8",)
     ),
     "store": _Benchmark(
         "Batch put and get through the Python client.", BenchStoreConfig, ("--against mooncake,mooncake-local,redis",)

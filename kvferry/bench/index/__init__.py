@@ -1,0 +1,1 @@
+"""The benchmark of the store's index: what a sidecar spends on a prompt at each tensor-parallel size."""
