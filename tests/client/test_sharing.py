@@ -56,7 +56,7 @@ def test_ranks_rejoin_a_restarted_sidecar(connect, start_sidecar):
     assert np.array_equal(ranks[0].get(TOKENS), LATENT)
 
 
-@pytest.mark.parametrize("writer", [0])
+@pytest.mark.parametrize("writer", [0, 1])
 def test_shared_pool_reads_the_disk_of_each_rank(connect, start_sidecar, tmp_path, writer):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="1MiB")
     with connect(latent(writer), sidecar) as alone:

@@ -154,7 +154,7 @@ def test_disk_keeps_the_latest_values_across_a_restart(connect, start_sidecar, t
     sidecar.stop()
     sidecar.start()
     client = connect(None, sidecar, **SMALL)
-    client.delete_value("deleted later")
+    assert client.delete_value("deleted later")
     assert client.get_values(["kept", "replaced", "deleted", "deleted later"]) == [make(2 * BLOCK), make(BLOCK, 9), None, None]
 
 

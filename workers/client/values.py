@@ -12,10 +12,10 @@ from typing import TypeVar
 
 import numpy as np
 
+from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.proto.codec import api
-from kvferry.types import NodeAddress
 from kvferry.workers.client.store import MAX_KEYS, StoreSession, confirm_read, count_max_keys, run_copy
 from kvferry.workers.client.stream import BlockStream
 from kvferry.workers.client.value_format import HEADER_BYTES, NONCE_BYTES, Header
@@ -39,8 +39,7 @@ class Values:
     def __init__(self, store: StoreSession) -> None:
         self._store = store
         self._block_bytes = store.worker.layout.block_bytes
-        # The sidecar whose disk is known to be open. Until then a probe misses it, whereas a delete waits for it.
-        self._opened: NodeAddress | None = None
+        self._with_open_disk: Attached | None = None
 
     async def put(self, heads: Sequence[BlockKey], values: Sequence[Bytes], key_salt: str, retention: float) -> None:
         """Replace the values one by one. If one is too large, nothing changes. The pool goes on announcing ``key_salt``."""
@@ -49,10 +48,8 @@ class Values:
         if (nbytes := max(map(len, values), default=0)) > max_bytes:
             hint = f"Split the value, or raise the sidecar's --store-bytes. A value can also have at most {MAX_KEYS} blocks."
             raise ContextLengthError(f"cannot store a value of {nbytes} bytes", why=f"the limit is {max_bytes}", hint=hint)
-        replaces = any(await _probe(attachment, heads))
-        if heads and (replaces or self._opened != attachment.attached.address):
+        if replaces := any(await self._find(attachment, heads)):
             await _remove(attachment, heads, is_strict=False)
-            self._opened = attachment.attached.address
 
         async def put_one(index: int) -> None:
             write = partial(self._try_write, attachment, heads[index], values[index], key_salt, retention)
@@ -87,9 +84,17 @@ class Values:
     async def delete(self, heads: Sequence[BlockKey]) -> list[bool]:
         """Remove the values from this sidecar, and return whether it had any part of each."""
         attachment = await self._store.use()
-        found = await _probe(attachment, heads)
+        found = await self._find(attachment, heads)
         await _remove(attachment, heads, is_strict=True)
         return found
+
+    async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
+        """Return whether the sidecar has each head. A probe would miss a disk that is still opening, but a delete waits."""
+        if self._with_open_disk != attachment.attached:
+            with suppress(PeerUnavailableError):
+                await attachment.ask(api.DELETE_BLOCKS, ())
+            self._with_open_disk = attachment.attached
+        return await _probe(attachment, heads)
 
     async def _try_write(
         self, attachment: Attachment, head: BlockKey, value: Bytes, key_salt: str, retention: float, *, verifies: bool
