@@ -2,11 +2,14 @@
 
 SGLang's page keys hash the tokens, the cache salt and the extra key, in which ``inputs`` puts the adapter's digest. The client
 adds the fingerprint, which here includes the rank and the page format, and the weight version. Any failure is a cache miss.
+
+Ranks of one host with replicated KV all use the pool and the fingerprint of the first of them, which alone writes.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NoReturn
@@ -30,7 +33,7 @@ _ATTACH_SECONDS = 120.0
 class KvferryStorage(HiCacheStorage):
     """One rank's backend. SGLang calls it from its prefetch and backup threads."""
 
-    requires_rank_local_backup = True  # Each rank has its own pool, also for a replicated MLA cache.
+    requires_rank_local_backup = True  # SGLang would elect one writer for all hosts, but each has its own pool.
 
     def __init__(self, config: Any, _: object = None) -> None:
         if not config.extra_config.get("interface_v1"):
@@ -41,23 +44,22 @@ class KvferryStorage(HiCacheStorage):
         self._identity = get_identity()
         self._num_flushed_updates = self._identity.num_updates
         self._problem = ""
+        self._is_writer = True
         self._client: Client
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Attach to the sidecar. A sidecar that has no store stops the server from starting; a missing one does not."""
         super().register_mem_pool_host(mem_pool_host)
         self._pages = view_host_pool(mem_pool_host)
-        settings, parallel = self._config.extra_config, get_parallel()
-        self._client = Client(
-            self._build_spec(),
-            settings.get("socket_dir") or get_socket_dir(),
-            namespace=str(settings.get("namespace", "")),
-            local_rank=((parallel.dp_rank or 0) * parallel.pp_size + parallel.pp_rank) * parallel.tp_size + parallel.tp_rank,
-            replace=True,
-            timeout=_CALL_SECONDS,
-        )
         intercept(self.mem_pool_host, "clear", self._flush)
+        num_sharing = self._count_sharing_ranks()
+        self._client = self._connect(num_sharing)
         try:
+            if num_sharing > 1 and self._client.shares_store(timeout=_ATTACH_SECONDS):
+                self._is_writer = self._config.tp_rank % num_sharing == 0
+            elif num_sharing > 1:  # The sidecar predates shared pools, and has this rank's pages under its own fingerprint.
+                self._client.close()
+                self._client = self._connect(1)
             self._client.lookup_blocks([], timeout=_ATTACH_SECONDS)
         except (PeerUnavailableError, DeadlineExceededError) as error:
             self._report(str(error))
@@ -76,7 +78,7 @@ class KvferryStorage(HiCacheStorage):
         return self._copy(self._client.get_blocks, keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: object = None) -> list[bool]:
-        return self._copy(self._client.put_blocks, keys, host_indices)
+        return self._copy(self._client.put_blocks, keys, host_indices) if self._is_writer else [True] * len(keys)
 
     def clear(self) -> NoReturn:
         raise ConfigError("one instance cannot clear the shared KV store", hint="Set a new weight version instead.")
@@ -90,11 +92,32 @@ class KvferryStorage(HiCacheStorage):
 
     get = set = batch_get = batch_set = _refuse_legacy_call
 
-    def _build_spec(self) -> KVSpec:
+    def _count_sharing_ranks(self) -> int:
+        """Return the number of consecutive ranks on this host that have the same pages, according to SGLang."""
+        config, parallel = self._config, get_parallel()
+        # KV cache sharding gives the ranks different pages, but leaves rank_replicated set. Without either name, none share.
+        is_sharded = getattr(parallel, "enable_kv_cache_sharding", True) or config.attn_cp_size > 1
+        if is_sharded or not getattr(config, "rank_replicated", False):
+            return 1
+        return math.gcd(config.tp_size, max(1, parallel.tp_size * parallel.pp_size // parallel.nnodes))
+
+    def _connect(self, num_sharing: int) -> Client:
+        config, parallel = self._config, get_parallel()
+        return Client(
+            self._build_spec(config.tp_rank - config.tp_rank % num_sharing),
+            config.extra_config.get("socket_dir") or get_socket_dir(),
+            namespace=str(config.extra_config.get("namespace", "")),
+            local_rank=((parallel.dp_rank or 0) * parallel.pp_size + parallel.pp_rank) * parallel.tp_size + parallel.tp_rank,
+            replace=True,
+            timeout=_CALL_SECONDS,
+            ranks_per_sidecar=num_sharing,
+        )
+
+    def _build_spec(self, named_rank: int) -> KVSpec:
         config, pool, base = self._config, self.mem_pool_host, self._identity.fingerprint
         page_format = (  # Block keys hash this text.
             f"{base.dtype}, HiCache {pool.layout} {pool.dtype} {pool.storage_format_tag or 'plain'}, "
-            f"tp {config.tp_rank}/{config.tp_size}, pp {config.pp_rank}/{config.pp_size}, "
+            f"tp {named_rank}/{config.tp_size}, pp {config.pp_rank}/{config.pp_size}, "
             f"cp {config.attn_cp_rank}/{config.attn_cp_size}, layers {pool.start_layer}+{pool.layer_num}"
         )
         return KVSpec(
