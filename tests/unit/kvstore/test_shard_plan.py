@@ -47,6 +47,17 @@ def test_joined_slots_restore_the_whole_pool(changes):
     assert np.array_equal(restored, pool)
 
 
+def test_second_host_joins_only_its_own_heads():
+    host = make_shard(WHOLE.layout, 1)
+    shards = [make_shard(WHOLE.layout, rank, heads=1, tp_size=4) for rank in range(4)]
+    assert group_replicas(host, shards) == [[shards[2]], [shards[3]]]
+    joined = np.zeros(host.layout.block_bytes, np.uint8)
+    for rank in (2, 3):
+        size = shards[rank].layout.block_bytes
+        Rank(shards[rank], host.layout).place(np.full(size, rank, np.uint8), size, joined, 1)
+    assert (joined.reshape(-1, 2, 6) == [[2], [3]]).all()
+
+
 def test_pools_own_format_needs_no_conversion():
     assert group_replicas(WHOLE, [replace(WHOLE, layout=replace(WHOLE.layout, blocks=7))]) == []
 
