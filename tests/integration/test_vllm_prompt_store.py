@@ -228,7 +228,8 @@ async def test_device_blocks_are_held_and_unsealed_until_their_copies_end(cluste
         with stream.paused():
             await engine.step(request, 2 * SIZE, [[3, 9]])
             engine.finish(request)
-            assert await engine.add(other := make_request(prompt)) == 0
+            other = make_request(prompt)
+            assert await engine.add(other) == 0
             engine.finish(other)
             assert engine.pool.num_held == 2
         await engine.settle()

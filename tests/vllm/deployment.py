@@ -1,6 +1,7 @@
 """Starts ``vllm serve`` instances with sidecars and stores, behind a router that discovers them."""
 
 import asyncio
+import contextlib
 
 import httpx
 
@@ -20,6 +21,10 @@ AS_ON_GPU = {
 
 
 class Instance(Server):
+    @property
+    def url(self):
+        return str(self.http.base_url).rstrip("/")
+
     async def read_metric(self, name):
         """Return a metric summed over the data-parallel engines."""
         lines = (await self.http.get("/metrics")).text.splitlines()
@@ -41,6 +46,7 @@ class Deployment:
         self.folder, self.stack = folder, stack
         self.target = f"unix:{folder}/directory.sock"
         self.connector, self.settings = {}, {}
+        self._running = {}  # by log
 
     async def start(self, name, model, flags, python=PYTHON):
         """Start a vLLM with its sidecar, which announces it if ``name`` is a role."""
@@ -50,17 +56,31 @@ class Deployment:
             name, self.folder, self.target, "--verify=full", "--store-bytes=16MiB", *announced, pool_bytes=POOL_BYTES
         )
         self.stack.push_async_callback(sidecar.close)
-        log = self.folder / f"{name}.serve.log"
+        return await self._serve(sidecar, self.folder / f"{name}.serve.log", model, flags, port, python)
+
+    async def stop(self, instance):
+        """Stop a vLLM, but not its sidecar."""
+        await self._running.pop(instance.log).aclose()
+
+    async def restart(self, instance, model, flags):
+        """Replace a vLLM that is not announced, and wait for the new one."""
+        await self.stop(instance)
+        restarted = await self._serve(instance.sidecar, instance.log, model, flags, free_port(), PYTHON)
+        await ready([restarted.url])
+        return restarted
+
+    async def _serve(self, sidecar, log, model, flags, port, python):
+        stack = self._running[log] = await self.stack.enter_async_context(contextlib.AsyncExitStack())
         flags = ("--worker-extension-cls=tests.vllm.parallel_extension.Extension", *flags.split())
         transfer = minimal_config(sidecar) | self.connector
         transfer["kv_connector_extra_config"] |= self.settings
-        url = await self.stack.enter_async_context(serving(model, log, transfer, *flags, forks=True, port=port, python=python))
+        url = await stack.enter_async_context(serving(model, log, transfer, *flags, forks=True, port=port, python=python))
         http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
-        return Instance(await self.stack.enter_async_context(http), log, sidecar)
+        return Instance(await stack.enter_async_context(http), log, sidecar)
 
     async def start_pair(self, model, prefill_flags, decode_flags, prefill_python=PYTHON):
         pair = await self.start("prefill", model, prefill_flags, prefill_python), await self.start("decode", model, decode_flags)
-        await ready([str(instance.http.base_url).rstrip("/") for instance in pair])
+        await ready([instance.url for instance in pair])
         return pair
 
     async def start_router(self, decode):

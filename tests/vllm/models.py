@@ -1,17 +1,27 @@
 """Tiny models of the architectures that only the vLLM tests use."""
 
+import torch
 from transformers import (
+    Blip2Config,
+    Blip2ForConditionalGeneration,
+    Blip2Processor,
+    BlipImageProcessorPil,
     GraniteMoeHybridConfig,
     GraniteMoeHybridForCausalLM,
     Llama4ForCausalLM,
     Llama4TextConfig,
+    LlamaConfig,
     Qwen3MoeConfig,
     Qwen3MoeForCausalLM,
 )
 
-from tests.tiny_models import _SHAPE, _save
+from tests.tiny_models import _SHAPE, VOCAB_SIZE, _save, _tokenizer
 
 _BASE = {**_SHAPE, "head_dim": 32}
+# vLLM's CPU kernel handles one chunk per step. transformers would be slow with chunks that large.
+MAMBA = '--hf-overrides={"mamba_chunk_size":2048}'
+# With prefix caching, the CPU kernel for Mamba works only if no step crosses a block boundary.
+CACHING_MAMBA = f"{MAMBA} --block-size=64 --max-num-batched-tokens=64"
 
 
 def tiny_moe(directory):
@@ -41,3 +51,27 @@ def tiny_chunked(directory):
         **_BASE, attention_chunk_size=128, no_rope_layers=[1, 1, 0], interleave_moe_layer_step=4, intermediate_size_mlp=96
     )
     return _save(directory, 0, Llama4ForCausalLM, config)
+
+
+def tiny_blip2(directory):
+    """Write a BLIP-2 over a Llama, which turns an image of 32 by 32 pixels into 40 tokens."""
+    encoder = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = Blip2Config(
+        vision_config={**encoder, "image_size": 32, "patch_size": 16},
+        qformer_config={**encoder, "encoder_hidden_size": 64, "vocab_size": 8},
+        text_config=LlamaConfig(**{**_BASE, "vocab_size": VOCAB_SIZE + 1}, architectures=["LlamaForCausalLM"]).to_dict(),
+        num_query_tokens=40,
+        image_token_index=VOCAB_SIZE,
+    )
+    with torch.random.fork_rng(devices=[]), torch.no_grad():
+        torch.manual_seed(0)
+        model = Blip2ForConditionalGeneration(config)
+        for name, weight in model.named_parameters():  # The default weights are too small for an image to matter.
+            if weight.ndim > 1 and not name.startswith("language_model"):
+                weight.normal_(std=0.15)
+    model.save_pretrained(directory)
+    tokenizer = _tokenizer(_SHAPE["max_position_embeddings"])
+    images = BlipImageProcessorPil(size={"height": 32, "width": 32})
+    Blip2Processor(images, tokenizer, num_query_tokens=40).save_pretrained(directory)
+    tokenizer.save_pretrained(directory)
+    return directory

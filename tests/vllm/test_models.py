@@ -12,15 +12,11 @@ from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_llama
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Deployment, check_both_directions, hand_off
 from tests.vllm.fleet import expected_tokens, make_prompts
-from tests.vllm.models import tiny_chunked, tiny_hybrid, tiny_moe
+from tests.vllm.models import CACHING_MAMBA, MAMBA, tiny_chunked, tiny_hybrid, tiny_moe
 from tests.vllm.servers import ready
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
-# vLLM's CPU kernel handles one chunk per step. transformers would be slow with chunks that large.
-MAMBA = '--hf-overrides={"mamba_chunk_size":2048}'
-# With prefix caching, the CPU kernel for Mamba works only if no step crosses a block boundary.
-CACHING_MAMBA = f"{MAMBA} --block-size=64 --max-num-batched-tokens=64"
 llama = partial(tiny_llama, head_dim=32)
 gemma = partial(tiny_gemma3, window=97)
 
