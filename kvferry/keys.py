@@ -163,7 +163,7 @@ def block_keys(
     packed = struct.pack(f"<{num_tokens}I", *token_ids[:num_tokens])
     # The loop computes _hash(parent, block), with the constant parts prepared once.
     initial, length = hashlib.blake2b(struct.pack("<I", KEY_BYTES), digest_size=KEY_BYTES), struct.pack("<I", block_bytes)
-    keys = []
+    keys: list[BlockKey] = []
     for start in range(0, len(packed), block_bytes):
         state = initial.copy()
         state.update(parent + length + packed[start : start + block_bytes])

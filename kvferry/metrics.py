@@ -132,8 +132,7 @@ TABLE: tuple[Metric, ...] = (
         "namespace_sent_bytes",
         Kind.COUNTER,
         ("node", "namespace"),
-        "KV bytes that a node sent for a namespace, in hand-offs, reads by peers and drains. "
-        "vLLM hand-offs count under the default namespace.",
+        "KV bytes that a node sent for a namespace, in hand-offs, reads by peers and drains.",
     ),
     Metric("refusals", Kind.COUNTER, ("node", "port", "reason"), "Messages that a node rejected on its data or control port."),
     Metric(
@@ -187,6 +186,15 @@ SIDECAR_TABLE: tuple[Metric, ...] = (
     Metric("pool_capacity_blocks", Kind.GAUGE, ("pool",), "Blocks in a pool. 0 until an engine has attached."),
     Metric("disk_capacity_blocks", Kind.GAUGE, ("pool",), "Blocks that fit in a pool's disk tier. 0 without one."),
     Metric("oldest_hold_seconds", Kind.GAUGE, ("pool",), "Age of the oldest hold on a pool's blocks, or on its engine's."),
+    Metric(
+        "prefetches",
+        Kind.COUNTER,
+        ("pool", "outcome"),
+        "Prefetches for queued requests, by outcome: restored, cached (already in memory), missed, skipped or aborted.",
+    ),
+    Metric(
+        "retained_blocks", Kind.GAUGE, ("pool",), "Cached blocks in memory that a request's retention protects from eviction."
+    ),
     Metric("rdma_events", Kind.COUNTER, ("port", "event"), "Hardware counters of the RDMA ports in use, for all their users."),
     Metric("carrier_changes", Kind.COUNTER, ("interface",), "Times that a data interface lost or regained its carrier."),
     Metric(

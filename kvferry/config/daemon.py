@@ -136,6 +136,12 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
         partial(parse_duration, allow_infinite=True),
         metavar="DURATION",
     )
+    max_retention: float = memory_option(
+        24 * 3600.0,
+        "Longest time for which a request can protect its cached prefix from eviction. 0 ignores retention hints.",
+        parse_duration,
+        metavar="DURATION",
+    )
     quota: tuple[Quota, ...] = quota_option()
     bandwidth: tuple[Bandwidth, ...] = bandwidth_option()
     max_send_rate: int = transfer_option(

@@ -204,7 +204,8 @@ class Sidecar:
 
         The only pool also takes the existing directories of further ranks, because vLLM may not tell how many engines there are.
         """
-        config = replace(self._config, pool_bytes=self._config.store_bytes * num_ranks)
+        quotas = tuple(replace(each, bytes=each.bytes * num_ranks) for each in self._config.quota)
+        config = replace(self._config, pool_bytes=self._config.store_bytes * num_ranks, quota=quotas)
         disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
         if is_only and config.disk_dir:
             further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
@@ -257,6 +258,8 @@ class Sidecar:
                 on_received=self._exporter.count_received,
             )
             stack.push_async_callback(node.close)
+            if isinstance(node, CachePool):
+                node.max_retention_seconds = config.max_retention
             directory = EmbeddedDirectory(SystemClock()) if _holds_weights(name) else self._directory
             services = PoolServices(node, directory, self._channels, SystemRandom())
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell), services.run])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import asdict
+from typing import cast
 
 from kvferry.control import (
     Acquire,
@@ -527,7 +528,7 @@ def read_receive(message: daemon_pb2.ReceiveRequest) -> Receive:
 
 
 def _keys(keys: Iterable[bytes]) -> tuple[BlockKey, ...]:
-    return tuple(BlockKey(key) for key in keys)
+    return cast("tuple[BlockKey, ...]", tuple(keys))
 
 
 def _owner(owner: str) -> OwnerId:

@@ -73,6 +73,17 @@ def test_request_joins_a_running_prefetch(worker, slow_disk):
     assert slow_disk.calls == [6]
 
 
+def test_request_joins_a_prefetch_that_has_made_progress(worker, slow_disk):
+    prefetch(worker, KEYS)
+    worker.store(KEYS[:2])
+    with futures.ThreadPoolExecutor(1) as threads:
+        acquiring = threads.submit(worker.call, api.ACQUIRE, Acquire("r/prefill", KEYS, 7))
+        wait_until(worker.owners)
+        slow_disk.resume.set()
+        assert acquiring.result().cached_blocks == 6
+    assert slow_disk.calls == [6]
+
+
 def test_prefetches_are_bounded_in_number_and_size(worker, slow_disk):
     for number in range(3):
         prefetch(worker, chain(f"short-{number}", 10))

@@ -27,6 +27,11 @@ def test_pool_has_store_bytes_for_each_rank(start_sidecar, attach):
     assert (attached.arena_bytes, attached.layout.blocks) == (6 << 20, 3 * 512)
 
 
+def test_quota_in_bytes_applies_to_each_rank(start_sidecar, attach):
+    worker = attach(start_sidecar(quota="acme=40KiB,dev=25%"), num_ranks=2)
+    assert {use.namespace: use.quota for use in worker.status().namespaces} == {"acme": 20, "dev": 128}
+
+
 def test_engines_hit_each_others_blocks(attach):
     first = attach(None, "a", 2)
     second, other = attach(first.sidecar, "a", 2), attach(first.sidecar, "b", 2)

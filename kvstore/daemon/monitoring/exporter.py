@@ -16,6 +16,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor, Sample
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
 from kvferry.node import NodeState, Port, Refusal
 from kvferry.transfer.fabric.diagnosis import Signal
@@ -98,6 +99,13 @@ class Exporter:
             }
             for name, value in values.items():
                 metrics.gauge(name).labels(node.address.node).set(value)
+            if isinstance(node, CachePool):
+                num_retained = store.ask(lambda pool, _: pool.num_retained) if (store := node.store_or_none) else 0
+                metrics.gauge("retained_blocks").labels(node.address.node).set(num_retained)
+                for outcome, count in node.prefetches.items():
+                    counter = metrics.counter("prefetches").labels(node.address.node, outcome.value)
+                    counter.reset()
+                    counter.inc(count)
         return Response(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(metrics.registry))
 
     def count_sent(self, traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:

@@ -31,14 +31,13 @@ from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.daemon.rpc.blocks import BlocksService
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
-from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
 from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import OwnerId, decode_owner
 
-__all__ = ["EvictionFeed", "PoolServices", "with_low_priority"]
+__all__ = ["PoolServices", "with_low_priority"]
 
 # The delay is bounded, because a loaded sidecar always has a hand-off open.
 _MAX_POLLS = 20

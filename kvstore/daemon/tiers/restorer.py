@@ -52,7 +52,7 @@ class Restorer:
         self._shards = ShardSource(node)
         self._leases: dict[OwnerId, OwnerId] = {}  # for each waiting owner, the lease on its cached prefix
         self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # by lease
-        self._in_flight: dict[BlockKey, asyncio.Future[None]] = {}  # by the first key being restored
+        self._in_flight: dict[asyncio.Future[None], Sequence[BlockKey]] = {}  # with the keys being restored
         self._numbers = count(1)
 
     async def acquire(self, request: Acquire, *, hits_only: bool = False) -> Acquired:
@@ -105,7 +105,7 @@ class Restorer:
         """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""
         keys, before = request.keys, -1
         while (stored := self._hold(lease, keys)) > before and self._has_room(request, stored):
-            other = self._in_flight.get(keys[stored])
+            other = next((done for done, theirs in self._in_flight.items() if keys[stored] in theirs[stored : stored + 1]), None)
             if other is None:
                 stored = await self._try_sources(lease, request, stored)
                 break
@@ -116,8 +116,9 @@ class Restorer:
             self._hold(lease, keys)
 
     async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int) -> int:
-        keys, namespace, first = request.keys, request.namespace, request.keys[stored]
-        done = self._in_flight[first] = asyncio.get_running_loop().create_future()
+        keys, namespace = request.keys, request.namespace
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._in_flight[done] = keys
         try:
             for source in self._sources:
                 if request.skip_peer_fetch and source is not self._local:
@@ -128,7 +129,7 @@ class Restorer:
                 done.set_result(None)
             return stored
         finally:
-            del self._in_flight[first]
+            del self._in_flight[done]
             done.cancel()
 
     def _hold(self, lease: OwnerId, keys: Sequence[BlockKey]) -> int:
