@@ -351,10 +351,13 @@ class ReserveRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     KEY_SALT_FIELD_NUMBER: _builtins.int
+    RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     namespace: _builtins.str
     key_salt: _builtins.str
     """As in AcquireRequest, or "named:" and a seed in hex if the keys are hashes of names."""
+    retention_seconds: _builtins.float
+    """As in AcquireRequest."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -364,10 +367,11 @@ class ReserveRequest(_message.Message):
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         namespace: _builtins.str = ...,
         key_salt: _builtins.str = ...,
+        retention_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_salt", b"key_salt", "keys", b"keys", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -63,8 +63,8 @@ def _read_lease(message: daemon_pb2.LeaseRequest) -> Lease:
 
 
 def _read_reserve(message: daemon_pb2.ReserveRequest) -> Acquire:
-    keys = read_keys(message.keys)
-    return Acquire(OwnerId(read_name(message.owner)), keys, len(keys), Namespace(message.namespace), message.key_salt)
+    owner, keys, retention = OwnerId(read_name(message.owner)), read_keys(message.keys), read_retention(message.retention_seconds)
+    return Acquire(owner, keys, len(keys), Namespace(message.namespace), message.key_salt, retention_seconds=retention)
 
 
 def _write_pull(value: Pull) -> worker_pb2.PullRequest:
@@ -120,7 +120,11 @@ LEASED: Wire[tuple[BlockId, ...]] = Wire(
 RESERVE: Wire[Acquire] = Wire(
     daemon_pb2.ReserveRequest,
     lambda value: daemon_pb2.ReserveRequest(
-        owner=value.owner, keys=value.keys, namespace=value.namespace, key_salt=value.key_salt
+        owner=value.owner,
+        keys=value.keys,
+        namespace=value.namespace,
+        key_salt=value.key_salt,
+        retention_seconds=value.retention_seconds,
     ),
     _read_reserve,
 )

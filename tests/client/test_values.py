@@ -185,6 +185,17 @@ def test_stored_format(connect, start_sidecar):
     assert sidecar.call(api.FIND_BLOCKS, FindBlocks((BlockKey(head), BlockKey(second))), "store0") == 2
 
 
+def test_retained_value_outlives_later_ones(connect):
+    client = connect(None)
+    client.put_value("put", make(100_000), retention_seconds=600)
+    client.put_values(["read", "plain"], [make(100_000), make(100_000)])
+    assert all([client.get_value("read", retention_seconds=600), client.get_value("plain")])
+    for number in range(16):
+        client.put_value(str(number), bytes(100_000))
+        client.lookup_values([str(number)] * 3)
+    assert client.lookup_values(["put", "read", "plain"]) == [100_000, 100_000, None]
+
+
 @pytest.mark.parametrize(
     ("call", "error"),
     [

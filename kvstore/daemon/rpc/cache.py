@@ -188,7 +188,9 @@ class CacheServices:
         await self._prefetcher.make_room(request.keys, request.blocks)
         self.members.require(request.owner)
         self._node.links.salt = request.key_salt
-        return self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
+        reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
+        self._retain(request)
+        return reserved
 
     async def _commit(self, request: Seal, _: rpc.Call) -> Empty:
         self._node.generation.store.seal(request.owner, request.blocks, request.keys)
