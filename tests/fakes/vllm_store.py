@@ -66,7 +66,7 @@ def describe_rank(share, memory, fingerprint=FINGERPRINT, copier=None):
 
 
 class StoreEngine:
-    """An engine with ``groups`` whose ``ranks`` use the sidecar at ``socket_dir``. With ``is_remote``, ranks run the indexes."""
+    """An engine whose ``ranks`` use the sidecar at ``socket_dir``. With ``is_remote``, ranks run the indexes."""
 
     def __init__(self, socket_dir, groups, ranks, *, has_events=False, is_remote=False):
         self.pool = BlockPool(ranks[0].share.layout.blocks)
@@ -81,7 +81,9 @@ class StoreEngine:
             opening = OpenRank("vllm", number, number, tp_size, 1, True, len(self._ranks) // tp_size)
             opening = replace(opening, num_store_ranks=share.num_ranks, store_rank=number - share.index)
             pools = await request_pool(self._socket_dir, api.OPEN_RANK, opening)
-            info = replace(worker_info(Role.STORE, share.pool_layout, fingerprint=rank.fingerprint), target="engine", engine_id=engine_id)
+            info = replace(
+                worker_info(Role.STORE, share.pool_layout, fingerprint=rank.fingerprint), target="engine", engine_id=engine_id
+            )
             pool = RankStore(self._socket_dir / pools.store, info, share, loop, threading.Lock(), rank.copier)
             pool.use(rank.memory)
             self.workers.append(StoreWorker(pool, number, loop, self.scheduler.chains, None))

@@ -5,6 +5,7 @@ import base64
 import contextlib
 import io
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -23,6 +24,11 @@ from tests.vllm.test_models import gemma, llama
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
+SAVES_DECODE_STATES = any(
+    "keep_decode_resume_state" in source.read_text()
+    for source in Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm/v1/core/single_type_kv_cache_manager.py")
+)
+
 
 @pytest.fixture
 async def deployment(tmp_path_factory):
@@ -36,6 +42,8 @@ async def deployment(tmp_path_factory):
 async def start(deployment, model, **flags):
     instances = [await deployment.start(name, model, each) for name, each in flags.items()]
     await ready([instance.url for instance in instances])
+    for instance in instances:
+        await instance.sidecar.ready(deployment.directory)
     return instances
 
 
@@ -74,15 +82,16 @@ async def test_other_instances_hit_prompts_and_responses(
     deployment, tmp_path, make_model, flags, other_flags, block_tokens, connector
 ):
     deployment.connector, model = connector, make_model(tmp_path)
-    first, second = await start(deployment, model, first=flags, second=f"{flags} {other_flags}")
     prompts = [make_prompts(length, 1, length)[0] for length in (200, 300, 507)]
-    async with hits(first, 0):
-        cold = await first.generate(prompts)
-    assert cold == [expected_tokens(model, [prompt])[0] for prompt in prompts]
+    cold = [expected_tokens(model, [prompt])[0] for prompt in prompts]
     # The response to the last prompt fills a block, which its next turn hits too.
     turns = [*prompts[:2], prompts[2] + cold[2] + prompts[0]]
     expected = [*cold[:2], *expected_tokens(model, turns[2:])]
-    num_stored = sum(length // block_tokens * block_tokens for length in (200, 300, 514))
+    last = 507 if make_model is tiny_hybrid and not SAVES_DECODE_STATES else 514
+    num_stored = sum(length // block_tokens * block_tokens for length in (200, 300, last))
+    first, second = await start(deployment, model, first=flags, second=f"{flags} {other_flags}")
+    async with hits(first, 0):
+        assert await first.generate(prompts) == cold
     await wait_until_listed(first)
     async with hits(second, num_stored):
         assert await second.generate(turns) == expected
@@ -102,7 +111,7 @@ async def test_adapter_hits_until_its_files_change(deployment, tmp_path):
     async def load(instance, name, seed):
         merged = make_adapter(model, tmp_path / name, seed)
         await instance.post("/v1/load_lora_adapter", lora_name=name, lora_path=str(tmp_path / name))
-        return expected_tokens(merged, prompts)
+        return await asyncio.to_thread(expected_tokens, merged, prompts)  # The directory runs on this loop.
 
     expected = await load(first, "tuned", seed=1)
     async with hits(first, 0):

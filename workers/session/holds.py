@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, Self, TypeVar
 
 from kvferry.control import Acquire, Lease, Seal
@@ -76,15 +75,6 @@ class Hold:
         reserved = await self._ask_until_admitted(api.RESERVE, request)
         self.blocks = reserved.blocks
         return reserved.cached_blocks
-
-    async def acquire(self, key_salt: str, engine_hashes: tuple[bytes, ...], *, skip_restore: bool, skip_peer_fetch: bool) -> int:
-        """Like :meth:`reserve` for a prompt that is about to be computed: restore its prefix, and fail if the pool is full."""
-        request = Acquire(
-            self._owner, self.keys, len(self.keys), self._namespace, key_salt, engine_hashes, skip_restore, skip_peer_fetch
-        )
-        acquired = await self._ask(api.ACQUIRE, replace(request, retention_seconds=self._retention_seconds))
-        self.blocks = acquired.blocks
-        return acquired.cached_blocks
 
     async def seal(self, first: int = 0, end: int | None = None) -> None:
         """Make a range of written blocks visible, all at once."""

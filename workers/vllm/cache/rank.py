@@ -120,7 +120,7 @@ class RankCache:
 
         Call it after :meth:`build_fingerprint`, which reads the quantization scales.
         """
-        topology, stored, groups = self._topology, self._choose_format(self._topology), read_groups(self._config)
+        topology, stored, groups = self._topology, self._choose_stored_format(), read_groups(self._config)
         modules, traits = [self._modules[name] for name in self._caches if name in self._modules], stored.traits
         if not groups.has_all_tokens:
             kinds = [(each.block_tokens, each.window, each.chunk, each.is_ring, each.is_cached) for each in groups.members]
@@ -164,15 +164,23 @@ class RankCache:
         return [list(chain.from_iterable(group)) for group in zip(*(each.names for each in self._stages), strict=True)]
 
     def _find_storable_layout(self) -> Layout | None:
-        """Return the layout of the rank's own blocks, or None if it has none because its hand-offs are always packed."""
+        """Return the layout of the rank's own blocks, or None if it has none and can only pack them."""
         if is_rearranged(self._groups):
             return None
         try:
-            layout = self._choose_format(self._topology).layout
+            layout = self._choose_stored_format().layout
         except LayoutMismatchError:
             return None
         # Ranks with the same heads hold different tokens.
         return replace(layout, kind=Kind.HEADS, head_copies=1) if self._topology.dcp_size > 1 else layout
+
+    def _choose_stored_format(self) -> CacheFormat:
+        """Return the format of the rank's own blocks. With several groups, a pipeline stage's are no range of the model's."""
+        if len(self._stages) == 1 or len(self._groups) == 1:
+            return self._choose_format(self._topology)
+        layers = self._stages[self._topology.pp_rank].layers
+        found = self._choose_format(replace(self._topology, pp_rank=0, pp_size=1), layers)
+        return replace(found, traits=(*found.traits, f"stage ({hash_values(*(layer.name for layer in layers))})"))
 
     def _describe_stage(self) -> _Stage:
         groups, modules = self._groups, self._modules

@@ -104,8 +104,8 @@ class Indexes:
         return report
 
     async def close(self) -> None:
-        self._dispatch((), ())
-        await asyncio.sleep(0)
+        while self._indexes:
+            await self._indexes.popitem()[1].close()
         await self._tasks.close()
 
     def _dispatch(self, pools: Collection[StoreAccess], orders: Sequence[Order]) -> None:
@@ -151,7 +151,8 @@ class _Calls:
         if self._grpc is not None:
             await self._grpc.close()
         if self._framed is not None:
-            self._framed.transport.close()
+            self._framed.transport.abort()
+            await asyncio.sleep(0)  # The socket closes in the next iteration.
 
     async def _connect(self) -> FramedChannel:
         async with self._connecting:
@@ -187,8 +188,10 @@ class _Index:
         return task
 
     async def close(self) -> None:
-        await self._tasks.close()
-        await self._calls.close()
+        try:
+            await self._tasks.close()
+        finally:
+            await self._calls.close()
 
     async def _run(self, order: Order, prompt: _Prompt | None, before: Awaitable[None] | None) -> None:
         answer = Answer(self._access.pool, order.request, order.part if isinstance(order, Reserve) else CHAIN)
@@ -198,7 +201,8 @@ class _Index:
             if prompt is None:
                 pass
             elif isinstance(order, Find):
-                answer = await tracing.run_resumed("kv.store.lookup", order.request, self._find(prompt)) or answer
+                found = await tracing.run_resumed("kv.store.lookup", order.request, self._find(prompt))
+                answer = found or answer
             elif isinstance(order, Reserve):
                 answer = await self._reserve(prompt, order) or answer
             elif isinstance(order, Seal):
@@ -216,9 +220,10 @@ class _Index:
         find, inputs, chains, access = prompt.find, prompt.find.inputs, self._chains, self._access
         extra_keys, digest = [inputs.weights] if inputs.weights else [], inputs.adapter_digest
         if inputs.adapter is not None:
-            if not (digest := digest or await asyncio.to_thread(self._hash_adapter, inputs.adapter.path) or ""):
+            hashed = digest or await asyncio.to_thread(self._hash_adapter, inputs.adapter.path)
+            if hashed is None:
                 return None
-            extra_keys = [inputs.weights, digest]
+            extra_keys, digest = [inputs.weights, hashed], hashed
         root = inputs.namespace, access.fingerprint, chains.unit_tokens
         prompt.units = block_keys(*root, inputs.token_ids, [*map(str.encode, extra_keys)], inputs.media)
         chain = self._add_part(prompt, CHAIN, chains.derive_chain_keys(prompt.units))
