@@ -51,6 +51,7 @@ class Record:
         load: Requests that this router has in flight there.
         last_chosen: Sequence number of the last request that was routed there. Negative, in listing order, before the first.
         pairs: Its tracked pairs as the prefill side and as the decode side, by partner name.
+        num_ranks: Its data-parallel ranks. ``load`` and ``backlog`` are sums over them.
     """
 
     instance: Instance
@@ -62,6 +63,7 @@ class Record:
     cooldown_until: float = -math.inf
     pairs: tuple[dict[str, PairStatus], dict[str, PairStatus]] = field(default_factory=lambda: ({}, {}))
     backlog: Backlog = field(default_factory=Backlog)
+    num_ranks: int = 1
 
     @property
     def is_paused(self) -> bool:
