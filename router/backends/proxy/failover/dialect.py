@@ -30,6 +30,7 @@ class Dialect:
         omits_ids: The engine omits token ID fields that were not requested, instead of setting them to null.
         holds_back_text: With stop strings, the engine's text lags its tokens. Otherwise it delays both together.
         usage: Constant fields of its ``usage`` object.
+        chat_prompt_field: The field that replaces a chat's messages with token IDs, if the body has one.
     """
 
     paths: tuple[str, ...]
@@ -37,6 +38,7 @@ class Dialect:
     omits_ids: bool
     holds_back_text: bool
     usage: Mapping[str, int] = field(default_factory=dict)
+    chat_prompt_field: str | None = None
 
     def find_obstacle(self, path: str, body: Mapping[str, Any]) -> str | None:
         """Return why a request cannot fail over, or None if it can. The engine has not validated ``body`` yet."""
