@@ -280,7 +280,8 @@ class WorkerSide:
 
     def _describe_store(self, share: Share) -> WorkerInfo:
         fingerprint, shards = self._cache.describe_store(self._get_base_fingerprint(), share)
-        return replace(self._store_info, layout=share.pool_layout, fingerprint=fingerprint, shards=shards)
+        gpu = self._store_info.pci_address if share.num_ranks == 1 else ""  # A shared pool uses the NICs of all GPUs.
+        return replace(self._store_info, layout=share.pool_layout, fingerprint=fingerprint, shards=shards, pci_address=gpu)
 
     def _get_base_fingerprint(self) -> Fingerprint:
         return replace(self.weights.checkpoints.config, revision=self.weights.revision)
