@@ -66,6 +66,13 @@ TABLE: tuple[Metric, ...] = (
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
     Metric("request_retries", Kind.COUNTER, ("stage", "reason"), "Failed attempts that the router retried."),
     Metric(
+        "relayed_streams",
+        Kind.COUNTER,
+        ("relay", "reason"),
+        "Streams from vLLM or SGLang, by relay: native or python. The reason for python is core (not loaded), tls (Python's "
+        "OpenSSL is not a shared library), format (the router rewrites or inspects each event) or short (it ended first).",
+    ),
+    Metric(
         "stream_failovers",
         Kind.COUNTER,
         ("outcome",),
