@@ -49,6 +49,9 @@ class Run(Generic[T]):
         arrived: Arrival time on the cluster's clock.
         idle_seconds: Longest wait for the first output and between outputs.
         only: Use this pair instead of consulting the policy, and do not report its failures to the registry.
+
+    Attributes:
+        recall: Stops output that bypasses the run on another thread, and reports it. It precedes every decision.
     """
 
     _attempt: Attempt  # Set together with `pair`.
@@ -72,6 +75,7 @@ class Run(Generic[T]):
         self.cached_tokens: int | None = None
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
+        self.recall: Callable[[], None] = lambda: None
         self.timeline = Timeline()
         self.permit = Permit(cluster.gate, cluster.clock.now, arrived)
         self._request = request
@@ -97,6 +101,11 @@ class Run(Generic[T]):
     @property
     def num_failovers(self) -> int:
         return self._machine.num_failovers
+
+    @property
+    def may_bypass(self) -> bool:
+        """Whether the attempt has started its output, and the consumer has finished with all of it."""
+        return self._may_bypass and not self._readable.is_set()
 
     @property
     def ttft_seconds(self) -> float | None:
@@ -174,13 +183,18 @@ class Run(Generic[T]):
 
         Such output does not change the state machine. It is offered only if the consumer has finished with all earlier output.
         """
-        if self._readable.is_set() or not self._may_bypass or not send(output):
+        if not self.may_bypass or not send(output):
             return False
-        self.last_token_at = self._now()
-        self.feedback.num_outputs += 1
+        self.note_bypassed(1)
         return True
 
+    def note_bypassed(self, num_outputs: int, seconds_ago: float = 0.0) -> None:
+        """Count outputs that went straight to the client, the last of them ``seconds_ago``."""
+        self.last_token_at = self._now() - seconds_ago
+        self.feedback.num_outputs += num_outputs
+
     def _handle(self, event: steps.Event, output: T | None = None) -> None:
+        self.recall()
         if isinstance(event, steps.Failed) and self._machine.is_mid_stream and self._rules.max_failovers:
             self._fail_over(event)
         else:
@@ -288,6 +302,7 @@ class Run(Generic[T]):
 
     def _check_timeout(self) -> None:
         """End the request, or re-arm the timer if it made progress. This is cheaper than resetting a timer for each token."""
+        self.recall()
         if self._now() < self._expires_at():
             self._start_timer()
         else:
@@ -298,6 +313,7 @@ class Run(Generic[T]):
         part, is_down = self.feedback.find_part(name), isinstance(error, StoppingError)
         if part is None or (self._has_left_stalled and not is_down) or self._demand.only:
             return
+        self.recall()
         if is_down and part is Part.DECODE and self._machine.is_mid_stream:
             if self._now() - self.last_token_at >= _LOST_SECONDS and not self._outputs:
                 self._handle(steps.Failed(part, locate_error(error, part, self.pair)))
