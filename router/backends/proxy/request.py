@@ -227,6 +227,10 @@ class ProxyAttempt(ABC, Generic[M]):
         """Return the fields that the router adds to the decode request only."""
         return {"return_token_ids": True} if self._journal or self._continuation else {}
 
+    def _get_headers(self, name: str) -> dict[str, str]:
+        """Return the headers that the router adds for one instance of the pair."""
+        return {}
+
     async def _relay_decode(self, body: bytes | None) -> None:
         """Send the decode request and emit its response."""
         request, self._is_decoding = self._request, True
@@ -321,7 +325,7 @@ class ProxyAttempt(ABC, Generic[M]):
 
     @contextlib.asynccontextmanager
     async def _open(self, name: str, body: bytes | None) -> AsyncIterator[aiohttp.ClientResponse]:
-        headers = {**self._call.headers, **tracing.get_headers()}
+        headers = {**self._call.headers, **self._get_headers(name), **tracing.get_headers()}
         client = self._monitors[name].client
         async with client.open(self._call.path, headers, body, allowed=(500, 501)) as response:
             if response.status >= 400:
