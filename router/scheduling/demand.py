@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kvferry.errors import KvferryError
@@ -28,6 +28,7 @@ class Demand:
         fetchers: The instances that can fetch from those stores, or None for all.
         streams: The router sees when the first token is generated.
         prefetched_at: The instance that started to restore the prefix while the request was queued, if any.
+        block_hashes: The prompt's hashes in the mirrors of KV events, by block size, for choosing a data-parallel rank.
     """
 
     model: str
@@ -44,6 +45,7 @@ class Demand:
     fetchers: Container[str] | None = None
     streams: bool = True
     prefetched_at: str = ""
+    block_hashes: Mapping[int, Sequence[int]] = field(default_factory=dict)
 
 
 @dataclass(slots=True)

@@ -117,8 +117,8 @@ class PrefixFinder:
             return None
         adapter = demand.model if demand.model in tokenizer.adapters else None
         salt, hits = body.get("cache_salt") or "", dict(demand.hit_ratios)
-        self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
-        demand = replace(demand, hit_ratios=hits, prompt_tokens=len(tokens))
+        chains = self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
+        demand = replace(demand, hit_ratios=hits, prompt_tokens=len(tokens), block_hashes=chains)
         if adapter or self._cluster.directory_error:  # Only the engine can compute an adapter's keys.
             return demand, None
         longest = None
@@ -142,11 +142,11 @@ class PrefixFinder:
             start = self._cluster.rng.randrange(len(records))
             rotated = records[start:] + records[:start]
             tracked = list(islice((each for each in rotated if each.instance.name in self._monitors), _NUM_TOKENIZERS))
-            if tracked and (not needs_choice or any(each is not records[0] for each in records)):
+            if tracked and (not needs_choice or records[0].num_ranks > 1 or any(each is not records[0] for each in records)):
                 return self._monitors[min(tracked, key=attrgetter("load")).instance.name]
         return None
 
-    def _apply_events(self, hits: dict[str, float], root: Hashable, tokens: Sequence[int]) -> None:
+    def _apply_events(self, hits: dict[str, float], root: Hashable, tokens: Sequence[int]) -> dict[int, list[int]]:
         chains: dict[int, list[int]] = {}
         min_ratio = MIN_HIT_RATIO if len(self._publishers) > _MAX_FULL_SEARCHES else 0
         for name, monitor in self._publishers.items():
@@ -156,6 +156,7 @@ class PrefixFinder:
                     hits.pop(name, None)
                 if blocks and blocks[int(min_ratio * len(blocks))] in monitor.cache:
                     hits[name] = max(hits.get(name, 0.0), mirror.count_cached(blocks) * size / len(tokens))
+        return chains
 
     async def _find_stored(
         self, space: _KeySpace, namespace: Namespace, tokens: Sequence[int]
