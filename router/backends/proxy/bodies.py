@@ -11,6 +11,8 @@ from typing import Any
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router.api.bulk import Outgoing, Piece, Spliced
+from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw
 
 __all__ = [
     "edit_events",
@@ -21,10 +23,12 @@ __all__ = [
     "parse",
     "read",
     "serialize_prompt",
+    "splice",
     "write",
 ]
 
-_PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids", "text", "input_ids")
+_MAX_PARSED_BYTES = 16 << 10  # A larger request is not parsed as a whole.
+_MAX_COMPARED_BYTES = 4 << 20
 _FALSE = frozenset({"", "0", "f", "false", "n", "no", "off"})
 _INLINE_MEDIA = re.compile(rb'"data(?::[\w/+.-]{1,64};base64,|":")[^"]*')
 # The size of an image or a sound says little about its tokens, so each counts as this much text at most.
@@ -56,10 +60,36 @@ def write(value: object) -> bytes:
         raise InvalidRequestError("the body is nested too deeply") from None
 
 
-def read(raw: bytes) -> dict[str, Any]:
-    """Parse a JSON object, leaving field validation to the engine. Raises InvalidRequestError."""
+def splice(body: Mapping[str, Any]) -> Outgoing:
+    """Serialize a request that :func:`read` returned, without copying its unparsed values. Raises InvalidRequestError."""
+    return Spliced(_list_pieces(body)) if _has_raw(body) else write(body)
+
+
+def _has_raw(value: object, depth: int = 3) -> bool:
+    if depth and type(value) is dict:
+        kinds = set(map(type, value.values()))
+        return Raw in kinds or (dict in kinds and any(_has_raw(each, depth - 1) for each in value.values()))
+    return type(value) is Raw
+
+
+def _list_pieces(value: Any) -> list[Piece]:
+    if type(value) is Raw:
+        return [value.text]
+    if not _has_raw(value):
+        return [write(value)]
+    pieces: list[Piece] = []
+    for name, each in value.items():
+        pieces += b"%b%b:" % (b"," if pieces else b"{", write(name)), *_list_pieces(each)
+    return [*pieces, b"}"]
+
+
+def read(raw: bytes | bytearray) -> dict[str, Any]:
+    """Parse a JSON object, leaving field validation to the engine. Raises InvalidRequestError.
+
+    The long values of a large body stay :class:`Raw`, so call this through ``offload`` and write the result with :func:`splice`.
+    """
     try:
-        body = parse(raw)
+        body = parse(bytes(raw))
     except ValueError as error:
         raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
     if not isinstance(body, dict):
@@ -78,8 +108,12 @@ def measure_prompt(body: Mapping[str, Any]) -> tuple[int, int]:
     for name in ("prompt", "token_ids", "input_ids"):
         if isinstance(tokens := body.get(name), list) and tokens and isinstance(tokens[0], int):
             return len(tokens), 0
-    text = serialize_prompt(body)
-    return 0, len(text) - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
+        if type(tokens) is Raw and tokens.num_tokens:
+            return tokens.num_tokens, 0
+    parts = [body[name] for name in PROMPT_FIELDS if name in body]
+    text = write([each for each in parts if type(each) is not Raw])
+    size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
+    return 0, size - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
 
 
 def has_final_event(events: bytes) -> bool:
@@ -108,5 +142,12 @@ def find_stream_error(events: bytes) -> str | None:
 
 
 def serialize_prompt(body: Mapping[str, Any]) -> bytes:
-    """Serialize the fields that form the prompt, such that prompts with a common prefix have a common byte prefix."""
-    return write([body[name] for name in _PROMPT_FIELDS if name in body])
+    """Serialize the fields that form the prompt, such that prompts with a common prefix have a common byte prefix.
+
+    Of a prompt with unparsed parts, this returns at most 4 MiB.
+    """
+    parts = [body[name] for name in PROMPT_FIELDS if name in body]
+    if Raw not in map(type, parts):
+        return write(parts)
+    pieces = [piece for each in parts for piece in (b",", *_list_pieces(each))]
+    return next(Spliced([b"[", *pieces[1:], b"]"]).slices(_MAX_COMPARED_BYTES))

@@ -20,6 +20,7 @@ __all__ = [
     "has_several_prompts",
     "is_transfer_field",
     "keepers",
+    "limit_to_one_token",
     "params_in",
     "read",
     "serialize_prompt",
@@ -105,6 +106,12 @@ def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
 
 def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> bytes:
     """Build a one-token request that keeps its KV. ``early`` holds the decode parameters under concurrent dispatch."""
+    common = {name: early[name] for name in _COMMON if name in early} if early else {}
+    return write({**limit_to_one_token(body), "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
+
+
+def limit_to_one_token(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the client's fields as the prefill instance receives them."""
     rest = {name: value for name, value in body.items() if name not in _NOT_FOR_ONE_TOKEN}
     limits = {"max_tokens": 1, "max_completion_tokens": 1} if "messages" in body else {"max_tokens": 1}
     if "input" in body:  # The Responses API.
@@ -112,8 +119,7 @@ def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None,
     if isinstance(sampling := body.get("sampling_params"), dict):
         rest["sampling_params"] = {name: value for name, value in sampling.items() if name not in _NOT_FOR_ONE_TOKEN}
         rest["sampling_params"]["max_tokens"] = 1
-    common = {name: early[name] for name in _COMMON if name in early} if early else {}
-    return write({**rest, **limits, "stream": False, "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
+    return {**rest, **limits, "stream": False}
 
 
 def params_in(answer: bytes) -> dict[str, Any] | None:

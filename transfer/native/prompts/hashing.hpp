@@ -1,0 +1,99 @@
+// Hash chains over the blocks of a prompt's token IDs.
+#pragma once
+
+#include <algorithm>
+#include <array>
+#include <cstddef>
+#include <cstdint>
+#include <cstring>
+#include <utility>
+#include <vector>
+
+namespace kvferry::hashing {
+
+static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "block keys hash little-endian words");
+
+constexpr uint32_t kKeyBytes = 16;
+
+// Unkeyed BLAKE2b (RFC 7693) with a digest of kKeyBytes.
+class Blake2b {
+public:
+    // `message` must be followed by zeros up to a multiple of 128 bytes, and must not be empty.
+    static void hash(const uint8_t* message, size_t size, uint8_t* digest) {
+        std::array<uint64_t, 8> state = kInitial;
+        state[0] ^= 0x01010000 | kKeyBytes;
+        for (size_t done = 0; done < size; done += 128) compress(state, message + done, std::min(done + 128, size), done + 128 >= size);
+        std::memcpy(digest, state.data(), kKeyBytes);
+    }
+
+private:
+    static constexpr std::array<uint64_t, 8> kInitial = {
+        0x6a09e667f3bcc908, 0xbb67ae8584caa73b, 0x3c6ef372fe94f82b, 0xa54ff53a5f1d36f1,
+        0x510e527fade682d1, 0x9b05688c2b3e6c1f, 0x1f83d9abfb41bd6b, 0x5be0cd19137e2179,
+    };
+    // Each round's order of the message words, one per hex digit.
+    static constexpr uint64_t kOrders[10] = {
+        0x0123456789abcdef, 0xea489fd61c02b753, 0xb8c052fdae367194, 0x7931dcbe265a40f8, 0x905724afe1bc683d,
+        0x2c6a0b834d75fe19, 0xc51fed4a0763928b, 0xdb7ec13950f4862a, 0x6fe9b308c2d714a5, 0xa2847615fb9e3cd0,
+    };
+
+    static uint64_t rotate(uint64_t word, int bits) { return word >> bits | word << (64 - bits); }
+
+    // One of the 96 mixing steps. Each round mixes the four columns and then the four diagonals.
+    template <size_t kStep>
+    [[gnu::always_inline]] static void mix(uint64_t* v, const uint64_t* words) {
+        constexpr size_t column = kStep % 4, slant = kStep / 4 % 2, pair = kOrders[kStep / 8 % 10] >> (56 - kStep % 8 * 8) & 0xFF;
+        uint64_t &a = v[column], &b = v[4 + (column + slant) % 4];
+        uint64_t &c = v[8 + (column + 2 * slant) % 4], &d = v[12 + (column + 3 * slant) % 4];
+        a += b + words[pair >> 4], d = rotate(d ^ a, 32), c += d, b = rotate(b ^ c, 24);
+        a += b + words[pair & 15], d = rotate(d ^ a, 16), c += d, b = rotate(b ^ c, 63);
+    }
+
+    template <size_t... kSteps>
+    [[gnu::always_inline]] static void mix_all(uint64_t* v, const uint64_t* words, std::index_sequence<kSteps...>) {
+        (mix<kSteps>(v, words), ...);
+    }
+
+    static void compress(std::array<uint64_t, 8>& state, const uint8_t* block, uint64_t num_bytes, bool is_last) {
+        uint64_t v[16], words[16];
+        std::memcpy(words, block, sizeof words);
+        for (size_t i = 0; i < 8; ++i) v[i] = state[i], v[i + 8] = kInitial[i];
+        v[12] ^= num_bytes;
+        if (is_last) v[14] = ~v[14];
+        mix_all(v, words, std::make_index_sequence<96>());
+        for (size_t i = 0; i < 8; ++i) state[i] ^= v[i] ^ v[i + 8];
+    }
+};
+
+// Returns the concatenated keys of kvferry.keys.block_keys, given the chain's root. They are stored data.
+inline std::vector<uint8_t> chain_keys(const uint8_t* root, const uint32_t* tokens, size_t num_blocks, uint32_t block_tokens) {
+    std::vector<uint8_t> keys(num_blocks * kKeyBytes);
+    if (!num_blocks) return keys;
+    const uint32_t block_bytes = 4 * block_tokens;
+    const size_t header = 4 + kKeyBytes + 4, size = header + block_bytes;
+    std::vector<uint8_t> message(size + 128);
+    std::memcpy(&message[0], &kKeyBytes, 4);
+    std::memcpy(&message[header - 4], &block_bytes, 4);
+    for (size_t i = 0; i < num_blocks; ++i) {
+        std::memcpy(&message[4], i ? &keys[(i - 1) * kKeyBytes] : root, kKeyBytes);
+        std::memcpy(&message[header], tokens + i * block_tokens, block_bytes);
+        Blake2b::hash(message.data(), size, &keys[i * kKeyBytes]);
+    }
+    return keys;
+}
+
+// Returns a fast chain of 64-bit hashes, which is neither stored nor collision-resistant.
+inline std::vector<int64_t> chain_hashes(int64_t parent, const uint32_t* tokens, size_t num_blocks, uint32_t block_tokens) {
+    std::vector<int64_t> hashes(num_blocks);
+    uint64_t state = parent;
+    for (int64_t& hash : hashes) {
+        for (const uint32_t* end = tokens + block_tokens; tokens != end; ++tokens) {
+            state = (state + *tokens + 1) * 0x9E3779B97F4A7C15;
+            state ^= state >> 29;
+        }
+        hash = int64_t(state);
+    }
+    return hashes;
+}
+
+}  // namespace kvferry::hashing
