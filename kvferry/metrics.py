@@ -60,7 +60,7 @@ TABLE: tuple[Metric, ...] = (
         "rejected_requests",
         Kind.COUNTER,
         ("why",),
-        "Requests that admission control rejected: full, ttft, tpot, timeout or open_files.",
+        "Requests that admission control rejected: full, ttft, tpot, timeout, open_files or bytes.",
     ),
     Metric("pool_pressure", Kind.GAUGE, ("model", "role"), "Load of a prefill or decode pool. At 1, requests start to wait."),
     Metric("refused_http_requests", Kind.COUNTER, ("status",), "HTTP requests without a valid API key (401) or its role (403)."),
@@ -78,6 +78,14 @@ TABLE: tuple[Metric, ...] = (
         ("outcome",),
         "Mid-stream failures, by outcome: resumed (on another instance), completed (by the router, after the last token), "
         "unsupported or failed.",
+    ),
+    Metric("inflight_bytes", Kind.GAUGE, (), "Size of the bodies that the router holds for the requests in flight."),
+    Metric(
+        "exact_routing_fallbacks",
+        Kind.COUNTER,
+        ("why",),
+        "vLLM prompts whose cached prefix was estimated because the router could not tokenize them, by cause: timeout, "
+        "unavailable, refused, media, unsupported or too_long.",
     ),
     Metric(
         "undivided_requests",

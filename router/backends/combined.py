@@ -14,6 +14,7 @@ from kvferry.config import RouterConfig
 from kvferry.errors import KvferryError, NoWorkersError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
+from kvferry.router.api.bulk import offload
 from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import bodies
@@ -108,7 +109,8 @@ class CombinedBackend:
         engines = [engine for engine in active if engine in endpoints]
         fallback = endpoints.get(REFERENCE) or next(iter(endpoints.values()))
         if len(engines) > 1:
-            proxy = self._find_proxy(str(bodies.read(raw).get("model") or "") if fallback.method != "GET" else "")
+            body = await offload(len(raw), bodies.read, raw) if fallback.method != "GET" else {}
+            proxy = self._find_proxy(str(body.get("model") or ""))
             await endpoints.get(proxy.engine if proxy else REFERENCE, fallback).handle(exchange, raw)
         elif engines or not active:
             await (endpoints[engines[0]] if engines else fallback).handle(exchange, raw)
