@@ -28,6 +28,7 @@ from kvferry.router.api.errors import handle_errors, json_response
 from kvferry.router.api.exchange import Admission
 from kvferry.router.api.tls import create_server_context
 from kvferry.router.backends.combined import CombinedBackend
+from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeRelay
 from kvferry.router.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
 
@@ -57,6 +58,7 @@ class Router:
         self._stopping = asyncio.Event()
         cors = Cors(config.allowed_origins)
         self.application = web.Application(middlewares=[handle_errors, cors.answer_preflight, self.authenticator.check])
+        self.application[NATIVE_RELAY] = NativeRelay(metrics, serves_tls=self._tls is not None)
         self.application.on_response_prepare.append(cors.add_headers)
         for endpoint in self.backend.endpoints:
             self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))
@@ -107,6 +109,7 @@ class Router:
 
     async def close(self) -> None:
         """Finish releasing the KV blocks of ended requests, then close all connections."""
+        self.application[NATIVE_RELAY].close()
         await self.admin.close()
         await self.cluster.close()
         await self.backend.close()

@@ -17,12 +17,17 @@ _DEFAULT_SEED = 1
 def pytest_addoption(parser):
     parser.addoption("--far-host", default="", metavar="NAMESPACE=ADDRESS", help="run RDMA peers in this network namespace")
     parser.addoption("--simulated-clusters", type=int, default=300, metavar="N", help="run N seeds of the cluster simulation")
+    parser.addoption("--router-tls", action="store_true", help="use HTTPS for the test routers and their fake engines")
     parser.addoption("--rewrite", action="store_true", help="regenerate the expected output of the golden scenarios")
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest-randomly draws a seed
 def pytest_configure(config):
     devices.FAR_HOST = config.getoption("--far-host")
+    if config.getoption("--router-tls"):
+        from tests.fakes import https  # Other suites run without the router's dependencies.
+
+        https.turn_on_everywhere()
     if config.getoption("randomly_seed", "default") == "default":
         config.option.randomly_seed = _DEFAULT_SEED
     # Shared machines stall for seconds, so Hypothesis must not judge timing. pytest-timeout catches hangs.

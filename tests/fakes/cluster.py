@@ -16,6 +16,7 @@ from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.router.app import Router
+from tests.fakes import https
 from tests.fakes.node import FakeNode
 
 __all__ = ["FakeCluster", "eventually", "serving", "stream_events"]
@@ -81,9 +82,9 @@ async def serving(nodes: Sequence[FakeNode], *, wait_ready: bool = True, **optio
     directory = EmbeddedDirectory(SystemClock())
     for node in nodes:
         await node.start(directory)
-    router = Router(RouterConfig(**{"stop_seconds": 1, **options}), directory)
+    router = Router(RouterConfig(**{"stop_seconds": 1, **https.get_router_options(), **options}), directory)
     listener = socket.create_server(("127.0.0.1", 0))
-    url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    url = https.format_url(listener.getsockname()[1])
     task = asyncio.create_task(router.serve(listener))
 
     async def stop() -> None:
@@ -91,7 +92,8 @@ async def serving(nodes: Sequence[FakeNode], *, wait_ready: bool = True, **optio
         await task
 
     try:
-        async with httpx.AsyncClient(base_url=url, timeout=30, trust_env=False) as http:
+        verify = https.create_client_context() or True
+        async with httpx.AsyncClient(base_url=url, timeout=30, verify=verify, trust_env=False) as http:
             cluster = FakeCluster(url, http, router, directory, stop)
             if wait_ready:
                 await cluster.ready()

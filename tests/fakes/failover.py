@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 import aiohttp
 from aiohttp import web
 
+from tests.fakes import https
+
 CRASH = b'data: {"error": {"message": "EngineCore encountered an issue.", "code": 500}}\n\ndata: [DONE]\n\n'
 
 
@@ -32,10 +34,10 @@ class Cutter:
         application.router.add_route("*", "/{instance}/{path:.*}", self._handle)
         runner = web.AppRunner(application, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=https.create_server_context()).start()
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as self._session:
             try:
-                yield tuple(f"http://127.0.0.1:{runner.addresses[0][1]}/{number}" for number in range(num_urls))
+                yield tuple(f"{https.format_url(runner.addresses[0][1])}/{number}" for number in range(num_urls))
             finally:
                 await runner.cleanup()
 

@@ -19,6 +19,7 @@ from aiohttp import web
 from kvferry.control import Empty
 from kvferry.launch import cluster
 from kvferry.proto.codec import api, rpc
+from tests.fakes import https
 from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.integration.daemons import ROOT
 
@@ -245,9 +246,9 @@ async def listening(server: FakeVllm) -> AsyncIterator[str]:
     application.router.add_route("*", "/{path:.*}", server.handle)
     runner = web.AppRunner(application, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)
     await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=https.create_server_context()).start()
     try:
-        server.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+        server.url = https.format_url(runner.addresses[0][1])
         yield server.url
     finally:
         await runner.cleanup()
@@ -345,8 +346,9 @@ async def router_process(
     """Run ``kvferry router`` with ``extra`` flags and require a clean exit. Setting ``stop`` sends it SIGTERM."""
     port = free_port()
     flags = (f"--port={port}", *(f"--prefill={url}" for url in prefill), *(f"--decode={url}" for url in decode))
+    extra = (*https.list_router_flags(), *extra)
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "kvferry.cli", "router", *flags, *extra, cwd=ROOT)
-    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as http:
+    async with httpx.AsyncClient(base_url=https.format_url(port), timeout=60, trust_env=False) as http:
 
         async def is_ready() -> bool:
             with contextlib.suppress(httpx.ConnectError):

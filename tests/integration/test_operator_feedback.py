@@ -66,7 +66,7 @@ async def test_an_https_certificate_that_fails_to_reload_is_reported(tmp_path):
     Authority.create().issue(tmp_path, "router", ["127.0.0.1"], timedelta(days=1))
     async with serving([], wait_ready=False, http_cert_file=tmp_path / "tls.crt", http_key_file=tmp_path / "tls.key") as cluster:
         (tmp_path / "tls.key").write_text("")
-        async with httpx.AsyncClient(base_url=cluster.url.replace("http", "https"), verify=False, trust_env=False) as http:  # noqa: S501
+        async with httpx.AsyncClient(base_url=cluster.url.replace("http:", "https:"), verify=False, trust_env=False) as http:  # noqa: S501
             assert 'kvferry_reload_failed{file="https"} 1.0' in (await http.get("/metrics")).text
             assert "cannot serve HTTPS" in (await http.post("/admin/api/GetCluster", json={})).text
 

@@ -28,6 +28,7 @@ from kvferry.errors import (
 )
 from kvferry.types import Path as DataPath
 from kvferry.types import Role
+from tests.fakes import https
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.node import FakeNode, Hub
 from tests.integration.conftest import TEXT
@@ -328,7 +329,8 @@ async def test_a_slow_reader_does_not_fill_the_routers_memory(nodes: list[FakeNo
         client = socket.socket()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         client.connect(("127.0.0.1", int(cluster.url.rpartition(":")[2])))
-        reader, writer = await asyncio.open_connection(sock=client, limit=1024)
+        tls = https.create_client_context()
+        reader, writer = await asyncio.open_connection(sock=client, limit=1024, ssl=tls, server_hostname=tls and "127.0.0.1")
         payload = json.dumps(body).encode()
         writer.write(
             b"POST /v1/completions HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"

@@ -185,7 +185,7 @@ async def test_https_certificate_reloads(keys_file, tmp_path):
 
         def connect(authority):
             context = ssl.create_default_context(cadata=authority.pem.decode())
-            return httpx.AsyncClient(base_url=cluster.url.replace("http", "https"), verify=context, trust_env=False)
+            return httpx.AsyncClient(base_url=cluster.url.replace("http:", "https:"), verify=context, trust_env=False)
 
         async with connect(old) as established, connect(new) as client:
             assert (await established.get("/health")).is_success

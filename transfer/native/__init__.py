@@ -5,6 +5,7 @@ the peer of the other.
 
 In the core, ``endpoint.cpp`` owns the links, which have a folder for each path (``shm``, ``tcp``, ``rdma``) and share ``common``.
 ``doorbell.cpp`` is the ring between an engine and its sidecar, ``baselines.cpp`` serves benchmarks, and ``bindings`` is the API.
+``relay`` forwards the router's streams.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ __all__ = [
     "EventKind",
     "Hasher",
     "Link",
+    "Relay",
     "Status",
     "TrafficNumber",
     "Verb",
@@ -63,7 +65,7 @@ def _select_implementation() -> tuple[Any, str]:
 
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import Hasher, open_strided_window, receive_now, send_now
+    from kvferry.transfer.native._core import Hasher, Relay, open_strided_window, receive_now, send_now
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 else:
     _chosen, DETAIL = _select_implementation()
@@ -75,6 +77,7 @@ else:
     create_ring = _chosen.create_ring
     # Optimizations that the fallback lacks are None.
     Hasher = getattr(_chosen, "Hasher", None)
+    Relay = getattr(_chosen, "Relay", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)
     receive_now = getattr(_chosen, "receive_now", None)
     send_now = getattr(_chosen, "send_now", None)

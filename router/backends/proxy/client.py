@@ -7,7 +7,9 @@ import contextlib
 import hashlib
 import io
 import re
+import ssl
 from collections.abc import AsyncIterator, Mapping
+from functools import cache
 from typing import Any
 
 import aiohttp
@@ -16,6 +18,7 @@ from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
 from kvferry.router.api.auth import EngineKey
+from kvferry.router.api.lending import make_lendable
 from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.blame import EngineError, UnexplainedError
 
@@ -43,11 +46,18 @@ class EngineCrashedError(Exception):
 
 def open_session() -> aiohttp.ClientSession:
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEPALIVE_SECONDS),
+        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEPALIVE_SECONDS, ssl=_create_tls_context()),
         timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_SECONDS),
         cookie_jar=aiohttp.DummyCookieJar(),  # Cookies must not leak between clients.
         skip_auto_headers=("accept", "content-type", "user-agent"),
     )
+
+
+@cache  # Loading the system's certificates takes tens of milliseconds.
+def _create_tls_context() -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    context.set_alpn_protocols(["http/1.1"])
+    return make_lendable(context)
 
 
 def filter_headers(headers: Mapping[str, str]) -> dict[str, str]:

@@ -17,6 +17,7 @@ from kvferry.router.api.exchange import DONE, Exchange
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import edit_events, has_final_event, parse, write
 from kvferry.router.backends.proxy.client import filter_headers
+from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.blame import EngineError
 
@@ -55,6 +56,8 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
             raise
         exchange.respond(web.Response(body=request.refusal, status=request.status, headers=request.headers), "refused")
     finally:
+        if request.native:
+            request.native.finish()
         request.count_tokens()
         if pair := request.run.pair:
             exchange.log_fields |= {"prefill": None if pair.is_aggregated else pair.prefill.name, "decode": pair.decode.name}
@@ -87,9 +90,10 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                 continue
             if not exchange.response.prepared:
                 await exchange.start_stream(request.headers)
-                if not edited and (transport := exchange.get_chunk_transport()):
-                    is_typed = request.call.path.startswith(_TYPED_EVENT_PATHS)
+                is_typed = request.call.path.startswith(_TYPED_EVENT_PATHS)
+                if transport := None if edited else exchange.get_chunk_transport():
                     request.forward = partial(_forward, transport, note_sent if is_typed else None)
+                request.native = NativeStream(exchange.request.app[NATIVE_RELAY], request.run, None if is_typed else transport)
             if output:
                 note_sent(output)
             if output.endswith(DONE) or (is_complete and request.call.path in _TYPED_EVENT_PATHS):

@@ -27,6 +27,7 @@ from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.stream import read_body, read_events
 from kvferry.router.blame import EngineError, RolloutError
 from kvferry.router.dispatch import Run
@@ -86,6 +87,7 @@ class ProxyRequest(ABC, Generic[B]):
         prefill_response: The body that the prefill instance returned for the client's prompt, if any.
         aggregation_reason: Why the last attempt had no hand-off, if it had none.
         forward: Sends a framed HTTP chunk straight to the client, or returns False to receive it as output of the run.
+        native: Lends the stream to the native relay, once the response has started.
         journal: The record of the stream until its first failover, if it is eligible for one.
         transcript: The record of the stream from then on.
     """
@@ -110,6 +112,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.prefill_response = b""
         self.aggregation_reason: str | None = None
         self.forward: Callable[[bytes], bool] = lambda _: False
+        self.native: NativeStream | None = None
         self.journal: Journal | None = None
         self.transcript: Transcript | None = None
         self._obstacle = self.dialect.find_obstacle(call.path, call.body)
@@ -246,7 +249,7 @@ class ProxyAttempt(ABC, Generic[M]):
     async def _relay_events(self, response: aiohttp.ClientResponse) -> bytes:
         """Emit a stream's events, and return the output that ends it."""
         request, events, is_done = self._request, b"", False
-        async with contextlib.aclosing(read_events(response, self._forward)) as batches:
+        async with contextlib.aclosing(read_events(response, self._forward, None if self._continuation else self._lend)) as batches:
             async for events, is_last in batches:
                 if is_last:
                     break
@@ -308,6 +311,9 @@ class ProxyAttempt(ABC, Generic[M]):
         if (journal := self._journal) and (journal.prompt_ids or b'token_ids":[' in chunk):
             return journal.forward(self._send, chunk)
         return not (self._continuation or _DONE in chunk or has_final_event(chunk)) and self._send(chunk)
+
+    def _lend(self, transport: asyncio.Transport, feed: Callable[[bytes], None]) -> bool:
+        return self._request.native is None or self._request.native.lend(transport, feed, self._journal)
 
     def _send(self, chunk: bytes) -> bool:
         return self._run.bypass(self._request.forward, chunk)

@@ -2,6 +2,7 @@
 
 Engines send each token as one HTTP chunk, which the client can receive unchanged. Relaying it in the socket's callback avoids
 parsing it and waking two tasks, which is most of the cost of a token. Everything else goes through aiohttp's parser.
+Between two chunks, the connection can also be lent to the native relay.
 """
 
 from __future__ import annotations
@@ -14,6 +15,10 @@ import aiohttp
 
 __all__ = ["read_body", "read_events"]
 
+Lend = Callable[[asyncio.Transport, Callable[[bytes], None]], bool]
+
+_CHUNK_END = b"\n\n\r\n"
+
 
 async def read_body(response: aiohttp.ClientResponse) -> bytes:
     """Read a whole body. Unlike ``response.read()``, this fails at once on a malformed chunk."""
@@ -23,23 +28,25 @@ async def read_body(response: aiohttp.ClientResponse) -> bytes:
 
 
 async def read_events(
-    response: aiohttp.ClientResponse, forward: Callable[[bytes], bool]
+    response: aiohttp.ClientResponse, forward: Callable[[bytes], bool], lend: Lend | None = None
 ) -> AsyncGenerator[tuple[bytes, bool], None]:
     """Yield (batch of whole events, False), so that an error event can follow any batch, and finally (remainder, True).
 
     While the caller waits for a batch, ``forward`` may be offered an HTTP chunk of whole events, including its framing. If it
-    returns True, those events are not yielded.
+    returns True, those events are not yielded. ``lend`` may be offered the connection and a function that takes the input
+    that it leaves over, until it returns False.
     """
-    tap, rest = _Tap(response, forward), b""
+    tap, rest, num_read = _Tap(response, forward, lend), b"", 0
+    is_plain = "content-encoding" not in response.headers
     try:
         while part := await response.content.readany():
-            # If the parser turned exactly one chunk into exactly its payload, it now expects the start of a chunk.
-            is_aligned = tap.last_parsed == b"%x\r\n%b\r\n" % (len(part), part)
-            tap.last_parsed = None
+            num_read += len(part)
             events, end, rest = (rest + part).rpartition(b"\n\n")
             if end:
                 yield events + end, False
-            tap.may_forward = is_aligned and not rest and tap.last_parsed is None
+            # If the input ends with a line break that the output lacks, the parser took that for the end of a chunk.
+            tap.may_forward = is_plain and tap.may_end_chunk and not rest and num_read == response.content.total_bytes
+            tap.offer_soon()
     finally:
         tap.may_forward = False
     yield rest, True
@@ -49,14 +56,13 @@ class _Tap(asyncio.Protocol):
     """Sits between a response's socket and aiohttp's protocol until the body ends.
 
     Attributes:
-        last_parsed: The bytes that were most recently passed to aiohttp.
+        may_end_chunk: The bytes that were most recently passed to aiohttp end like a chunk of whole events.
         may_forward: The parser is between two chunks, and all its output has been consumed.
     """
 
-    def __init__(self, response: aiohttp.ClientResponse, forward: Callable[[bytes], bool]) -> None:
-        self.last_parsed: bytes | None = None
-        self.may_forward = False
-        self._forward, self._content = forward, response.content
+    def __init__(self, response: aiohttp.ClientResponse, forward: Callable[[bytes], bool], lend: Lend | None = None) -> None:
+        self.may_end_chunk = self.may_forward = False
+        self._forward, self._lend, self._content = forward, lend, response.content
         self._handler = response.connection.protocol if response.connection else None
         if response.connection and (transport := response.connection.transport) and not transport.is_closing():
             self._transport, self._inner = transport, cast("asyncio.Protocol", transport.get_protocol())
@@ -64,14 +70,18 @@ class _Tap(asyncio.Protocol):
             response.content.on_eof(self._detach)  # Only a connection whose body has ended is reused.
         self._check_parser()
 
+    def offer_soon(self) -> None:
+        """Offer the connection once the socket's callback has returned and the latest batch has been written."""
+        if self.may_forward and self._lend:
+            asyncio.get_running_loop().call_soon(self._offer)
+
     def data_received(self, data: bytes) -> None:
-        if self.may_forward and data.endswith(b"\n\n\r\n"):
+        if self.may_forward and data.endswith(_CHUNK_END):
             size, _, payload = data.partition(b"\r\n")
             if size == b"%x" % (len(payload) - 2) and self._forward(data):
+                self.offer_soon()
                 return
-        self.may_forward, self.last_parsed = False, data
-        self._inner.data_received(data)
-        self._check_parser()
+        self._parse(data)
 
     def eof_received(self) -> bool | None:
         return self._inner.eof_received()
@@ -84,6 +94,15 @@ class _Tap(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._inner.resume_writing()
+
+    def _offer(self) -> None:
+        if self.may_forward and self._lend and not self._lend(self._transport, self._parse):
+            self._lend = None
+
+    def _parse(self, data: bytes) -> None:
+        self.may_forward, self.may_end_chunk = False, data.endswith(_CHUNK_END)
+        self._inner.data_received(data)
+        self._check_parser()
 
     def _check_parser(self) -> None:
         """Wake the reader. After a malformed chunk, aiohttp closes the connection but leaves the body open."""

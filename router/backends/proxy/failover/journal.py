@@ -76,6 +76,20 @@ class Journal:
             self._keep_first(chunk)
         return True
 
+    def describe(self) -> tuple[bool, bytes, int, int]:
+        """Return the settings with which the native relay records events for :meth:`extend`."""
+        max_recent = self.recent.maxlen or 0
+        return self._hides_ids, self._no_ids, max_recent + self._num_first_left if self._num_first_left else 0, max_recent
+
+    def extend(self, ids: bytes, first: list[bytes], recent: list[bytes]) -> None:
+        """Add a run of events that the native relay has recorded: their IDs, and the first and last ones."""
+        self.output_ids += ids
+        self.recent.extend(recent)
+        for event in first:
+            if not self._num_first_left:
+                break
+            self._keep_first(event)
+
     def _keep_first(self, event: bytes) -> None:
         self.first.append(event)
         self._num_first_left -= b'"delta":{},' not in event or len(self.first) > (self.recent.maxlen or 0)

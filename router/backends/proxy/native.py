@@ -1,0 +1,167 @@
+"""Relays the ordinary tokens of established streams on threads of the native core.
+
+A thread borrows a stream's two connections between two HTTP chunks. It returns them at the first event that needs a decision,
+when a connection ends, and when the client is behind. The Python relay then continues at that byte, and may lend them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from typing import Any
+
+from aiohttp import web
+
+from kvferry.metrics import Metrics
+from kvferry.router.api.lending import Lendable, can_lend_tls
+from kvferry.router.backends.proxy.failover.journal import Journal
+from kvferry.router.dispatch import Run
+from kvferry.transfer import native
+
+__all__ = ["NATIVE_RELAY", "NativeRelay", "NativeStream"]
+
+log = logging.getLogger(__name__)
+
+# Waking a thread costs about as much as relaying a token, so one thread is filled before the next is used.
+_STREAMS_PER_THREAD = 256
+_MAX_THREADS = 4
+# After this many loans in a row that ended at their first event, a stream stays on the Python relay.
+_MAX_FUTILE_LOANS = 8
+
+
+class _Thread:
+    """A thread of the core. ``recalls`` has an entry for each of its streams, by the descriptor of the engine's socket."""
+
+    def __init__(self) -> None:
+        self.core = native.Relay()
+        self.recalls: dict[int, Callable[[], None]] = {}
+        asyncio.get_running_loop().add_reader(self.core.fileno(), self._recall_halted)
+
+    def close(self) -> None:
+        for recall in [*self.recalls.values()]:
+            recall()
+        asyncio.get_running_loop().remove_reader(self.core.fileno())
+        self.core.close()
+
+    def _recall_halted(self) -> None:
+        for descriptor in self.core.take_halted():
+            self.recalls[descriptor]()
+
+
+class NativeRelay:
+    """A router's relay threads, which start on demand."""
+
+    def __init__(self, metrics: Metrics, *, serves_tls: bool) -> None:
+        self._metrics = metrics
+        self._threads: list[_Thread] = []
+        self._max_threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)))
+        self._has_warned = False
+        if native.Relay is None:
+            log.warning("streams take more CPU time without the native relay: %s", native.DETAIL)
+        elif serves_tls and not can_lend_tls():
+            self.warn_about_tls()
+
+    def choose_thread(self) -> _Thread:
+        """Return the thread for another stream. Raises OSError or RuntimeError if it cannot be started."""
+        for thread in self._threads:
+            if len(thread.recalls) < _STREAMS_PER_THREAD:
+                return thread
+        if len(self._threads) < self._max_threads:
+            self._threads.append(_Thread())
+        return min(self._threads, key=lambda thread: len(thread.recalls))
+
+    def count(self, reason: str) -> None:
+        """Count a finished stream. ``reason`` says why no thread relayed it, or is empty if one did."""
+        self._metrics.counter("relayed_streams").labels("python" if reason else "native", reason).inc()
+
+    def warn_about_tls(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("streams over TLS take more CPU time, because the native relay cannot use this Python's OpenSSL")
+
+    def close(self) -> None:
+        while self._threads:
+            self._threads.pop().close()
+
+
+NATIVE_RELAY = web.AppKey("native_relay", NativeRelay)
+
+
+class NativeStream:
+    """The loans of one response. ``client`` is None if the router has to see each of its events."""
+
+    def __init__(self, relay: NativeRelay, run: Run[Any], client: asyncio.Transport | None) -> None:
+        self._relay, self._run, self._client = relay, run, client
+        self._obstacle = "core" if native.Relay is None else "format" if client is None else ""
+        self._num_futile = 0
+        self._has_relayed = False
+        self._end_loan: Callable[[], None] | None = None
+        run.recall = self._recall
+
+    def lend(self, transport: asyncio.Transport, feed: Callable[[bytes], None], journal: Journal | None) -> bool:
+        """Hand the stream to a thread if it is at rest. Return False if that will never be possible.
+
+        Args:
+            transport: The engine's connection. Its response must be between two chunks, with all earlier ones handled.
+            feed: Receives the bytes of that response that the thread has read but not relayed.
+        """
+        if self._obstacle or self._client is None:
+            return False
+        if self._end_loan or not self._run.may_bypass or transport.is_closing() or self._client.is_closing():
+            return True
+        engine, client = Lendable.create(transport), Lendable.create(self._client)
+        if engine is None or client is None:
+            self._obstacle = "tls"
+            self._relay.warn_about_tls()
+        elif engine.is_idle and client.is_idle:
+            try:
+                self._start_loan(engine, client, feed, journal)
+            except (OSError, RuntimeError) as error:
+                log.warning("cannot hand a stream to the native relay: %s", error)
+                self._obstacle = "core"
+        return not self._obstacle
+
+    def finish(self) -> None:
+        self._recall()
+        self._relay.count("" if self._has_relayed else self._obstacle or "short")
+        self._run.recall = lambda: None  # Breaks the reference cycle.
+
+    def _start_loan(self, engine: Lendable, client: Lendable, feed: Callable[[bytes], None], journal: Journal | None) -> None:
+        def end_loan() -> None:
+            unread, unsent, num_sent, seconds_ago, recorded = thread.core.remove(descriptor)
+            del thread.recalls[descriptor]
+            engine.restore()
+            client.restore()
+            if journal:
+                journal.extend(*recorded)
+            self._account(num_sent, seconds_ago, is_futile=bool(unread) and not num_sent)
+            if unsent is None:
+                client.wire.abort()
+            elif unsent and not client.wire.is_closing():
+                client.wire.write(unsent)
+            engine.resume_reading()
+            if unread:
+                feed(unread)
+
+        thread, handles = self._relay.choose_thread(), engine.handles
+        descriptor = handles[0]
+        thread.core.add(handles, client.handles, journal.describe() if journal else None)
+        self._end_loan, thread.recalls[descriptor] = end_loan, self._recall
+        engine.wire.pause_reading()
+        engine.lend(self._recall)
+        client.lend(self._recall)
+
+    def _recall(self) -> None:
+        if end_loan := self._end_loan:
+            self._end_loan = None
+            end_loan()
+
+    def _account(self, num_sent: int, seconds_ago: float, *, is_futile: bool) -> None:
+        if num_sent:
+            self._has_relayed, self._num_futile = True, 0
+            self._run.note_bypassed(num_sent, seconds_ago)
+        self._num_futile += is_futile
+        if self._num_futile >= _MAX_FUTILE_LOANS:
+            self._obstacle = "format"

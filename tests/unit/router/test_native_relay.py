@@ -1,0 +1,112 @@
+"""The native relay sends and records exactly what the Python relay would, and returns every byte that it does not handle."""
+
+import contextlib
+import select
+import socket
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvferry.router.backends.proxy.bodies import has_final_event
+from kvferry.router.backends.proxy.failover.journal import Journal
+from kvferry.router.backends.sglang.bodies import DIALECT as SGLANG
+from kvferry.router.backends.vllm.bodies import DIALECT as VLLM
+from kvferry.transfer.native import Relay
+
+pytestmark = pytest.mark.skipif(Relay is None, reason="the native core is not in use")
+
+OPEN = b'"logprobs":null,"finish_reason":null'
+TOKENS = [
+    b'data: {"choices":[{%b}]%b}\n\n' % each
+    for each in (
+        (rb'"delta":{"content":",\"token_ids\":[1]\n\n\"finish_reason\":\"a\""},%b,"token_ids":[7,8]' % OPEN, b""),
+        (b'"delta":{},%b,"token_ids":[9]' % OPEN, b""),
+        (b'"delta":{"content":"a"},%b,"token_ids":[]' % OPEN, b',"usage":{"completion_tokens":3}'),
+        (b'"text":"a",%b,"stop_reason":null,"prompt_token_ids":null,"token_ids":[10]' % OPEN, b',"usage":null'),
+        (b'"text":"a",%b,"matched_stop":null,"token_ids":[11]' % OPEN, b',"usage":null'),
+        (b'"delta":{"reasoning_content":null,"content":"a"},%b,"matched_stop":null' % OPEN, b""),
+    )
+]
+FRAGMENTS = [
+    *(b"data: {", b'"error"', b"data: [DONE]", b"}\n\n", b"\n", b"\r\n", b"]", b"1,2", b" ", b"null", b'"stop"', b"{"),
+    *(b',"token_ids":[', b',"prompt_token_ids":[', b'"finish_reason":', b'"usage":', b'"prompt_tokens_details":'),
+    b'"delta":{},' + OPEN,
+]
+MUTANTS = st.lists(st.sampled_from(FRAGMENTS), max_size=6).map(lambda parts: b"data: {%b}\n\n" % b"".join(parts))
+JOURNALS = st.none() | st.tuples(st.sampled_from([{}, {"return_token_ids": True}]), st.sampled_from([VLLM, SGLANG]))
+
+
+def frame(payload):
+    return b"%x\r\n%b\r\n" % (len(payload), payload)
+
+
+def split_events(payload):
+    return [event + b"\n\n" for event in payload.split(b"\n\n")[:-1]]
+
+
+def relay(data, journal=None, read_size=1 << 15):
+    """Return what the client receives and what is left of ``data``."""
+    with contextlib.ExitStack() as stack:
+        engine, source = map(stack.enter_context, socket.socketpair(type=socket.SOCK_SEQPACKET))  # One read per write.
+        sink, client = map(stack.enter_context, socket.socketpair())
+        thread = stack.enter_context(contextlib.closing(Relay()))
+        for start in range(0, len(data), read_size):
+            engine.send(data[start : start + read_size], socket.MSG_DONTWAIT)
+        engine.close()
+        thread.add((source.fileno(), 0), (sink.fileno(), 0), journal and journal.describe())
+        assert select.select([thread], [], [], 30)[0]
+        assert thread.take_halted() == [source.fileno()]
+        unread, unsent, _, _, recorded = thread.remove(source.fileno())
+        if journal:
+            journal.extend(*recorded)
+        sink.close()
+        received, rest = (b"".join(iter(lambda each=each: each.recv(1 << 16), b"")) for each in (client, source))
+        return received + unsent, unread + rest
+
+
+@given(
+    st.lists(st.lists(st.sampled_from(TOKENS), min_size=1, max_size=3).map(b"".join), max_size=30),
+    st.lists(MUTANTS, max_size=4),
+    JOURNALS,
+    st.integers(200, 2000),
+)
+def test_output_and_journal_match_the_python_relay(tokens, mutants, settings, read_size):
+    payloads, (journal, expected) = tokens + mutants, (settings and Journal(*settings) for _ in range(2))
+    output, left = relay(b"".join(map(frame, payloads)), journal, read_size)
+    [count] = [count for count in range(len(payloads) + 1) if b"".join(map(frame, payloads[count:])) == left]
+    assert count >= len(tokens)
+    events = [event for payload in payloads[:count] for event in split_events(payload)]
+    assert b"".join(events) == b"".join(payloads[:count])
+    assert not any(has_final_event(event) or event.startswith((b'data: {"error"', b"data: [")) for event in events)
+    assert output == b"".join(map(frame, filter(None, map(expected.record, events) if expected else events)))
+    assert not journal or vars(journal) == vars(expected)
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        b"0\r\n\r\n",
+        b"not a size\r\n",
+        b"ffffffffffffffffff\r\n",
+        b"%x;extension\r\n%b\r\n" % (len(TOKENS[0]), TOKENS[0]),
+        frame(TOKENS[0])[:-2] + b"xx",
+        frame(TOKENS[0][:-1]),
+        frame(TOKENS[0] + b"data: [DONE]\n\n"),
+        frame(b": ping\n\n"),
+        frame(b'data: {"choices":[{"finish_reason":"abort"}]}\n\n'),
+        frame(b'data: {"choices":[],"usage":{"prompt_tokens":1}}\n\n'),
+        frame(b'data: {%b,"usage":{"prompt_tokens_details":{"cached_tokens":1}}}\n\n' % OPEN),
+        frame(b"data: {%b}\n\n" % (b" " * 70_000)),
+    ],
+    ids=range(12),
+)
+def test_anything_unusual_is_returned_with_all_that_follows(rest):
+    token = frame(TOKENS[0])
+    assert relay(token + rest + token) == (token, rest + token)
+
+
+def test_recorded_ids_are_bounded():
+    chunk, journal = frame(b'data: {%b,"token_ids":[%b1]}\n\n' % (OPEN, b"1," * 20_000)), Journal({}, VLLM)
+    assert relay(chunk * 3, journal)[1] == chunk
+    assert journal.output_ids == b"1," * 40_002

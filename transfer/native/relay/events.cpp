@@ -1,0 +1,109 @@
+#include "relay/events.hpp"
+
+#include <charconv>
+#include <cstring>
+
+namespace kvferry::relay {
+namespace {
+
+using View = std::string_view;
+
+constexpr size_t kMaxSizeDigits = 8;
+constexpr View kEventEnd = "\n\n", kLineEnd = "\r\n";
+// Quotes inside JSON strings are escaped, so generated text cannot match.
+constexpr View kIds = R"(,"token_ids":[)", kFinishReason = R"("finish_reason":)", kUsage = R"("usage":)";
+constexpr View kEmptyDelta = R"("delta":{},"logprobs":null,"finish_reason":null)";
+
+// View::find would stop at every quote.
+size_t find(View text, View part, size_t from = 0) {
+    const void* found = memmem(text.data() + from, text.size() - from, part.data(), part.size());
+    return found ? static_cast<size_t>(static_cast<const char*>(found) - text.data()) : View::npos;
+}
+
+bool contains(View text, View part) { return find(text, part) != View::npos; }
+bool starts_with(View text, View part) { return text.substr(0, part.size()) == part; }
+
+// Counts the occurrences of a key whose value is null, and the others.
+std::pair<size_t, size_t> count_values(View event, View key) {
+    size_t num_null = 0, num_set = 0;
+    for (size_t at = 0; (at = find(event, key, at)) != View::npos;) {
+        View value = event.substr(at += key.size());
+        ++(starts_with(value, "null") || starts_with(value, " null") ? num_null : num_set);
+    }
+    return {num_null, num_set};
+}
+
+// Removes and returns the first event, or returns nothing if it is incomplete.
+View take_event(View& events) {
+    size_t end = events.find(kEventEnd);
+    View event = events.substr(0, end == View::npos ? 0 : end + kEventEnd.size());
+    events.remove_prefix(event.size());
+    return event;
+}
+
+bool are_ordinary(View events) {
+    while (!events.empty())
+        if (!is_ordinary(take_event(events))) return false;
+    return true;
+}
+
+enum class Framing { kWhole, kIncomplete, kOther };
+
+// Removes a whole chunk from `input`. The last chunk, extensions and oversized chunks are kOther.
+Framing take_chunk(View& input, View& payload) {
+    View digits = input.substr(0, kMaxSizeDigits);
+    if (digits.empty()) return Framing::kIncomplete;
+    size_t size = 0;
+    View rest = input.substr(std::from_chars(digits.data(), digits.data() + digits.size(), size, 16).ptr - digits.data());
+    if (size == 0 || size > kMaxChunkBytes || !starts_with(kLineEnd, rest.substr(0, 2))) return Framing::kOther;
+    if (rest.size() < size + 4) return Framing::kIncomplete;
+    if (rest.substr(2 + size, 2) != kLineEnd) return Framing::kOther;
+    payload = rest.substr(2, size);
+    input = rest.substr(size + 4);
+    return Framing::kWhole;
+}
+
+}  // namespace
+
+bool is_ordinary(View event) {
+    if (!starts_with(event, "data: {") || starts_with(event, R"(data: {"error")")) return false;
+    auto [num_unfinished, num_finished] = count_values(event, kFinishReason);
+    if (num_finished || (!num_unfinished && count_values(event, kUsage).second)) return false;
+    if (contains(event, R"("prompt_token_ids":[)") || contains(event, R"("prompt_tokens_details":{)")) return false;
+    size_t ids = find(event, kIds);
+    return ids == View::npos || event.find(']', ids) != View::npos;
+}
+
+bool EventFilter::feed(View input, std::string& output) {
+    if (!unread.empty()) input = unread.append(input);
+    Framing framing = Framing::kOther;
+    View rest = input, payload;
+    while (record.ids.size() < kMaxIdBytes && (framing = take_chunk(rest, payload)) == Framing::kWhole && are_ordinary(payload)) {
+        while (!payload.empty()) relay(take_event(payload), output);
+        input = rest;
+    }
+    unread = std::string(input);
+    return framing == Framing::kIncomplete;
+}
+
+void EventFilter::relay(View event, std::string& output) {
+    View head = event, middle = "", tail = "";
+    if (rules_.records) {
+        if (record.first.size() < rules_.max_first) record.first.emplace_back(event);
+        record.recent.emplace_back(event);
+        if (record.recent.size() > rules_.max_recent) record.recent.pop_front();
+        if (size_t key = find(event, kIds); key != View::npos) {
+            size_t start = key + kIds.size(), end = event.find(']', start);
+            if (end > start) record.ids.append(event.substr(start, end - start)) += ',';
+            if (rules_.hides_ids) head = event.substr(0, key), middle = rules_.no_ids, tail = event.substr(end + 1);
+        }
+        // vLLM sends an event for a token that a parser consumed only if token IDs were requested.
+        if (rules_.hides_ids && (contains(head, kEmptyDelta) || contains(tail, kEmptyDelta))) return;
+    }
+    char size[2 * sizeof(size_t)];
+    output.append(size, std::to_chars(size, size + sizeof size, head.size() + middle.size() + tail.size(), 16).ptr);
+    output.append(kLineEnd).append(head).append(middle).append(tail).append(kLineEnd);
+    ++record.num_sent;
+}
+
+}  // namespace kvferry::relay
