@@ -20,7 +20,7 @@ IS_ON = False
 
 def turn_on_everywhere():
     """Also make stock HTTP clients and child processes trust the certificate."""
-    global IS_ON  # noqa: PLW0603
+    global IS_ON
     IS_ON, trusted = True, str(_issue() / "ca.crt")
     os.environ["SSL_CERT_FILE"], certifi.where = trusted, lambda: trusted
     aiohttp.connector._SSL_CONTEXT_VERIFIED.load_verify_locations(trusted)

@@ -270,12 +270,16 @@ async def test_a_body_over_the_limit_is_refused_unread(cluster: FakeCluster) -> 
     message = check(response, 413, None, "request_too_large")
     assert str(2 << 20) in message
     # Announced by its length: the answer comes before a byte of it is sent.
-    reader, writer = await asyncio.open_connection("127.0.0.1", int(cluster.url.rpartition(":")[2]), ssl=https.create_client_context())
+    reader, writer = await asyncio.open_connection(
+        "127.0.0.1", int(cluster.url.rpartition(":")[2]), ssl=https.create_client_context()
+    )
     writer.write(b"POST /v1/completions HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n")
     assert (await reader.readline()).split()[1] == b"413"
     writer.close()
     # In chunks: the answer comes once the limit is passed, whatever is still to come.
-    reader, writer = await asyncio.open_connection("127.0.0.1", int(cluster.url.rpartition(":")[2]), ssl=https.create_client_context())
+    reader, writer = await asyncio.open_connection(
+        "127.0.0.1", int(cluster.url.rpartition(":")[2]), ssl=https.create_client_context()
+    )
     writer.write(b"POST /v1/completions HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
     for _ in range(33):
         writer.write(b"10000\r\n" + b"x" * 65536 + b"\r\n")

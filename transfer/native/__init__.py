@@ -6,6 +6,7 @@ the peer of the other.
 In the core, ``endpoint.cpp`` owns the links, which have a folder for each path (``shm``, ``tcp``, ``rdma``) and share ``common``.
 ``doorbell.cpp`` is the ring between an engine and its sidecar, ``baselines.cpp`` serves benchmarks, and ``bindings`` is the API.
 ``relay`` forwards the router's streams.
+``prompts`` scans the router's JSON bodies and hashes their tokens.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ __all__ = [
     "create_doorbell",
     "create_ring",
     "open_strided_window",
+    "prompts",
     "receive_now",
     "send_now",
 ]
@@ -65,7 +67,7 @@ def _select_implementation() -> tuple[Any, str]:
 
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import Hasher, Relay, open_strided_window, receive_now, send_now
+    from kvferry.transfer.native._core import Hasher, Relay, open_strided_window, prompts, receive_now, send_now
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 else:
     _chosen, DETAIL = _select_implementation()
@@ -79,6 +81,7 @@ else:
     Hasher = getattr(_chosen, "Hasher", None)
     Relay = getattr(_chosen, "Relay", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)
+    prompts = getattr(_chosen, "prompts", None)
     receive_now = getattr(_chosen, "receive_now", None)
     send_now = getattr(_chosen, "send_now", None)
     if hasattr(_chosen, "checksums"):

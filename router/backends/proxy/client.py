@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import io
 import re
 import ssl
 from collections.abc import AsyncIterator, Mapping
@@ -18,6 +17,7 @@ from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
 from kvferry.router.api.auth import EngineKey
+from kvferry.router.api.bulk import Outgoing, to_payload
 from kvferry.router.api.lending import make_lendable
 from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.blame import EngineError, UnexplainedError
@@ -29,7 +29,6 @@ _DETOKENIZE_SECONDS = 10.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
 _KEEPALIVE_SECONDS = 2.0
 _MAX_QUOTED_BYTES = 1000
-_MAX_UNSTREAMED_BYTES = 1 << 20  # aiohttp warns about larger bodies passed as bytes.
 # The older and newer messages of vLLM's EngineDeadError. They must start the message, because other errors quote the request.
 _ENGINE_DEAD = re.compile(
     r'(?:^|"message": ?")(?:EngineCore encountered an issue|The server had an error while processing your request)'
@@ -85,7 +84,7 @@ class Client:
 
     @contextlib.asynccontextmanager
     async def open(
-        self, path: str, headers: Mapping[str, str], body: bytes | None = None, *, allowed: tuple[int, ...] = (501,)
+        self, path: str, headers: Mapping[str, str], body: Outgoing | None = None, *, allowed: tuple[int, ...] = (501,)
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send a GET, or a POST if there is a body. Leaving the context early aborts the request in the engine.
 
@@ -94,7 +93,7 @@ class Client:
             OverloadedError: The router is out of descriptors.
             PeerUnavailableError: The connection failed, or the status is another 5xx that is not ``allowed``.
         """
-        data = io.BytesIO(body) if body is not None and len(body) > _MAX_UNSTREAMED_BYTES else body
+        data = None if body is None else to_payload(body)
         method = "GET" if body is None else "POST"
         try:
             async with self._session.request(
@@ -144,7 +143,7 @@ class Client:
             kind = UnexplainedError if status == 500 else PeerUnavailableError
             raise kind("the instance failed", where=Where(peer=self.name), why=redact(str(error))) from None
 
-    async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: bytes | None = None) -> tuple[int, bytes]:
+    async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: Outgoing | None = None) -> tuple[int, bytes]:
         """Return the status and body of one of the router's own requests. Raises PeerUnavailableError."""
         try:
             async with self.open(path, headers or {}, body) as response:

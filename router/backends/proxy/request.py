@@ -18,6 +18,8 @@ from kvferry import tracing
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
+from kvferry.router.api.bulk import Outgoing
+from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_set, measure_prompt
@@ -28,6 +30,7 @@ from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.native import NativeStream
+from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.stream import read_body, read_events
 from kvferry.router.blame import EngineError, RolloutError
 from kvferry.router.dispatch import Run
@@ -60,17 +63,19 @@ class Call:
         owner: The instance that must serve the request, because it stores the response that the request refers to.
         tenant: The namespace name, to which a stored response is bound.
         retention_seconds: How long the client wants the KV store to keep the prefix, if it says so.
+        folds: Takes the bulk of a large unstreamed response, until the exchange sends it.
     """
 
     path: str
     headers: Mapping[str, str]
     body: Mapping[str, Any]
     size: int
-    form: bytes | None = None
+    form: Outgoing | None = None
     owner: str | None = None
     method: str = "POST"
     tenant: str = ""
     retention_seconds: float | None = None
+    folds: Folds | None = None
 
     @property
     def needs_prefill(self) -> bool:
@@ -115,7 +120,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.native: NativeStream | None = None
         self.journal: Journal | None = None
         self.transcript: Transcript | None = None
-        self._obstacle = self.dialect.find_obstacle(call.path, call.body)
+        self._obstacle = self.dialect.find_obstacle(call.path, outline(call.body))
         self._backend = backend
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
         has_adapter = isinstance(adapter, str) and backend.cluster.registry.serves(adapter, SGLANG)
@@ -234,14 +239,14 @@ class ProxyAttempt(ABC, Generic[M]):
         """Return the headers that the router adds for one instance of the pair."""
         return {}
 
-    async def _relay_decode(self, body: bytes | None) -> None:
+    async def _relay_decode(self, body: Outgoing | None) -> None:
         """Send the decode request and emit its response."""
         request, self._is_decoding = self._request, True
         async with self._open(self._decode, body) as response:
             if not self._continuation:
                 request.status, request.headers = response.status, filter_headers(response.headers)
                 request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
-            output = await (self._relay_events(response) if request.is_stream else read_body(response))
+            output = await (self._relay_events(response) if request.is_stream else read_body(response, self._call.folds))
         if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
             raise failure
         await self._run.emit(steps.Decoded(last=True), await self._inspect(output, last=True))
@@ -249,7 +254,9 @@ class ProxyAttempt(ABC, Generic[M]):
     async def _relay_events(self, response: aiohttp.ClientResponse) -> bytes:
         """Emit a stream's events, and return the output that ends it."""
         request, events, is_done = self._request, b"", False
-        async with contextlib.aclosing(read_events(response, self._forward, None if self._continuation else self._lend)) as batches:
+        async with contextlib.aclosing(
+            read_events(response, self._forward, None if self._continuation else self._lend)
+        ) as batches:
             async for events, is_last in batches:
                 if is_last:
                     break
@@ -330,7 +337,7 @@ class ProxyAttempt(ABC, Generic[M]):
             self._run.report = report.result() if report.done() else None
 
     @contextlib.asynccontextmanager
-    async def _open(self, name: str, body: bytes | None) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def _open(self, name: str, body: Outgoing | None) -> AsyncIterator[aiohttp.ClientResponse]:
         headers = {**self._call.headers, **self._get_headers(name), **tracing.get_headers()}
         client = self._monitors[name].client
         async with client.open(self._call.path, headers, body, allowed=(500, 501)) as response:

@@ -13,6 +13,9 @@ from typing import cast
 
 import aiohttp
 
+from kvferry.router.api.bulk import offload
+from kvferry.router.api.folds import Folds
+
 __all__ = ["read_body", "read_events"]
 
 Lend = Callable[[asyncio.Transport, Callable[[bytes], None]], bool]
@@ -20,11 +23,14 @@ Lend = Callable[[asyncio.Transport, Callable[[bytes], None]], bool]
 _CHUNK_END = b"\n\n\r\n"
 
 
-async def read_body(response: aiohttp.ClientResponse) -> bytes:
-    """Read a whole body. Unlike ``response.read()``, this fails at once on a malformed chunk."""
+async def read_body(response: aiohttp.ClientResponse, folds: Folds | None = None) -> bytes:
+    """Read a whole body and apply ``folds``. Unlike ``response.read()``, this fails at once on a malformed chunk."""
     if "transfer-encoding" in response.headers:
         _Tap(response, lambda _: False)
-    return await response.read()
+    parts = [part async for part in response.content.iter_any()]
+    body = await offload(sum(map(len, parts)), b"".join, parts)  # A large join releases the GIL.
+    parts.clear()
+    return await folds.fold(body) if folds else body
 
 
 async def read_events(
