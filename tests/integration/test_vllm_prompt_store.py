@@ -165,6 +165,16 @@ async def test_response_is_stored_with_the_blocks_that_left_its_window(cluster):
     assert not engine.pool.num_held
 
 
+async def test_prompt_that_grows_after_its_lookup_stores_the_tail_that_was_looked_up(cluster):
+    engine, request = await cluster.start(groups=Groups.of([Group(SIZE), Group(SIZE, window=SIZE)])), make_request(range(SIZE))
+    await engine.add(request)
+    request.num_prompt_tokens = 3 * SIZE
+    await engine.step(request, 3 * SIZE, [[1, 2, 3], [4, 5, 6]])
+    engine.finish(request)
+    await engine.settle()
+    await wait_for_counts(cluster.node, 1 + 1)
+
+
 async def test_media_separate_keys_from_the_block_in_which_they_begin(cluster):
     def with_image(identifier):
         position = SimpleNamespace(offset=2 * SIZE + 1, length=SIZE)

@@ -104,6 +104,11 @@ class StorePlanner:
         """Return whether a request uses the store."""
         return request in self._requests
 
+    def count_units(self, request: RequestId) -> int:
+        """Return the last boundary that a request's lookup covers, or 0. A streamed prompt can grow beyond it."""
+        prompt = self._requests.get(request)
+        return 0 if prompt is None else len(prompt.find.inputs.token_ids) // self._chains.unit_tokens
+
     def get_hit(self, request: RequestId) -> int | None:
         """Return the boundary up to which a request can be read, or None while its lookup is pending."""
         prompt = self._requests.get(request)

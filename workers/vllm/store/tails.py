@@ -88,7 +88,7 @@ class Tails:
 
     def _follow_prefill(self, name: RequestId, request: Request, start: int, end: int, tables: Tables) -> None:
         unit, hit, junction = self._chains.unit_tokens, self._planner.get_hit(name) or 0, self._planner.find_junction(name)
-        last, is_last_step = request.num_prompt_tokens // unit, end >= request.num_prompt_tokens
+        last, is_last_step = self._planner.count_units(name), end >= request.num_prompt_tokens
 
         def get(entry: Entry) -> KVCacheBlock | None:
             return self._get_window_block(entry, tables)
