@@ -113,6 +113,8 @@ class Placement(Enum):
     """Select the instance with the fewest requests in flight."""
     JOINT = "joint"
     """Select the pair or local prefill with the lowest predicted time to first token."""
+    AUTO = "auto"
+    """``PREFIX`` until the engines have been timed, then ``JOINT``. Local prefill needs a TPOT objective."""
 
 
 class SharePrompts(Enum):

@@ -70,9 +70,10 @@ request_timeout_option = partial(
 )
 placement_option = partial(
     routing_option,
-    Placement.PREFIX,
+    Placement.AUTO,
     "How instances are selected. prefix: weigh cached prefixes against load. load: fewest requests in flight. "
-    "joint: lowest predicted TTFT, given queues, caches and links.",
+    "joint: lowest predicted TTFT, given queues, caches and links. "
+    "auto: prefix until the engines have been timed, then joint, with local prefill only under --tpot-objective.",
 )
 model_name_option = partial(
     model_option,

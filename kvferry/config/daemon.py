@@ -88,7 +88,7 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     )
     rack: str = cluster_option(
         "",
-        "Name of the rack, leaf switch or zone whose uplink this host shares with others. Used by --placement joint.",
+        "Name of the rack, leaf switch or zone whose uplink this host shares with others. Used by --placement auto and joint.",
         _parse_rack,
         metavar="NAME",
     )

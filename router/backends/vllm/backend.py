@@ -49,7 +49,8 @@ class VllmBackend(ProxyBackend[Monitor]):
         super().__init__(cluster, config, session)
         self.overlap = Overlap(splits_prefill=config.share_prompts is SharePrompts.IDLE)
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
-        self._is_predictive = config.placement is Placement.JOINT or bool(config.placement_plugin)
+        is_joint = config.placement is Placement.JOINT or (config.placement is Placement.AUTO and config.tpot_objective > 0)
+        self._is_predictive = is_joint or bool(config.placement_plugin)
         self.prefixes = PrefixFinder(cluster, is_predictive=self._is_predictive)
         self.prefetcher = Prefetcher(cluster, self.prefixes)
         self._degraded: dict[tuple[str, str], tuple[float, KvferryError]] = {}
@@ -68,7 +69,9 @@ class VllmBackend(ProxyBackend[Monitor]):
             self._degraded.pop(pair.key, None)
             return
         monitor = self.monitors[pair.decode.name]
-        await monitor.check(follows_events=self.history is not None, follows_load=self._is_predictive)
+        record = self.cluster.registry.records.get(pair.decode.name)
+        is_shared = bool(record and record.backlog.num_foreign)  # A stale count would keep requests away from the instance.
+        await monitor.check(follows_events=self.history is not None, follows_load=self._is_predictive or is_shared)
         if self._mixed_models.intersection(monitor.instance.models):
             await monitor.refresh_fingerprint()
         if self.history is not None:
