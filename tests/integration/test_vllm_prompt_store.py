@@ -140,7 +140,7 @@ async def test_hybrid_resumes_only_where_its_window_and_state_are_stored(cluster
         await engine.step(branch, 2 * SIZE, [range(1, 7), range(7, 13), states])
     engine.finish(branch)
     await engine.settle()
-    await wait_for_counts(cluster.node, 8 + 2 + 1)
+    await wait_for_counts(cluster.node, 8 + 2 + 2 + 1)  # also the two new blocks of its chain
     assert await engine.load([*range(2 * SIZE), *[1] * SIZE], target) == 2 * SIZE
     assert np.array_equal(engine.get([21, 22, 29, 30, 37]), engine.get([1, 2, 7, 8, 17]))
     assert not engine.pool.num_held
