@@ -84,7 +84,7 @@ def test_only_intact_blocks_of_a_response_are_written(event, written):
     pool = BlockPool(5)
     for block in pool.blocks[1:4]:
         block.block_hash = block.block_id
-    planner, _ = start(4, pool.blocks[1:], pool)
+    planner, _ = start(4, [None, *pool.blocks[2:]], pool)  # The first has left its window, but is stored.
     planner.finish("r")
     assert pool.num_held == 1, "only the block that vLLM's prefix cache does not keep"
     answer(planner, "a", 4, 1)

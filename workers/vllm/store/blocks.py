@@ -40,9 +40,9 @@ class EngineBlocks:
         found = self._pool.get_cached_block(hashes[count - 1], [group]) if not rest and 0 < count <= len(hashes) else None
         return found[0] if found else None
 
-    def note(self, blocks: Iterable[KVCacheBlock]) -> list[Noted]:
-        """Remember complete blocks until :meth:`claim` or :meth:`forget`."""
-        noted = [Noted(block, block.block_hash) for block in blocks]
+    def note(self, blocks: Iterable[KVCacheBlock | None]) -> list[Noted]:
+        """Remember complete blocks until :meth:`claim` or :meth:`forget`. None stands for one that has left its window."""
+        noted = [Noted(block, b"" if block is None else block.block_hash) for block in blocks]
         self.hold([each.block for each in noted if each.hash is None])
         return noted
 
@@ -50,10 +50,10 @@ class EngineBlocks:
         self.release([each.block for each in noted if each.hash is None])
 
     def claim(self, noted: Sequence[Noted], first: int) -> list[KVCacheBlock]:
-        """Hold and return the noted blocks from index ``first`` up to the first that has been reused, and forget them all."""
+        """Hold and return the noted blocks from index ``first`` up to the first that is gone, and forget them all."""
         intact = []
         for block, hash_ in noted[first:]:
-            if hash_ is not None and block.block_hash != hash_:
+            if block is None or (hash_ is not None and block.block_hash != hash_):
                 break
             intact.append(block)
         self.hold(intact)

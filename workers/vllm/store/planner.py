@@ -89,7 +89,7 @@ class StorePlanner:
         """Whether blocks are waiting for an answer, and none can be written yet."""
         return not (self._ready or self._running) and any(prompt.waiting for prompt in self._prompts.values())
 
-    def look_up(self, find: Find, chain: Iterable[KVCacheBlock] | None = None) -> None:
+    def look_up(self, find: Find, chain: Iterable[KVCacheBlock | None] | None = None) -> None:
         """Start a prompt. Pass the ``chain`` of one that has been computed, to write it when the pools have room.
 
         Its name must be new: a request that comes back under the name of one that is still held goes without the store.

@@ -7,19 +7,19 @@ import secrets
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import count, takewhile
+from collections.abc import Mapping, Sequence
+from itertools import count
 
 from kvferry.keys import Namespace
 from kvferry.types import RequestId
 from kvferry.workers.vllm.compat.hints import read_retention_seconds
 from kvferry.workers.vllm.compat.requests import can_store, disable_cascade_attention, get_adapter, mark_junction
-from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, Request, Step
+from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
 from kvferry.workers.vllm.events import Change, EventAggregator
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.store.blocks import EngineBlocks
-from kvferry.workers.vllm.store.chains import Chains, Entry
+from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.index import Indexes
 from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN, Find, Inputs, Order, StoreAccess, StorePlan, StoreReport
 from kvferry.workers.vllm.store.planner import StorePlanner, Tables
@@ -146,7 +146,8 @@ class StoreScheduler:
         if weights is not None and boundary > request.num_prompt_tokens // chains.unit_tokens:
             find = self._describe(next(self._outputs), request, boundary * chains.unit_tokens, weights, skips=None)
             if find is not None and (find.inputs.adapter is None or find.inputs.adapter_digest):
-                self._planner.look_up(find, self._list_blocks(chains.list_chain(0, boundary * chains.blocks_per_unit), tables))
+                chain = chains.list_chain(0, boundary * chains.blocks_per_unit)
+                self._planner.look_up(find, [self._blocks.get(tables[group], position) for group, position in chain])
                 self._tails.store_response(find.request, request, boundary, tables)
         self._tails.forget(name)
         self._offered.pop(name, None)
@@ -202,10 +203,6 @@ class StoreScheduler:
         )
         names = tuple(request.block_hashes[: num_tokens // unit]) if self._has_events and not (adapter or media) else ()
         return Find(name, inputs, names, skips is None, bool(skips), read_retention_seconds(request), self._generation)
-
-    def _list_blocks(self, entries: Iterable[Entry], tables: Tables) -> list[KVCacheBlock]:
-        blocks = (self._blocks.get(tables[group], position) for group, position in entries)
-        return list(takewhile(lambda block: block is not None, blocks))
 
     def _collect(self, *, may_wait: bool) -> bool:
         """Apply the results of this process's indexes, and return whether there was an answer."""
