@@ -64,7 +64,7 @@ sidecar:
   storeBytes: 0 # the KV store of each rank, such as 8Gi
   diskBytes: 0 # the store's disk tier for each rank, in an emptyDir
   objectUrl: "" # the store's object tier; pass credentials through envFrom or the service account
-  rack: "" # the rack that --placement joint assumes for these pods
+  rack: "" # the rack that placement assumes for these pods
   rackLabel: "" # or the pod label that names it, such as topology.kubernetes.io/zone
   maxSendRate: 0 # a cap on the KV that all ranks of a pod send, such as 100Gbit or 10GB/s
   hugePages: 0 # an amount of 2 MiB huge pages that holds all arenas, such as 12Gi
