@@ -260,6 +260,8 @@ class ProxyAttempt(ABC, Generic[M]):
             async for events, is_last in batches:
                 if is_last:
                     break
+                if self._journal:
+                    events = self._journal.take_prompt(events)  # noqa: PLW2901
                 if not self._has_output and (failure := self._find_failure(events)):
                     ending = b"" if events.endswith(_DONE) else _DONE
                     self._refusals[self._decode] = events + ending, response.status, filter_headers(response.headers)

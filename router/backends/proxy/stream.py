@@ -42,20 +42,26 @@ async def read_events(
     returns True, those events are not yielded. ``lend`` may be offered the connection and a function that takes the input
     that it leaves over, until it returns False.
     """
-    tap, rest, num_read = _Tap(response, forward, lend), b"", 0
+    tap, num_read = _Tap(response, forward, lend), 0
+    rest: list[bytes] = []  # An event can be megabytes, so its parts are joined only once.
     is_plain = "content-encoding" not in response.headers
     try:
         while part := await response.content.readany():
             num_read += len(part)
-            events, end, rest = (rest + part).rpartition(b"\n\n")
+            head, end, tail = part.rpartition(b"\n\n")
+            if not end and rest and rest[-1].endswith(b"\n") and part.startswith(b"\n"):
+                end, tail = b"\n", part[1:]
             if end:
-                yield events + end, False
+                events, rest = b"".join([*rest, head, end]), [tail] if tail else []
+                yield events, False
+            else:
+                rest.append(part)
             # If the input ends with a line break that the output lacks, the parser took that for the end of a chunk.
             tap.may_forward = is_plain and tap.may_end_chunk and not rest and num_read == response.content.total_bytes
             tap.offer_soon()
     finally:
         tap.may_forward = False
-    yield rest, True
+    yield b"".join(rest), True
 
 
 class _Tap(asyncio.Protocol):

@@ -39,6 +39,16 @@ def test_only_single_unfinished_events_are_forwarded(dialect, choice, hidden):
     assert (len(journal.first), len(journal.recent)) == (4, 32)
 
 
+@pytest.mark.parametrize("body", [{}, {"return_token_ids": True}])
+def test_taking_the_prompt_first_changes_neither_the_output_nor_the_record(body):
+    event = b'data: {"choices":[{"text":"a",%b,"prompt_token_ids":[1,2,3]%b}]}\n\n' % (OPEN, IDS)
+    journal = Journal(body, VLLM)
+    taken = journal.take_prompt(event)
+    assert (b"1,2,3" in taken) is bool(body)
+    assert journal.record(taken) == Journal(body, VLLM).record(event)
+    assert (journal.prompt_ids, journal.output_ids) == (b"1,2,3,", b"7,8,")
+
+
 def test_event_that_exists_only_for_its_token_ids_is_dropped():
     journal, event = Journal({}, VLLM), b'data: {"choices":[{"delta":{},%b%b}]}\n\n' % (OPEN, IDS)
     assert journal.record(event) == b""

@@ -48,6 +48,17 @@ class Journal:
         self._hides_ids = not is_set(body, "return_token_ids")
         self._no_ids, self._no_prompt_ids = (b"" if dialect.omits_ids else key[:-1] + b"null" for key in (_IDS, _PROMPT_IDS))
 
+    def take_prompt(self, events: bytes) -> bytes:
+        """Record and empty a list of prompt IDs that the client will not receive. It can be megabytes, so do this first."""
+        if self.prompt_ids or not self._hides_ids or (key := events.find(_PROMPT_IDS)) < 0:
+            return events
+        start = key + len(_PROMPT_IDS)
+        if (end := events.find(b"]", start)) <= start:
+            return events
+        self.prompt_ids += memoryview(events)[start : end + 1]
+        self.prompt_ids[-1:] = b","
+        return events[:start] + events[end:]
+
     def record(self, event: bytes) -> bytes:
         """Record one event, and return what the client should receive."""
         self.recent.append(event)
