@@ -29,6 +29,7 @@ ENVIRONMENT = {
     "PYTHONPATH": str(ROOT),
     "VLLM_CPU_KVCACHE_SPACE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_CPU_SIM_MULTI_NUMA": "0",  # Any value lets data-parallel ranks share a NUMA node. Others than 0 need thread binding.
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "VLLM_HOST_IP": "127.0.0.1",
     "VLLM_NO_USAGE_STATS": "1",
