@@ -5,6 +5,7 @@ Every SGLang process loads it, and SGLang only logs its errors. So each feature 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -15,6 +16,8 @@ from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.weight_status import WeightStatus
 
 __all__ = ["BACKEND", "register", "require_supported_sglang"]
+
+log = logging.getLogger(__name__)
 
 # A request keeps its KV until SGLang notices that the client has left, which by default takes up to 4 s.
 _DISCONNECT_SECONDS = 0.5
@@ -30,6 +33,7 @@ def register() -> None:
     hooks.validate_token_ids(BACKEND, _check_token_ids)
     hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
     hooks.add_model_info(BACKEND, _describe_weights)
+    hooks.run_in_api_server(BACKEND, _add_chat_ids)
 
 
 def require_supported_sglang() -> None:
@@ -58,6 +62,15 @@ def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
     from kvferry.workers.sglang.weight_fetcher import fetch_weights
 
     return fetch_weights(context, payload)
+
+
+def _add_chat_ids() -> None:
+    if missing := find_missing(needs.CHAT_IDS):
+        log.warning("chat streams cannot fail over, because this SGLang release lacks %s", missing[0].name)
+        return
+    from kvferry.workers.sglang.compat import chat_streams
+
+    chat_streams.add_token_ids()
 
 
 def _check_token_ids(input_ids: Sequence[int], vocab_size: int) -> None:

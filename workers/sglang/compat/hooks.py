@@ -17,6 +17,7 @@ __all__ = [
     "add_transfer_backend",
     "add_weight_handler",
     "get_creating_queue",
+    "run_in_api_server",
     "set_disconnect_interval",
     "validate_token_ids",
 ]
@@ -76,6 +77,16 @@ def set_disconnect_interval(backend: str, seconds: float) -> None:
             tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = seconds
 
     HookRegistry.register(f"{_TOKENIZER}.__init__", configure, HookType.AFTER)
+
+
+def run_in_api_server(backend: str, start: Callable[[], None]) -> None:
+    """With ``backend``, call ``start`` in each process that serves HTTP. Schedulers then need not import what it patches."""
+
+    def run(_: None, manager: Any, *__: object, **___: object) -> None:
+        if _uses(manager.server_args, backend):
+            start()
+
+    HookRegistry.register(f"{_TOKENIZER}.__init__", run, HookType.AFTER)
 
 
 def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> None:

@@ -7,7 +7,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 from kvferry.workers.engine_check import Need, check_engine
 
-__all__ = ["DIRECT_PATHS", "HANDOFFS", "PLUGIN", "RUNTIME", "STORAGE", "TESTED", "WEIGHT_FETCHES", "require"]
+__all__ = ["CHAT_IDS", "DIRECT_PATHS", "HANDOFFS", "PLUGIN", "RUNTIME", "STORAGE", "TESTED", "WEIGHT_FETCHES", "require"]
 
 TESTED = ("1.0",)
 
@@ -124,6 +124,15 @@ HANDOFFS = (
     *_list_needs("to refuse unknown token IDs", {_TOKENIZER: "TokenizerManager._validate_one_request(input_ids,is_multimodal)"}),
     *_list_needs("to free KV when a client leaves", {_TOKENIZER: "_REQUEST_STATE_WAIT_TIMEOUT TokenizerManager.server_args"}),
     *_list_needs("to report unidentified weights", {"entrypoints.server_utils:": "build_model_info_fields"}),
+)
+
+CHAT_IDS = _list_needs(
+    "to stream a chat's token IDs",
+    {
+        "entrypoints.openai.serving_chat:OpenAIServingChat.": "_generate_chat_stream(adapted_request,request,raw_request,wire)",
+        "entrypoints.openai.chat_encoding_adapters:": "OPENAI_CHAT_WIRE OpenAIChatWire.observe(index,content)",
+        "managers.io_struct:GenerateReqInput.": "return_prompt_token_ids sampling_params",
+    },
 )
 
 DIRECT_PATHS = (

@@ -63,7 +63,7 @@ class Continuation:
         self._has_confirmed_prompt = False
 
     async def build_body(self) -> dict[str, Any]:
-        """Find the seam and return the request body. The body of a chat does not contain ``prompt``."""
+        """Find the seam and return the request body. A chat has the prompt only if the dialect has a field for it."""
         transcript, original = self._transcript, self._body
         if transcript.tail:
             await self._find_seam()
@@ -75,6 +75,8 @@ class Continuation:
         body = {name: value for name, value in original.items() if name not in _DROPPED_FIELDS}
         if self._is_chat:
             limit = original.get("max_completion_tokens") or original.get("max_tokens")
+            if name := self._dialect.chat_prompt_field:
+                body[name] = self.prompt
         else:
             limit, body["prompt"] = original.get("max_tokens") or _DEFAULT_COMPLETION_TOKENS, self.prompt
         if limit:
@@ -167,6 +169,9 @@ class Continuation:
             usage |= transcript.count_usage()
             if (details := usage.get("prompt_tokens_details")) and details.get("cached_tokens"):
                 details["cached_tokens"] = min(details["cached_tokens"], len(transcript.prompt))
+        if extension := event.get("sglext"):  # SGLang can end a chat with the IDs of its prompt and output.
+            whole = {"input_ids": transcript.prompt, "output_ids": [transcript.tokens]}
+            extension |= {name: ids for name, ids in whole.items() if name in extension}
         transcript.add(event, range(start, self._position))
         return format_event(event | transcript.identity)
 
@@ -187,7 +192,8 @@ class Continuation:
         choice["token_ids"] = new_ids = ids[len(repeated) :]
         tokens += new_ids
         self._position += len(ids)
-        choice |= {"delta": {"content": text}} if self._is_chat else {"text": text}
+        unset = {name: None for name, value in choice.get("delta", {}).items() if value is None}
+        choice |= {"delta": {**unset, "content": text}} if self._is_chat else {"text": text}
         if choice.get("logprobs"):
             self._trim_logprobs(choice["logprobs"], slice(len(repeated), len(ids)))
         for name in ("prompt_token_ids",) if is_set(self._body, "return_token_ids") else ("prompt_token_ids", "token_ids"):
@@ -222,7 +228,9 @@ class Continuation:
         return low
 
     def _trim_logprobs(self, logprobs: dict[str, Any], kept: slice) -> None:
-        logprobs |= {name: values[kept] for name, values in logprobs.items() if isinstance(values, list)}
+        for name, values in logprobs.items():
+            if isinstance(values, list):  # SGLang's chats omit the logprobs of an event's earlier steps, which had no text.
+                logprobs[name] = values[max(kept.start - max(kept.stop - len(values), 0), 0) : kept.stop]
         if (offsets := logprobs.get("text_offset")) and offsets[0] >= 0:  # SGLang always reports -1.
             logprobs["text_offset"] = [offset - offsets[0] + self._transcript.next_offset for offset in offsets]
 

@@ -1,0 +1,56 @@
+"""Adds token IDs to a chat stream, in the format of SGLang's completions, so that a router can continue it. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+__all__ = ["HEADER", "ChatIds"]
+
+HEADER = "x-kvferry-token-ids"
+"""The request header with which a router asks for them. A server without kvferry ignores it."""
+
+_END_OF_CHOICES = "}]"
+
+
+class ChatIds:
+    """One stream with a single choice. Each event gets the tokens that were generated since the previous one.
+
+    SGLang sends the last text and the finish reason in separate events. They leave together, and only the second has the last
+    tokens, so that a router cannot continue a stream past its end.
+    """
+
+    def __init__(self) -> None:
+        self._prompt: Sequence[int] | None = None
+        self._pending: list[int] = []
+        self._num_tokens = 0
+        self._is_finishing = False
+        self._held = ""
+
+    def note_step(self, output: Mapping[str, Any]) -> None:
+        """Record an output of the engine, before the events that it causes."""
+        if not self._num_tokens:
+            self._prompt = output.get("prompt_token_ids")
+        ids, total = output["output_ids"], output["meta_info"]["completion_tokens"]
+        # These are all tokens so far, in a list that may have grown since, or with incremental output only the new ones.
+        self._pending += ids[self._num_tokens : total] if len(ids) >= total else ids
+        self._num_tokens, self._is_finishing = total, bool(output["meta_info"].get("finish_reason"))
+
+    def rewrite(self, event: str) -> str:
+        """Return what to send for an event, which is empty if it is held back."""
+        if '"choices":[{' in event:
+            if self._prompt is not None:  # The role's event has no tokens.
+                event, self._prompt = _add_field(event, "prompt_token_ids", self._prompt), None
+            elif self._is_finishing and '"finish_reason":null' in event:
+                self._held += event
+                return ""
+            elif self._pending:
+                event, self._pending = _add_field(event, "token_ids", self._pending), []
+        held, self._held = self._held, ""
+        return held + event
+
+
+def _add_field(event: str, name: str, ids: Sequence[int]) -> str:
+    head, end, tail = event.rpartition(_END_OF_CHOICES)
+    return f'{head},"{name}":{json.dumps(list(ids), separators=(",", ":"))}{end}{tail}'
