@@ -32,6 +32,7 @@ from kvferry.router.backends.base import Backend
 from kvferry.router.evidence import Evidence
 from kvferry.router.instances import Pair
 from kvferry.router.links.health import LinkHealth
+from kvferry.router.ranks import RankHistory
 from kvferry.router.registry import PairState, Registry
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.scheduler import Scheduler
@@ -64,6 +65,7 @@ class Cluster:
     ) -> None:
         self.registry = Registry()
         self.scheduler = Scheduler(self.registry, policy)
+        self.rank_history = RankHistory()
         self.evidence = Evidence(self.registry, clock)
         self.directory = directory
         self.directory_error: KvferryError | None = None

@@ -14,7 +14,8 @@ from tests.fakes.cluster import eventually, serving, stream_events
 
 
 class FakeSglang:
-    def __init__(self, mode):
+    def __init__(self, mode, num_ranks=1):
+        self.num_ranks = num_ranks
         self.mode, self.num_failures, self.bodies, self.headers = mode, 0, [], {}
         self.result, self.seconds, self.cause = {"text": mode}, 0, "link down"
 
@@ -22,7 +23,8 @@ class FakeSglang:
         if request.method == "GET":
             load = {"timestamp": time.time(), "num_running_reqs": 0, "num_used_tokens": 40, "max_total_num_tokens": 160}
             flags = {"mode": self.mode, "bootstrap_port": 9001, "transfer_backend": "kvferry"}
-            info = {"page_size": 16, "weight_version": "1", "served_model_name": "tiny", "loads": [load]}
+            info = {"page_size": 16, "weight_version": "1", "served_model_name": "tiny"}
+            info["loads"] = [load | {"dp_rank": rank} for rank in range(self.num_ranks)]
             info["launch_command"] = "--api-key secret"
             info["data"] = [{"id": "/checkpoints/step-1"}]
             return web.json_response(info | {f"disaggregation_{name}": value for name, value in flags.items()})
@@ -39,8 +41,8 @@ class FakeSglang:
 
 
 @contextlib.asynccontextmanager
-async def serve_pair(prefill_mode="prefill", **options):
-    prefill, decode = FakeSglang(prefill_mode), FakeSglang("decode")
+async def serve_pair(prefill_mode="prefill", num_ranks=(1, 1), **options):
+    prefill, decode = map(FakeSglang, (prefill_mode, "decode"), num_ranks)
     async with RawTestServer(prefill.handle) as first, RawTestServer(decode.handle) as second:
         urls = {"prefill": (f"http://127.0.0.1:{first.port}",), "decode": (f"http://127.0.0.1:{second.port}",)}
         async with serving([], wait_ready=False, engine=Engine.SGLANG, **urls, **options) as cluster:

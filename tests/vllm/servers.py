@@ -46,7 +46,8 @@ async def serving(
 ):
     """Start a ``vllm serve`` and yield its URL without waiting for it. ``forks`` makes it start with less CPU time."""
     port = port or free_port()
-    flags = (*_FLAGS, f"--port={port}", f"--kv-transfer-config={json.dumps(transfer)}", *extra_flags)
+    connector = [f"--kv-transfer-config={json.dumps(transfer)}"] if transfer else []
+    flags = (*_FLAGS, f"--port={port}", *connector, *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
     module = "tests.vllm.forking" if forks else module
     command = (*within, python, "-m", module, "serve", str(model), *flags)

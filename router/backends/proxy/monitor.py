@@ -14,10 +14,12 @@ from pydantic_core import from_json
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.rank_events import InstanceMirror
 from kvferry.router.blame import apply_health
 from kvferry.router.cluster import Cluster
 from kvferry.router.engine_cache import EngineCache
 from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.router.ranks import RankLoads
 from kvferry.types import Role
 
 __all__ = ["DIAGNOSIS_SECONDS", "ProxyMonitor"]
@@ -31,7 +33,9 @@ class ProxyMonitor:
 
     Attributes:
         store: The KV store of its first rank.
-        cache: The engine's own KV cache, as far as a subclass fills it in.
+        cache: The engine's own KV cache, as far as a subclass fills it in. With several ranks, it is the union of theirs.
+        mirror: The subscription that keeps ``cache`` current, if the engine publishes KV events.
+        refuses_ranks_until: Until then, the router does not choose among its data-parallel ranks.
         requires_key: The instance lists its models only to authenticated clients.
         progressed_at: When a check last saw the engine make progress.
     """
@@ -45,6 +49,9 @@ class ProxyMonitor:
         self.adapters: list[str] = []
         self.store: NodeInfo | None = None
         self.cache = EngineCache()
+        self.mirror: InstanceMirror | None = None
+        self.rank_loads = RankLoads()
+        self.refuses_ranks_until = -math.inf
         self.requires_key = False
         self.reports_paused_until = -math.inf
         self.progressed_at = -math.inf
@@ -59,6 +66,7 @@ class ProxyMonitor:
 
     def close(self) -> None:
         """End any subscriptions to the instance."""
+        self._follow_events([])
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
         """Fetch ``/v1/models`` and update the instance's models. A malformed response counts as status 502."""
@@ -96,8 +104,21 @@ class ProxyMonitor:
                 await self.list_models(headers)
         return model not in self.instance.models
 
-    def _report_load(self, num_requests: int, capacity_tokens: int) -> None:
-        self._cluster.scheduler.report_engine_load(self.client.name, num_requests, self._cluster.clock.now(), capacity_tokens)
+    def _follow_events(self, endpoints: list[str]) -> None:
+        """Subscribe to the KV events of each rank, or to none if one of them has no reachable endpoint."""
+        if self.mirror is not None and self.mirror.endpoints != endpoints:
+            self.mirror.close()
+            self.mirror = None
+        if self.mirror is None and endpoints and all(endpoints):
+            self.mirror = InstanceMirror(endpoints, self.cache)
+
+    def _report_load(self, num_requests: Sequence[int], capacity_tokens: int) -> None:
+        """Apply the number of running and waiting requests of each data-parallel rank, and the capacity of all together."""
+        name, cluster = self.client.name, self._cluster
+        self.rank_loads.report(num_requests)
+        if record := cluster.registry.records.get(name):
+            record.num_ranks = len(self.rank_loads)
+        cluster.scheduler.report_engine_load(name, sum(num_requests), cluster.clock.now(), capacity_tokens)
 
     def _update(self, **changes: Any) -> None:
         self.instance = replace(self.instance, **changes)

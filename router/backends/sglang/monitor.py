@@ -18,7 +18,7 @@ from pydantic_core import from_json
 
 from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
-from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
+from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.blame import HungError, RolloutError, UnexplainedError, recast
 from kvferry.router.cluster import Cluster
@@ -51,16 +51,10 @@ class Monitor(ProxyMonitor):
         self._stall_seconds = stall_seconds
         self._settings: list[tuple[str, str]] = []  # Empty after a failure, because the instance may restart with others.
         self._model = ""
-        self._mirror: CacheMirror | None = None
         self._load_timestamp = 0.0
         self._alive_at, self._checked_at = cluster.clock.now(), -math.inf
         self._is_hung = False
         self._unidentified = ""  # Why the instance cannot identify its weights, if it cannot.
-
-    def close(self) -> None:
-        if self._mirror is not None:
-            self._mirror.close()
-            self._mirror = None
 
     async def check(self) -> None:
         """Run one health check. Raises KvferryError if the instance is down, hung, in the wrong mode or unable to hand off."""
@@ -152,16 +146,15 @@ class Monitor(ProxyMonitor):
         self._subscribe(info)
 
     def _subscribe(self, info: Mapping[str, Any]) -> None:
-        """Follow the instance's KV events if it has one publisher, and a prefix cache to report on."""
-        endpoint = ""
+        """Follow the KV events of each DP rank, if the instance has a prefix cache to report on."""
+        endpoints = []
         with suppress(ValueError, AttributeError, LookupError, TypeError):
             events = from_json(info["kv_events_config"])
             num_publishers = max(info.get(name) or 1 for name in ("dp_size", "attn_dp_size"))
-            if events["publisher"] == "zmq" and num_publishers == 1 and not info.get("disable_radix_cache"):
-                endpoint = resolve_endpoint(events.get("endpoint", _DEFAULT_EVENTS_ENDPOINT), self.client.name)
-        if self._mirror is None or self._mirror.endpoint != endpoint:
-            self.close()
-            self._mirror = CacheMirror(endpoint, self.cache) if endpoint else None
+            if events["publisher"] == "zmq" and not info.get("disable_radix_cache"):
+                first = resolve_endpoint(events.get("endpoint", _DEFAULT_EVENTS_ENDPOINT), self.client.name)
+                endpoints = [_offset_endpoint(first, rank) for rank in range(num_publishers)] if first else []
+        self._follow_events(endpoints)
 
     def _read_loads(self, loads: list[dict[str, Any]], *, is_paused: bool) -> None:
         """Apply the load of each DP rank."""
@@ -176,7 +169,10 @@ class Monitor(ProxyMonitor):
         capacity = sum(each["max_total_num_tokens"] for each in loads)
         self.cache.num_blocks = capacity // self.cache.block_tokens
         self.cache.usage = sum(each["num_used_tokens"] for each in loads) / max(1, capacity)
-        self._report_load(sum(each["num_running_reqs"] + each.get("num_waiting_reqs", 0) for each in loads), capacity)
+        by_rank = sorted((each.get("dp_rank", 0), each["num_running_reqs"] + each.get("num_waiting_reqs", 0)) for each in loads)
+        counts = [count for _, count in by_rank]
+        has_all_ranks = all(rank == index for index, (rank, _) in enumerate(by_rank))
+        self._report_load(counts if has_all_ranks else [sum(counts)], capacity)
 
     async def _get(self, path: str) -> Any:
         status, raw = await self.client.fetch(path, self.client.key.get_headers())
@@ -186,3 +182,11 @@ class Monitor(ProxyMonitor):
             )
             raise PeerUnavailableError(f"{path} returned HTTP {status}", where=self._where, hint=hint)
         return from_json(raw)
+
+
+def _offset_endpoint(first: str, rank: int) -> str:
+    """Return the endpoint of a DP rank's publisher, given that of rank 0."""
+    if first.startswith("ipc://"):
+        return f"{first}_dp{rank}" if rank else first
+    host, _, port = first.rpartition(":")
+    return f"{host}:{int(port) + rank}"

@@ -6,14 +6,17 @@ import asyncio
 import contextlib
 import re
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from dataclasses import replace
+from typing import Any
 
 import aiohttp
 
-from kvferry.errors import InvalidRequestError, PeerUnavailableError, Stage, UnknownModelError, Where
+from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, UnknownModelError, Where
 from kvferry.router import steps
-from kvferry.router.backends.proxy.bodies import find_stream_error, is_set, serialize_prompt, write
+from kvferry.router.api.bulk import Outgoing
+from kvferry.router.backends.proxy.bodies import find_stream_error, is_set, serialize_prompt, splice
+from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyAttempt, ProxyRequest
 from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.sglang import bodies
@@ -28,6 +31,9 @@ __all__ = ["SPLIT_PATHS", "SglangRequest"]
 
 SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
 
+# SGLang refuses `return_token_ids` in a chat stream. kvferry's plugin adds the IDs if it sees this header.
+_CHAT_PATH, _CHAT_IDS_HEADER = "/v1/chat/completions", "x-kvferry-token-ids"
+_RANK, _PREFILL_RANK = "routed_dp_rank", "disagg_prefill_dp_rank"
 _TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
 _WRAPPED_TRANSFER_ERROR = re.compile(rb'\{"error": ?\{"message": ?"500: [^"]*KVTransferError')
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
@@ -74,22 +80,29 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         return replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
 
     def _create_attempt(self, pair: Pair) -> _Attempt:
-        return _Attempt(self, self._backend, pair)
+        attempt, call, flight = _Attempt(self, self._backend, pair), self.call, self.run.feedback.flight
+        if flight and self._backend.history is not None and call.path in SPLIT_PATHS and not bodies.is_batch(call.body):
+            decode, prefill = (call.headers.get(RANK_HEADER, call.body.get(name)) for name in (_RANK, _PREFILL_RANK))
+            named = {pair.prefill.name: decode if prefill is None else prefill, pair.decode.name: decode}
+            attempt.ranks.assign(flight, self._prefixes, named)
+        return attempt
 
 
 class _Attempt(ProxyAttempt[Monitor]):
     def __init__(self, request: SglangRequest, backend: SglangBackend, pair: Pair) -> None:
         super().__init__(request, backend, pair)
         self._backend, self._sglang_request = backend, request
+        self.ranks = RankAssignment(backend.cluster, self._monitors)
         self._room = 1 + secrets.randbits(62)  # 0 means that no metadata has arrived.
         self._prefilled: asyncio.Future[bytes] | None = None  # The prefill instance's response, or b"" if it failed.
-        self._decode_body = b""
+        self._decode_body: Outgoing = b""
         self._is_answered = False
 
     async def prefill(self) -> None:
-        source, is_retry, fields = self._monitors[self._prefill], self._run.attempts > 1, self._get_decode_fields()
+        source, is_retry = self._monitors[self._prefill], self._run.attempts > 1
+        common, fields = self._name_ranks()
         body, self._decode_body = bodies.build_pair(
-            self._body, source.bootstrap_host, source.bootstrap_port, self._room, is_retry=is_retry, decode_fields=fields
+            common, source.bootstrap_host, source.bootstrap_port, self._room, is_retry=is_retry, decode_fields=fields
         )
         self._prefilled, answer = asyncio.get_running_loop().create_future(), b""
         await self._run.emit(steps.DecodeReady())
@@ -97,9 +110,10 @@ class _Attempt(ProxyAttempt[Monitor]):
             with _attribute_to_pair():
                 try:
                     async with self._open(self._prefill, body) as response:
-                        answer = await read_body(response)
+                        answer = await read_body(response, None if is_set(self._body, "stream") else self._call.folds)
                 finally:
                     self._prefilled.set_result(answer)
+                    self.ranks.release(self._prefill)
         except PeerUnavailableError as error:
             if error.where.stage is Stage.HANDOFF:
                 await asyncio.sleep(_DECODE_ERROR_SECONDS)
@@ -112,7 +126,7 @@ class _Attempt(ProxyAttempt[Monitor]):
     async def decode(self) -> None:
         try:
             with _attribute_to_pair():
-                await self._relay_decode(None if self._call.method == "GET" else self._decode_body or write(self._call.body))
+                await self._relay_decode(None if self._call.method == "GET" else self._decode_body or splice(self._call.body))
         except PeerUnavailableError as error:
             if error.where.stage is not Stage.HANDOFF or self._prefilled is None or self._is_answered:
                 raise
@@ -124,10 +138,32 @@ class _Attempt(ProxyAttempt[Monitor]):
             await self._report_abort(self._prefilled.result())
 
     def abort(self, why: str) -> None:
-        """Do nothing, because SGLang aborts a request whose connection has closed."""
+        """Only stop counting the attempt, because SGLang aborts a request whose connection has closed."""
+        self.ranks.release(*self._pair.key)
+
+    async def diagnose(self, part: steps.Part, error: KvferryError) -> KvferryError:
+        name = self._prefill if part is steps.Part.PREFILL else self._decode
+        response = self._refusals[name][0] if name in self._refusals else error.why.encode(errors="replace")
+        return self.ranks.find_refusal(name, response) or await super().diagnose(part, error)
+
+    def _get_headers(self, name: str) -> dict[str, str]:
+        asks_for_ids = name == self._decode and self._call.path == _CHAT_PATH and super()._get_decode_fields()
+        return {_CHAT_IDS_HEADER: "1"} if asks_for_ids else {}
+
+    def _get_decode_fields(self) -> dict[str, Any]:
+        return {} if self._call.path == _CHAT_PATH else super()._get_decode_fields()
+
+    def _name_ranks(self) -> tuple[Mapping[str, Any], dict[str, Any]]:
+        """Return the body for both instances, and the fields for decode only."""
+        body, fields, ranks = self._body, self._get_decode_fields(), self.ranks.ranks
+        if ranks:
+            fields[_RANK] = ranks.get(self._decode, body.get(_RANK))
+        if self._prefill in ranks:
+            body = {**body, _RANK: ranks[self._prefill], _PREFILL_RANK: ranks[self._prefill]}
+        return body, fields
 
     @contextlib.asynccontextmanager
-    async def _open(self, name: str, body: bytes | None) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def _open(self, name: str, body: Outgoing | None) -> AsyncIterator[aiohttp.ClientResponse]:
         """Also recognize a failed transfer on ``/v1/responses``, which wraps the scheduler's 500 in a 400."""
         try:
             async with super()._open(name, body) as response:

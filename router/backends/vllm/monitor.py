@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import math
 import re
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -20,7 +21,7 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import OverloadedError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client
-from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
+from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
@@ -45,7 +46,7 @@ _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
 _NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,9})"')
 _USAGE = re.compile(rb"\nvllm:kv_cache_usage_perc\{.*\} (\d[\d.e+-]*)")
-_REQUESTS = re.compile(rb"\nvllm:num_requests_(?:running|waiting)\{.*\} (\d{1,9})")
+_REQUESTS = re.compile(rb'\nvllm:num_requests_(?:running|waiting)\{(?:.*\bengine="(\d{1,9})")?.*\} (\d{1,9})')
 _BLOCK_SIZE = re.compile(rb'\nvllm:cache_config_info\{(?:.*,)?block_size="(\d+)"')
 
 
@@ -53,7 +54,6 @@ class Monitor(ProxyMonitor):
     """The router's knowledge of one instance.
 
     Attributes:
-        mirror: Its prefix cache, if it publishes KV events.
         connectors: The rank addresses that its recent prefill responses named. One URL may have several engines behind it.
         num_aborted: The requests that the engine itself has aborted, as last seen.
         progressed_after: The engine is known to have run a step after this time.
@@ -61,7 +61,6 @@ class Monitor(ProxyMonitor):
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         super().__init__(client, role, cluster, VLLM)
-        self.mirror: CacheMirror | None = None
         self.handoffs = HandoffHealth()
         self.connectors: dict[tuple[str, ...], None] = {}
         self.num_aborted = 0.0
@@ -79,12 +78,7 @@ class Monitor(ProxyMonitor):
     def close(self) -> None:
         if self._adopted is not None:
             self._adopted.cancel()
-        self._unsubscribe()
-
-    def _unsubscribe(self) -> None:
-        if self.mirror is not None:
-            self.mirror.close()
-            self.mirror = None
+        super().close()
 
     def note_request(self, source: str | None = None, *, request: object = None) -> None:
         """Expect progress on a request until :meth:`note_done`. Its KV comes from the prefill instance ``source``.
@@ -157,7 +151,8 @@ class Monitor(ProxyMonitor):
                 self.requires_key = listing in (401, 403)
                 if health >= 300 and listing != 200 and not self.requires_key:  # A proxy may expose only /v1.
                     raise PeerUnavailableError("the URL is not a vLLM server", where=where, why=f"/health returned HTTP {health}")
-                if next_scrape == -math.inf and follows_events:
+                has_rescaled = self.mirror is not None and len(self.mirror.ranks) != len(self.rank_loads)
+                if follows_events and (next_scrape == -math.inf or has_rescaled):
                     with contextlib.suppress(PeerUnavailableError):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
                 if follows_load or self._pending_since < math.inf or now() >= next_scrape:
@@ -199,14 +194,12 @@ class Monitor(ProxyMonitor):
             await self._send_canary()
 
     def _subscribe(self, sources: bytes) -> None:
-        """Follow the instance's KV events if it has one publisher."""
-        endpoint = ""
+        """Follow the KV events of each rank. Under hybrid load balancing, their numbers need not start at 0."""
+        endpoints = []
         with contextlib.suppress(ValueError, AttributeError, LookupError, TypeError):
-            [source] = from_json(sources).values()
-            endpoint = resolve_endpoint(source["endpoint"], self.client.name)
-        if self.mirror is None or self.mirror.endpoint != endpoint:
-            self._unsubscribe()
-            self.mirror = CacheMirror(endpoint, self.cache) if endpoint else None
+            by_rank = from_json(sources)
+            endpoints = [resolve_endpoint(by_rank[rank]["endpoint"], self.client.name) for rank in sorted(by_rank, key=int)]
+        self._follow_events(endpoints)
 
     def _read_metrics(self, text: bytes) -> None:
         if (progress := _PROGRESS.findall(text)) != self._progress:
@@ -214,13 +207,15 @@ class Monitor(ProxyMonitor):
             self._note_progress(self._scraped_at)
         self._read_aborts(text)
         handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
-        num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.search(text), self.cache
-        cache.num_blocks, cache.usage = int(num_blocks[1]) if num_blocks else 0, float(usage[1]) if usage else 0.0
+        num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.findall(text), self.cache
+        cache.num_blocks = int(num_blocks[1]) if num_blocks else 0  # vLLM reports the sum over all ranks.
+        cache.usage = sum(map(float, usage)) / max(1, len(usage))
         if block_size and not len(cache):
             cache.block_tokens = int(block_size[1])
-        self._report_load(
-            sum(map(int, _REQUESTS.findall(text))), len(_USAGE.findall(text)) * cache.num_blocks * cache.block_tokens
-        )
+        loads: Counter[int] = Counter()
+        for rank, num_requests in _REQUESTS.findall(text):
+            loads[int(rank or 0)] += int(num_requests)
+        self._report_load([loads[rank] for rank in sorted(loads)], cache.num_blocks * cache.block_tokens)
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
         settings = (("block_size", block_size[1].decode()),) if handoffs and block_size else ()
         self._update(kv_format=replace(self.instance.kv_format, settings=settings))

@@ -12,8 +12,12 @@ from typing import Any
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
-from kvferry.router.backends.proxy.bodies import has_final_event, parse
+from kvferry.router.api.bulk import Outgoing
+from kvferry.router.api.folds import Folds
+from kvferry.router.backends.proxy.bodies import has_final_event
 from kvferry.router.backends.proxy.client import EngineCrashedError
+from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
+from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyAttempt, ProxyRequest
 from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.vllm import bodies
@@ -24,7 +28,7 @@ from kvferry.router.backends.vllm.overlap import DispatchPlan, is_at
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from kvferry.router.backends.vllm.prefixes import StoredPrefix
 from kvferry.router.backends.vllm.response_ids import build_id
-from kvferry.router.blame import Scope, StoppingError, find_scope
+from kvferry.router.blame import RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.instances import Pair
 from kvferry.router.scheduling.policy import Demand
 from kvferry.router.steps import Part
@@ -70,13 +74,18 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills
         reason = "same_instance" if pair.decode.role.prefills else "local_prefill" if had_choice else "no_prefill_server"
         self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
-        return _Attempt(self, self._backend, pair)
+        attempt, prompt = _Attempt(self, self._backend, pair), outline(self.call.body).get("prompt")
+        is_batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)  # vLLM spreads it over ranks.
+        if flight and self._backend.history is not None and self.call.path in SPLIT_PATHS and not is_batch:
+            attempt.ranks.assign(flight, self._prefixes, dict.fromkeys(pair.key, self.call.headers.get(RANK_HEADER)))
+        return attempt
 
 
 class _Attempt(ProxyAttempt[Monitor]):
     def __init__(self, request: VllmRequest, backend: VllmBackend, pair: Pair) -> None:
         super().__init__(request, backend, pair)
         self._backend = backend
+        self.ranks = RankAssignment(backend.cluster, self._monitors)
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
         self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
         self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
@@ -99,6 +108,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         finally:
             self._is_prefilling = False
             self._prefilled.set()
+            self.ranks.release(self._prefill)
             if self._feedback.flight:
                 self._backend.overlap.release(self._feedback.flight)
             self._monitors[self._prefill].note_done(self)
@@ -122,6 +132,11 @@ class _Attempt(ProxyAttempt[Monitor]):
             await self._relay_decode(self._build_decode_body())
 
     async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
+        if isinstance(error, RolloutError):  # A stream has refused its rank.
+            return error
+        name = self._prefill if part is Part.PREFILL else self._decode
+        if name in self._refusals and (refusal := self.ranks.find_refusal(name, self._refusals[name][0])):
+            return refusal
         error = await super().diagnose(part, error)
         if part is Part.PREFILL and find_scope(error) is Scope.INSTANCE:
             self._backend.overlap.forget(self._prefill)
@@ -130,8 +145,12 @@ class _Attempt(ProxyAttempt[Monitor]):
     def abort(self, why: str) -> None:
         held, self._held, self._is_aborted = self._held, None, True
         self._monitors[self._decode].note_done(self)
+        self.ranks.release(*self._pair.key)
         if held:
             self._backend.release(held)
+
+    def _get_headers(self, name: str) -> dict[str, str]:
+        return self.ranks.get_headers(name)
 
     def _abandon(self, sending: asyncio.Task[dict[str, Any]], *, is_named: bool) -> None:
         """End a prefill request that has not responded. If decode has managed without it, its instance may be hung."""
@@ -158,7 +177,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         place = {"remote_host": host, "remote_port": port, "remote_other_ranks": addresses[1:]}
         return {"transfer_id": name, "remote_request_id": name, **place}
 
-    def _build_decode_body(self) -> bytes | None:
+    def _build_decode_body(self) -> Outgoing | None:
         call, body = self._call, {**self._body, **self._get_decode_fields()}
         if call.path == "/v1/responses":
             # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
@@ -198,7 +217,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         body = bodies.for_prefill(self._body, claim, **self._get_prompt_params())
         async with self._open(self._prefill, body) as response:
-            answer = await read_body(response)
+            answer = await read_body(response, Folds())  # Its bulk, such as the prompt's token IDs, is not needed.
         params = self._held = bodies.params_in(answer) or {}
         self._monitors[self._prefill].note_connector(bodies.keepers(params)[1])
         if self._is_aborted:
@@ -231,11 +250,13 @@ class _Attempt(ProxyAttempt[Monitor]):
         """
         if self._monitors[self._decode].progressed_after >= self._decoding_since:
             return True
-        sent = parse(bodies.for_prefill(self._body))
+        sent = bodies.limit_to_one_token(self._body)
         harmless = ("stream_options", "min_tokens", *(("seed",) if self._body.get("temperature") == 0 else ()))
         return self._has_kv and all(name in sent or name in harmless or value is None for name, value in self._body.items())
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
+        if not self._has_output and self._request.is_stream and (refusal := self.ranks.find_refusal(self._decode, output)):
+            raise refusal
         self._has_decoded = True
         if not self._has_output and self._params:
             self._report = self._backend.fetch_report(self._monitors[self._prefill], self._params)

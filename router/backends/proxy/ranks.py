@@ -1,0 +1,87 @@
+"""Assigns one attempt to data-parallel ranks of its instances, and counts it there."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from kvferry.errors import Where
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.blame import RolloutError
+from kvferry.router.cluster import Cluster
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Flight
+
+__all__ = ["RANK_HEADER", "RankAssignment"]
+
+RANK_HEADER = "x-data-parallel-rank"
+
+# How vLLM and SGLang refuse a rank that elastic scaling has removed.
+_NO_SUCH_RANK = re.compile(
+    rb'(?:^|"message": ?")(?:data_parallel_rank \d+ is out of range|routed_dp_rank=\d+ out of range|DP rank \d+ is not active)'
+)
+# After such a refusal the engine chooses ranks for this long, because its metrics may still list the old ones.
+_REFUSAL_SECONDS = 60.0
+
+
+class RankAssignment:
+    """The ranks of one attempt.
+
+    Attributes:
+        ranks: By instance name. An instance is absent if it has only one rank, or if its engine chooses.
+    """
+
+    def __init__(self, cluster: Cluster, monitors: Mapping[str, ProxyMonitor]) -> None:
+        self.ranks: dict[str, int] = {}
+        self._cluster, self._monitors = cluster, monitors
+        self._chosen: set[str] = set()  # The instances whose rank the client has not named.
+        self._counted: set[str] = set()
+
+    def assign(self, flight: Flight, prefixes: Sequence[tuple[int, float]], named: Mapping[str, object]) -> None:
+        """Choose a rank on each instance for which ``named`` has None. The engine refuses a named rank that is invalid.
+
+        As between instances, a hit outweighs load only where the prompt is computed, and elsewhere it breaks ties.
+        """
+        for name, monitor in self._monitors.items():
+            if len(loads := monitor.rank_loads) == 1:
+                continue
+            if named[name] is not None:
+                rank = next((each for each in range(len(loads)) if str(each) == str(named[name])), None)
+            elif self._cluster.clock.now() >= monitor.refuses_ranks_until:
+                weight = flight.demand.hit_weight if name == flight.pair.prefill.name else 0
+                rank = loads.choose(self._estimate_hits(name, flight.demand, prefixes), weight)
+                self._chosen.add(name)
+            else:
+                rank = None
+            if rank is not None:
+                self.ranks[name] = rank
+                self._counted.add(name)
+                loads.acquire(rank)
+                self._cluster.rank_history.record(name, prefixes, rank)
+
+    def get_headers(self, name: str) -> dict[str, str]:
+        return {RANK_HEADER: str(self.ranks[name])} if name in self._chosen else {}
+
+    def release(self, *names: str) -> None:
+        """Stop counting the attempt on these instances. Idempotent."""
+        for name in self._counted.intersection(names):
+            self._counted.remove(name)
+            self._monitors[name].rank_loads.release(self.ranks[name])
+
+    def find_refusal(self, name: str, response: bytes) -> RolloutError | None:
+        """Return an error that retries the request, if an instance's response refuses the rank that the router chose."""
+        if name not in self._chosen or not _NO_SUCH_RANK.search(response):
+            return None
+        self._monitors[name].refuses_ranks_until = self._cluster.clock.now() + _REFUSAL_SECONDS
+        return RolloutError(f"the instance no longer has data-parallel rank {self.ranks[name]}", where=Where(peer=name))
+
+    def _estimate_hits(self, name: str, demand: Demand, prefixes: Sequence[tuple[int, float]]) -> list[float]:
+        """Return the fraction of the prompt that each rank caches. The history counts unless a rank's events are complete."""
+        monitor = self._monitors[name]
+        hits = self._cluster.rank_history.match(name, prefixes, len(monitor.rank_loads))
+        if (mirror := monitor.mirror) and len(mirror.ranks) == len(hits):
+            size = mirror.block_size
+            blocks = demand.block_hashes.get(size, ())
+            for rank, each in enumerate(mirror.ranks) if blocks else ():
+                cached = each.count_cached(blocks) * size / demand.prompt_tokens
+                hits[rank] = cached if each.is_complete else max(cached, hits[rank])
+        return [hit if hit >= MIN_HIT_RATIO else 0.0 for hit in hits]

@@ -1,0 +1,70 @@
+"""Chooses among the data-parallel ranks of one instance, each of which has its own queue and KV cache. Pure.
+
+The placement policy has already chosen the instance, so a decision never looks at the ranks of the others. Ranks are numbered
+from 0 within their API server.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Sequence
+
+__all__ = ["RankHistory", "RankLoads"]
+
+
+class RankLoads:
+    """The requests on each rank: the router's own, which it counts, and those from elsewhere, which the engine reports."""
+
+    def __init__(self) -> None:
+        self._foreign = [0]
+        self._own: Counter[int] = Counter()
+        self._last_chosen: Counter[int] = Counter()
+        self._num_chosen = 0
+
+    def __len__(self) -> int:
+        return len(self._foreign)
+
+    def report(self, num_requests: Sequence[int]) -> None:
+        """Apply the engine's count of running and waiting requests for each rank, which also sets the number of ranks."""
+        self._foreign = [max(0, count - self._own.get(rank, 0)) for rank, count in enumerate(num_requests)] or [0]
+
+    def choose(self, hits: Sequence[float], hit_weight: float) -> int:
+        """Return the rank with the least load minus weighted hit ratio. Ties go to the larger hit, then take turns."""
+        own, last_chosen = self._own.get, self._last_chosen.get
+        return min(
+            (own(rank, 0) + foreign - hit_weight * hit, -hit, last_chosen(rank, 0), rank)
+            for rank, (foreign, hit) in enumerate(zip(self._foreign, hits, strict=True))
+        )[-1]
+
+    def acquire(self, rank: int) -> None:
+        self._own[rank] += 1
+        self._last_chosen[rank] = self._num_chosen = self._num_chosen + 1
+
+    def release(self, rank: int) -> None:
+        self._own[rank] -= 1
+
+
+class RankHistory:
+    """An LRU map from an instance and a prefix to the ranks that have received it. A prefix is (hash, fraction of the prompt)."""
+
+    def __init__(self, max_prefixes: int = 200_000) -> None:
+        self._max_prefixes = max_prefixes
+        self._ranks: OrderedDict[int, int] = OrderedDict()  # Bit masks.
+
+    def match(self, name: str, prefixes: Sequence[tuple[int, float]], num_ranks: int) -> list[float]:
+        """Return the fraction of the prompt that each rank has received before."""
+        hits, unmatched, scope = [0.0] * num_ranks, (1 << num_ranks) - 1, hash(name)
+        for key, ratio in reversed(prefixes):
+            found = self._ranks.get(key ^ scope, 0) & unmatched
+            unmatched ^= found
+            while found:
+                rank = found.bit_length() - 1
+                hits[rank], found = ratio, found ^ (1 << rank)
+        return hits
+
+    def record(self, name: str, prefixes: Sequence[tuple[int, float]], rank: int) -> None:
+        scope = hash(name)
+        for key, _ in prefixes:
+            self._ranks[key ^ scope] = self._ranks.pop(key ^ scope, 0) | (1 << rank)
+        while len(self._ranks) > self._max_prefixes:
+            self._ranks.popitem(last=False)
