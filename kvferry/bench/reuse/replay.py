@@ -30,7 +30,7 @@ from kvferry.workers.hub import name_of
 
 __all__ = ["replay"]
 
-_START_SECONDS = 600.0
+_START_SECONDS = 1800.0  # All engines start at once, on the same cores.
 _REQUEST_SECONDS = 300.0
 _POLL_SECONDS = 0.5
 _SETTLE_SECONDS = 0.05  # Lets a store finish its writes before another setup is timed.
