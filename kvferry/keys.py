@@ -32,6 +32,7 @@ __all__ = [
     "fingerprint_differences",
     "get_tenant",
     "hash_names",
+    "hash_root",
     "is_derived",
     "namespace_label",
 ]
@@ -49,7 +50,7 @@ _DERIVED = re.compile(r".*~[0-9a-f]{40}", re.DOTALL)
 _ESCAPES = {ord(char): f"%{ord(char):02X}" for char in "%@/\\\0"}  # The escape character, and those that vLLM refuses in a salt.
 
 BlockKey = NewType("BlockKey", bytes)
-"""A hash of KEY_BYTES bytes that identifies a block and its prefix. Only :func:`block_keys` creates one."""
+"""A hash of KEY_BYTES bytes that identifies a block and its prefix. :func:`block_keys` defines it."""
 
 KEY_BYTES = 16
 """With 128 bits, the probability of a collision among 2^40 stored blocks is below 2^-48."""
@@ -158,7 +159,7 @@ def block_keys(
     Every field is length-prefixed before hashing, so different inputs never serialize to the same bytes. ``block_extras``
     has further input, such as the digest of an image, by the index of the first block that depends on it.
     """
-    parent = _hash(namespace.encode(), fingerprint.to_json().encode(), struct.pack("<I", block_tokens), *extra_keys)
+    parent = hash_root(namespace, fingerprint, block_tokens, extra_keys)
     num_tokens, block_bytes = len(token_ids) - len(token_ids) % block_tokens, 4 * block_tokens
     packed = struct.pack(f"<{num_tokens}I", *token_ids[:num_tokens])
     # The loop computes _hash(parent, block), with the constant parts prepared once.
@@ -172,6 +173,11 @@ def block_keys(
         parent = state.digest()
         keys.append(BlockKey(parent))
     return keys
+
+
+def hash_root(namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, extra_keys: Sequence[bytes] = ()) -> bytes:
+    """Return the parent of a prompt's first block key."""
+    return _hash(namespace.encode(), fingerprint.to_json().encode(), struct.pack("<I", block_tokens), *extra_keys)
 
 
 def _hash(*parts: bytes) -> bytes:

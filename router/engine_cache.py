@@ -5,16 +5,24 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from itertools import takewhile
 
+import numpy as np
+
 from kvferry.keys import Namespace
 from kvferry.kvstore.pool.block_map import CellState, Columns, build_map
+from kvferry.router.tokens import Tokens
 from kvferry.stored import MapBlocks, TierMap
+from kvferry.transfer import native
 from kvferry.types import PoolCounts
 
 __all__ = ["EngineCache", "hash_blocks"]
 
 
-def hash_blocks(parent: Hashable, tokens: Sequence[int], block_size: int) -> list[int]:
+def hash_blocks(parent: Hashable, tokens: Sequence[int] | Tokens, block_size: int) -> list[int]:
     """Return a hash chain over the full blocks. An engine's own hashes depend on its configuration and may be randomly seeded."""
+    if native.prompts:
+        packed = tokens if isinstance(tokens, np.ndarray) else np.fromiter(tokens, np.int64).astype(np.uint32)
+        return native.prompts.chain_hashes(parent if isinstance(parent, int) else hash(parent), packed, block_size)
+    tokens = tokens.tolist() if isinstance(tokens, np.ndarray) else tokens
     ends = range(block_size, len(tokens) + 1, block_size)
     return [parent := hash((parent, *tokens[end - block_size : end])) for end in ends]
 

@@ -80,6 +80,12 @@ class RouterConfig(AdmissionOptions):
         default_text="--request-timeout if set, else 120s",
     )
     max_body_bytes: int = http_option(64 << 20, "Maximum size of a request body.", parse_size, positive=True)
+    max_inflight_bytes: int = http_option(
+        1 << 30,
+        "Maximum total size of the bodies of the requests in flight. Beyond it, a request of more than 64 KiB gets 429.",
+        parse_size,
+        positive=True,
+    )
     allowed_origins: tuple[str, ...] = http_option(
         (),
         "Origins whose web pages may call the inference API (CORS), such as https://chat.example.com, or * for all.",

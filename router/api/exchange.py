@@ -9,7 +9,7 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from aiohttp import HttpVersion11, WSCloseCode, web
 from pydantic_core import to_json
@@ -22,13 +22,16 @@ from kvferry.errors import (
     InvalidRequestError,
     KvferryError,
     NoWorkersError,
+    OverloadedError,
     Reason,
     Stage,
     Where,
 )
 from kvferry.logs import shown
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
+from kvferry.router.api.bulk import to_payload
 from kvferry.router.api.errors import error_response, frame_stream_error, plain_error_response
+from kvferry.router.api.folds import Folds
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.cluster import Cluster
 from kvferry.router.dispatch import Run
@@ -44,6 +47,8 @@ _DEFAULT_IDLE_SECONDS = 120.0
 _GRACE_SECONDS = 2.0
 _ERROR_WRITE_SECONDS = 0.5
 _PING_SECONDS = 30.0
+# Such bodies are never refused for lack of room, so that large ones cannot lock out the rest. --max-requests bounds them.
+_SMALL_BODY_BYTES = 64 << 10
 _SSE_HEADERS = {"content-type": "text/event-stream; charset=utf-8", "cache-control": "no-cache", "x-accel-buffering": "no"}
 _ADMISSION = Where(stage=Stage.ADMISSION)
 
@@ -75,10 +80,13 @@ class Admission:
         self.running: set[Exchange] = set()
         self.on_finish: Callable[[Exchange, str], None] = lambda exchange, endpoint: None
         self.max_body_bytes = config.max_body_bytes
+        self.max_inflight_bytes = config.max_inflight_bytes
+        self.num_inflight_bytes = 0
         self.total_seconds = config.request_timeout or math.inf
         self.idle_seconds = get_idle_seconds(config)
         cluster.gate.configure(config)
         cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
+        cluster.metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
 
     async def serve(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
         attributes = {"http.request.method": endpoint.method, "http.route": endpoint.path}
@@ -95,6 +103,7 @@ class Admission:
                 await exchange.serve()
         finally:
             self.running.discard(exchange)
+            self.num_inflight_bytes -= exchange.num_body_bytes
             exchange.record()
             self.on_finish(exchange, endpoint.name)
         return exchange.response
@@ -112,6 +121,7 @@ class Exchange:
         id: The request ID in the response, in logs and at the engines.
         headers: The request headers, with the credentials that the engines should see.
         last_events: The latest output of a stream whose events are numbered, which an error event continues.
+        folds: The parts that were cut from a large response, which :meth:`respond` puts back.
         outcome: The metric label: "ok", "refused" or an error reason.
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
     """
@@ -125,6 +135,8 @@ class Exchange:
         self.idle_seconds = admission.idle_seconds
         self.response = web.StreamResponse()
         self.last_events = b""
+        self.folds = Folds()
+        self.num_body_bytes = 0
         self.outcome: str = Reason.CANCELLED.value
         self.log_fields: dict[str, object] = {"caller": self.principal.name} if self.principal.role else {}
         self._admission = admission
@@ -188,6 +200,8 @@ class Exchange:
     def respond(self, response: web.Response, outcome: str = "ok") -> None:
         """Set a complete response, which aiohttp sends when the handler returns."""
         response.headers["x-request-id"] = self.id
+        if isinstance(response.body, bytes):
+            response.body = to_payload(self.folds.unfold(response.body))
         self.response, self.outcome = response, outcome
 
     async def start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
@@ -253,9 +267,22 @@ class Exchange:
         access.info("%s", shown(request=self.id, endpoint=name, **fields, seconds=f"{seconds:.3f}", outcome=self.outcome))
 
     async def _read_body(self) -> bytes:
-        limit, body = self._admission.max_body_bytes, bytearray()
+        """Read the body into a bytearray, which the backends may keep and rewrite in place of a copy."""
+        admission, limit, body = self._admission, self._admission.max_body_bytes, bytearray()
         while (size := max(len(body), self.request.content_length or 0)) <= limit:
+            self._check_room(size)
             if not (part := await self.request.content.readany()):
-                return bytes(body)
+                return cast("bytes", body)
             body += part
+            # Only what has arrived counts, so that announcing a length reserves nothing.
+            self.num_body_bytes += len(part)
+            admission.num_inflight_bytes += len(part)
         raise web.HTTPRequestEntityTooLarge(limit, size)
+
+    def _check_room(self, size: int) -> None:
+        """Raise OverloadedError if other requests leave no room for a body of ``size`` bytes."""
+        limit, others = self._admission.max_inflight_bytes, self._admission.num_inflight_bytes - self.num_body_bytes
+        if size > _SMALL_BODY_BYTES and others and others + size > limit:
+            self._admission.cluster.metrics.counter("rejected_requests").labels("bytes").inc()
+            why = f"with those in flight, it would exceed {limit} bytes (--max-inflight-bytes)"
+            raise OverloadedError("the router has no room for the request body", where=_ADMISSION, why=why, hint="Retry later.")

@@ -19,13 +19,9 @@ class Folds:
 
     A folded response is valid JSON. A placeholder string stands for each long string, and for all but the first and the last item
     of each long array. Editing may move or repeat placeholders.
-
-    Attributes:
-        num_bytes: The size of the responses that it keeps.
     """
 
     def __init__(self) -> None:
-        self.num_bytes = 0
         self._parts: list[memoryview] = []
         self._nonce = b""  # Unpredictable, so that generated text cannot contain a placeholder.
 
@@ -38,7 +34,6 @@ class Folds:
         except ValueError:
             return response
         self._nonce = self._nonce or secrets.token_hex(16).encode()
-        self.num_bytes += len(response)
         pieces: list[Piece] = []
         view, kept = memoryview(response), 0
         for start, end in spans:

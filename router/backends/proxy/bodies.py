@@ -12,7 +12,8 @@ from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.bulk import Outgoing, Piece, Spliced
-from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw
+from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
+from kvferry.transfer import native
 
 __all__ = [
     "edit_events",
@@ -77,10 +78,12 @@ def _list_pieces(value: Any) -> list[Piece]:
         return [value.text]
     if not _has_raw(value):
         return [write(value)]
+    parsed = {name: each for name, each in value.items() if not _has_raw(each)}
     pieces: list[Piece] = []
     for name, each in value.items():
-        pieces += b"%b%b:" % (b"," if pieces else b"{", write(name)), *_list_pieces(each)
-    return [*pieces, b"}"]
+        if name not in parsed:
+            pieces += b"%b%b:" % (b"," if pieces else b"{", write(name)), *_list_pieces(each)
+    return [*pieces, b"," + write(parsed)[1:] if parsed else b"}"]
 
 
 def read(raw: bytes | bytearray) -> dict[str, Any]:
@@ -89,7 +92,7 @@ def read(raw: bytes | bytearray) -> dict[str, Any]:
     The long values of a large body stay :class:`Raw`, so call this through ``offload`` and write the result with :func:`splice`.
     """
     try:
-        body = parse(bytes(raw))
+        body = RawReader(parse).read(raw) if len(raw) > _MAX_PARSED_BYTES and native.prompts else parse(bytes(raw))
     except ValueError as error:
         raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
     if not isinstance(body, dict):

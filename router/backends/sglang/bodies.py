@@ -7,8 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy.bodies import write
+from kvferry.router.api.bulk import Outgoing
+from kvferry.router.backends.proxy.bodies import splice
 from kvferry.router.backends.proxy.failover.dialect import Dialect
+from kvferry.router.backends.proxy.raw import outline
 
 __all__ = ["DIALECT", "build_pair", "is_batch", "sanitize"]
 
@@ -41,13 +43,13 @@ def sanitize(body: dict[str, Any], *, is_confined: bool) -> None:
 
 
 def is_batch(body: Mapping[str, Any]) -> bool:
-    prompt = body.get("prompt") or body.get("text") or body.get("input_ids")
+    prompt = next(filter(None, map(outline(body).get, ("prompt", "text", "input_ids"))), None)
     return isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
 
 
 def build_pair(
     body: Mapping[str, Any], host: str, port: int, room: int, *, is_retry: bool, decode_fields: Mapping[str, Any] | None = None
-) -> tuple[bytes, bytes]:
+) -> tuple[Outgoing, Outgoing]:
     """Return the prefill and decode bodies. SGLang gives the prompts of a batch consecutive rooms.
 
     A retry omits the client's request ID, which an instance would refuse while it still has the previous attempt.
@@ -55,4 +57,4 @@ def build_pair(
     common = {name: value for name, value in body.items() if not (is_retry and name in _ID_FIELDS)}
     common |= {"bootstrap_host": host, "bootstrap_port": port, "bootstrap_room": room}
     unstreamed = {name: value for name, value in common.items() if name not in ("stream", "stream_options")}
-    return write(unstreamed), write({**common, **(decode_fields or {})})
+    return splice(unstreamed), splice({**common, **(decode_fields or {})})

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from kvferry.router.api.bulk import offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.bodies import parse, read, write
@@ -37,13 +38,8 @@ def create(backend: SglangBackend) -> list[Endpoint]:
 
 async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: bytes) -> None:
     relay.adopt_request_id(exchange)
-    body = read(raw)
-    bodies.sanitize(body, is_confined=exchange.principal.tenant is not None)
-    salt = _derive_salt(exchange, body.pop("kv_namespace", None), body.get("cache_salt"))
-    if salt and path in SPLIT_PATHS:
-        body["cache_salt"] = salt
-    call = Call(path, _build_headers(exchange) | {"content-type": "application/json"}, body, len(raw))
-    divided = samples.split(path, body)
+    divided = await offload(len(raw), _parse, path, exchange, raw)
+    call = Call(path, _build_headers(exchange) | {"content-type": "application/json"}, divided[0], len(raw), folds=exchange.folds)
 
     def create_request(index: int) -> SglangRequest:
         # A sample that had to wait for others gets the whole idle timeout.
@@ -56,6 +52,16 @@ async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: byt
     else:
         request = create_request(0)
         await relay.serve(request, exchange, request.pieces() if request.needs_prefill_output else None)
+
+
+def _parse(path: str, exchange: Exchange, raw: bytes) -> list[Mapping[str, Any]]:
+    """Return the body of each sample. This may run in a thread."""
+    body = read(raw)
+    bodies.sanitize(body, is_confined=exchange.principal.tenant is not None)
+    salt = _derive_salt(exchange, body.pop("kv_namespace", None), body.get("cache_salt"))
+    if salt and path in SPLIT_PATHS:
+        body["cache_salt"] = salt
+    return samples.split(path, body)
 
 
 async def _get_info(backend: SglangBackend, path: str, exchange: Exchange, _: bytes) -> None:

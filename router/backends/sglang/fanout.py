@@ -11,7 +11,6 @@ from kvferry.router.backends.sglang.request import SglangRequest
 
 __all__ = ["Fanout"]
 
-# Each running sample holds two serialized copies of the body.
 _MAX_RUNNING = 16
 
 

@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, write
+from kvferry.router.api.bulk import Outgoing
+from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, splice
 from kvferry.router.backends.proxy.failover.dialect import Dialect
+from kvferry.router.backends.proxy.raw import Raw, outline
 from kvferry.types import RequestId
 
 __all__ = [
@@ -79,13 +81,15 @@ def drop_cache_ids(body: dict[str, Any]) -> None:
             pending += (item.get("content"), item.get("output"))
         elif isinstance(item, list):
             pending += item
+        elif isinstance(item, Raw):
+            item.drop("uuid")
     if body.get("features"):
         raise InvalidRequestError("features: needs an API key that is not confined to a tenant", field="features")
 
 
 def has_several_prompts(body: Mapping[str, Any]) -> bool:
     """Return whether the request runs several sequences. A prefill response names one hand-off, which is consumed once."""
-    prompt = body.get("prompt")
+    prompt = outline(body).get("prompt")
     batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
     several = any(body.get(field) not in (None, 1) for field in ("n", "best_of"))
     return batch or several or is_set(body, "use_beam_search") or body.get("prompt_embeds") is not None
@@ -104,10 +108,10 @@ def find_aggregation_reason(body: Mapping[str, Any]) -> str | None:
     return "stateful" if is_set(body, "background") or body.get("previous_response_id") else None
 
 
-def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> bytes:
+def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> Outgoing:
     """Build a one-token request that keeps its KV. ``early`` holds the decode parameters under concurrent dispatch."""
     common = {name: early[name] for name in _COMMON if name in early} if early else {}
-    return write({**limit_to_one_token(body), "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
+    return splice({**limit_to_one_token(body), "kv_transfer_params": {**_PREFILL_PARAMS, **common, **params}})
 
 
 def limit_to_one_token(body: Mapping[str, Any]) -> dict[str, Any]:
@@ -138,10 +142,10 @@ def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:
     return RequestId(str(params.get("remote_request_id"))), (first, *map(str, others)) if isinstance(others, list) else ()
 
 
-def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> bytes:
+def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> Outgoing:
     """Build the decode request, with ``params`` as its only transfer parameters."""
     rest = {name: value for name, value in body.items() if name != "kv_transfer_params"}
-    return write({**rest, "kv_transfer_params": params} if params else rest)
+    return splice({**rest, "kv_transfer_params": params} if params else rest)
 
 
 def _get_sampling(body: Mapping[str, Any]) -> dict[str, Any]:

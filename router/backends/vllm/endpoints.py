@@ -6,11 +6,14 @@ import contextlib
 import json
 import re
 import secrets
+from dataclasses import replace
 from functools import partial
 
 from kvferry.errors import InvalidRequestError, NotFoundError
+from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
+from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
@@ -55,7 +58,9 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     elif path in _INFO_PATHS:
         call = Call(path, relay.build_headers(exchange), {}, 0, method="GET")
     else:
-        call = _parse_form(path, exchange, raw) if path in _FORM_PATHS else _parse(backend, path, exchange, raw)
+        call = await offload(len(raw), _parse_form if path in _FORM_PATHS else _parse, path, exchange, raw)
+    response_id = call.body.get("previous_response_id") if path == "/v1/responses" else None
+    call = replace(call, owner=call.owner or backend.find_response_owner(response_id), folds=exchange.folds)
     request = VllmRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
     try:
         await relay.serve(request, exchange)
@@ -76,9 +81,10 @@ def _parse_stored(backend: VllmBackend, path: str, exchange: Exchange) -> Call:
     )
 
 
-def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> Call:
-    body, owner = bodies.read(raw), None
-    retention = read_retention(body) if path in _RETAINING_PATHS else None
+def _parse(path: str, exchange: Exchange, raw: bytes) -> Call:
+    """Check and edit a JSON body. Like :func:`_parse_form`, this may run in a thread."""
+    body = bodies.read(raw)
+    retention = read_retention(outline(body)) if path in _RETAINING_PATHS else None
     bodies.drop_transfer_params(body)
     tenant = exchange.parse_tenant(body.pop("kv_namespace", None), body.get("cache_salt"))
     _check_salt(path, tenant.vllm_salt)
@@ -90,24 +96,25 @@ def _parse(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> C
     if path == "/v1/responses":
         if isinstance(previous := body.get("previous_response_id"), str):
             _check_owner(tenant.name, previous, "previous_response_id")
-            owner = backend.find_response_owner(previous)
         # vLLM stores the response under this ID, replacing any other.
         if is_confined or not response_ids.is_owner(tenant.name, str(body.get("request_id"))):
             body.pop("request_id", None)
     headers = relay.build_headers(exchange, body.get("request_id"))
-    return Call(path, headers, body, len(raw), None, owner, tenant=tenant.name, retention_seconds=retention)
+    return Call(path, headers, body, len(raw), tenant=tenant.name, retention_seconds=retention)
 
 
 def _parse_form(path: str, exchange: Exchange, raw: bytes) -> Call:
     _check_salt(path, exchange.parse_tenant(None, None).vllm_salt)
     fields, boundary = forms.read(exchange.headers.get("content-type", ""), raw), secrets.token_hex(16)
     for field in fields:
+        if field.name.endswith("args") and len(field.value) > MAX_INLINE_BYTES:
+            raise InvalidRequestError(f"{field.name[:200]}: exceeds {MAX_INLINE_BYTES >> 10} KiB", field=field.name)
         names = re.split(r"[.\[\]]", field.name)
         with contextlib.suppress(ValueError, TypeError, RecursionError):  # vLLM parses the same text, and refuses the same.
-            names += [*map(str, json.loads(field.value.decode()))] if field.name.endswith("args") else ()
+            names += [*map(str, json.loads(str(field.value, "utf-8")))] if field.name.endswith("args") else ()
         if any(map(bodies.is_transfer_field, names)):
             raise InvalidRequestError(f"{field.name[:200]}: transfer parameters are reserved for the router", field=field.name)
-    body = {field.name: field.value[:512].decode(errors="replace") for field in fields if field.name == "model"}
+    body = {field.name: str(field.value[:512], errors="replace") for field in fields if field.name == "model"}
     headers = relay.build_headers(exchange) | {"content-type": f"multipart/form-data; boundary={boundary}"}
     return Call(path, headers, body, len(raw), forms.write(fields, boundary))
 

@@ -15,6 +15,7 @@ from email.utils import collapse_rfc2231_value
 from urllib.parse import quote
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router.api.bulk import Piece, Spliced
 
 __all__ = ["Field", "read", "write"]
 
@@ -31,7 +32,7 @@ class Field:
     """A part of a form. It is UTF-8 text unless it has a ``filename``."""
 
     name: str
-    value: bytes
+    value: bytes | memoryview
     filename: str | None = None
     media_type: str = ""
 
@@ -43,8 +44,8 @@ def read(content_type: str, raw: bytes) -> list[Field]:
         header["content-type"] = content_type
         if header.get_content_type() != "multipart/form-data" or not (boundary := header.get_boundary()):
             raise ValueError("Content-Type must be multipart/form-data with a boundary")
-        _, *parts = (b"\r\n" + raw).split(b"\r\n--" + boundary.encode(), _MAX_FIELDS + 1)
-        if not parts or not parts.pop().startswith(b"--"):
+        parts = _split(raw, b"\r\n--" + boundary.encode())
+        if not parts or parts.pop()[:2] != b"--":
             raise ValueError(f"it has no closing boundary within {_MAX_FIELDS} fields")
         if not _CHARSET.fullmatch(charset := header.get_content_charset("utf-8")):
             raise ValueError("its charset is not supported")
@@ -53,9 +54,9 @@ def read(content_type: str, raw: bytes) -> list[Field]:
         raise InvalidRequestError("the body is not a valid form", why=ascii(str(error))[1:-1][:200]) from None
 
 
-def write(fields: Sequence[Field], boundary: str) -> bytes:
+def write(fields: Sequence[Field], boundary: str) -> Spliced:
     """Return the body of a form. ``boundary`` must be unpredictable, so that no value contains it."""
-    parts: list[bytes] = []
+    parts: list[Piece] = []
     for field in fields:
         head = f'--{boundary}\r\nContent-Disposition: form-data; name="{field.name}"'
         if field.filename is not None:
@@ -63,17 +64,27 @@ def write(fields: Sequence[Field], boundary: str) -> bytes:
         if field.media_type:
             head += f"\r\nContent-Type: {field.media_type}"
         parts += (f"{head}\r\n\r\n".encode(), field.value, b"\r\n")
-    return b"".join((*parts, f"--{boundary}--\r\n".encode()))
+    return Spliced((*parts, f"--{boundary}--\r\n".encode()))
 
 
-def _read_field(part: bytes, charset: str) -> Field:
-    if (end := part.find(b"\r\n\r\n", 0, _MAX_HEADER_BYTES)) < 0:
+def _split(raw: bytes, delimiter: bytes) -> list[memoryview]:
+    """Return what follows each delimiter, up to the next. The first needs no line break before it."""
+    parts, view, end = [], memoryview(raw), -2 if raw.startswith(delimiter[2:]) else raw.find(delimiter)
+    while end != -1:
+        start = end + len(delimiter)
+        end = raw.find(delimiter, start) if len(parts) < _MAX_FIELDS else -1
+        parts.append(view[start : None if end == -1 else end])
+    return parts
+
+
+def _read_field(part: memoryview, charset: str) -> Field:
+    if (end := bytes(part[:_MAX_HEADER_BYTES]).find(b"\r\n\r\n")) < 0:
         raise ValueError("a field's headers do not end")
-    headers, value = HeaderParser().parsestr(part[:end].decode(errors="replace").lstrip()), part[end + 4 :]
+    headers, value = HeaderParser().parsestr(str(part[:end], errors="replace").lstrip()), part[end + 4 :]
     name = collapse_rfc2231_value(headers.get_param("name", "", "content-disposition"))
     if not _NAME.fullmatch(name):
         raise ValueError("a field has no valid name")
     if (filename := headers.get_param("filename", None, "content-disposition")) is None:
-        return Field(name, value.decode(charset, errors="replace").encode(errors="replace"))
+        return Field(name, str(value, charset, "replace").encode(errors="replace"))
     media_type = headers.get_content_type() if "content-type" in headers else ""
     return Field(name, value, collapse_rfc2231_value(filename), media_type if _MEDIA_TYPE.fullmatch(media_type) else "")

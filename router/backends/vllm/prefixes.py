@@ -2,44 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections import ChainMap
-from collections.abc import Container, Hashable, Mapping, Sequence
+from collections.abc import Container, Hashable, Mapping
 from dataclasses import replace
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from pydantic_core import from_json
-
-from kvferry.errors import PeerUnavailableError
-from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
+from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.node import NodeInfo
-from kvferry.router.backends.proxy.bodies import write
+from kvferry.router.api.bulk import offload
 from kvferry.router.backends.vllm.monitor import Monitor
+from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.cluster import Cluster
 from kvferry.router.engine_cache import hash_blocks
 from kvferry.router.instances import VLLM
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
+from kvferry.router.tokens import Tokens, hash_keys
 from kvferry.types import NodeAddress
 
 __all__ = ["PrefixFinder", "StoredPrefix"]
 
-_TOKENIZE_SECONDS = 0.25
+_TOKENIZE_SECONDS = 0.25  # A long text gets more time.
 _QUEUED_TOKENIZE_SECONDS = 5.0  # The request does not wait for this.
 _NUM_TOKENIZERS = 16  # Compared per request.
-# Longer prompts are hashed off the event loop.
-_MAX_INLINE_TOKENS = 8192
 # With more publishers of KV events, small hits are not measured, because a common system prompt matches all of them.
 _MAX_FULL_SEARCHES = 128
-_PROMPT_FIELDS = (
-    *("model", "prompt", "messages", "tools", "chat_template", "chat_template_kwargs"),
-    *("add_generation_prompt", "continue_final_message", "add_special_tokens"),
-)
-# These can change the prompt, but /tokenize does not accept them.
-_UNTOKENIZABLE_FIELDS = ("documents", "reasoning_effort", "truncate_prompt_tokens")
 
 
 class _KeySpace(NamedTuple):
@@ -69,6 +58,7 @@ class PrefixFinder:
     def __init__(self, cluster: Cluster, *, is_predictive: bool) -> None:
         self._cluster, self._is_predictive = cluster, is_predictive
         self._index = Index(cluster.directory, cluster.clock)
+        self._tokenizer = Tokenizer(cluster.clock)
         self._monitors: dict[str, Monitor] = {}
         self._publishers: dict[str, Monitor] = {}
         self._stores: dict[_KeySpace, dict[str, NodeAddress]] = {}  # By instance name.
@@ -113,7 +103,13 @@ class PrefixFinder:
         """
         tokenizer = self._choose_tokenizer(demand.model, needs_choice=not (is_queued or self._is_predictive))
         seconds = _QUEUED_TOKENIZE_SECONDS if is_queued else _TOKENIZE_SECONDS
-        if tokenizer is None or not (tokens := await _tokenize(tokenizer, body, headers, seconds)):
+        if tokenizer is None:
+            return None
+        try:
+            tokens = await self._tokenizer.tokenize(tokenizer.client, body, headers, seconds)
+        except NotTokenizedError as error:
+            if not is_queued:  # Otherwise it was counted on arrival, or placement has no choice.
+                self._cluster.metrics.counter("exact_routing_fallbacks").labels(str(error)).inc()
             return None
         adapter = demand.model if demand.model in tokenizer.adapters else None
         salt, hits = body.get("cache_salt") or "", dict(demand.hit_ratios)
@@ -146,7 +142,7 @@ class PrefixFinder:
                 return self._monitors[min(tracked, key=attrgetter("load")).instance.name]
         return None
 
-    def _apply_events(self, hits: dict[str, float], root: Hashable, tokens: Sequence[int]) -> dict[int, list[int]]:
+    def _apply_events(self, hits: dict[str, float], root: Hashable, tokens: Tokens) -> dict[int, list[int]]:
         chains: dict[int, list[int]] = {}
         min_ratio = MIN_HIT_RATIO if len(self._publishers) > _MAX_FULL_SEARCHES else 0
         for name, monitor in self._publishers.items():
@@ -159,11 +155,11 @@ class PrefixFinder:
         return chains
 
     async def _find_stored(
-        self, space: _KeySpace, namespace: Namespace, tokens: Sequence[int]
+        self, space: _KeySpace, namespace: Namespace, tokens: Tokens
     ) -> tuple[list[BlockKey], dict[str, float]]:
         """Return the prompt's keys, and the fraction of it that each instance stores."""
         arguments = namespace, space.fingerprint, space.block_tokens, tokens, [space.salt.encode()] if space.salt else []
-        keys = block_keys(*arguments) if len(tokens) <= _MAX_INLINE_TOKENS else await asyncio.to_thread(block_keys, *arguments)
+        keys = await offload(tokens.nbytes, hash_keys, *arguments)
         found, scale = await self._index.shares(keys), len(keys) * space.block_tokens / len(tokens)
         members = self._stores.get(space, {})  # A store that has moved on to other weights still lists its old blocks.
         return keys, {
@@ -173,18 +169,3 @@ class PrefixFinder:
     def _find_fetchers(self, space: _KeySpace) -> Container[str]:
         """Include stores without a salt, because a store learns its engine's weights only from the first request."""
         return ChainMap(self._stores.get(space, {}), self._stores.get(space._replace(salt=""), {}))
-
-
-async def _tokenize(monitor: Monitor, body: Mapping[str, Any], headers: Mapping[str, str], seconds: float) -> list[int] | None:
-    """Return the prompt's token IDs, or None for a malformed prompt, one with media, or a slow instance."""
-    with contextlib.suppress(PeerUnavailableError, TimeoutError, ValueError, LookupError, TypeError, AttributeError):
-        contents = [each["content"] for each in body.get("messages", ()) if isinstance(each.get("content"), list)]
-        if any(part["type"] != "text" for parts in contents for part in parts) or any(map(body.get, _UNTOKENIZABLE_FIELDS)):
-            return None
-        if not isinstance(tokens := body.get("prompt"), list):
-            request = write({name: body[name] for name in _PROMPT_FIELDS if name in body})
-            async with asyncio.timeout(seconds):
-                tokens = from_json((await monitor.client.fetch("/tokenize", headers, request))[1])["tokens"]
-        if set(map(type, tokens)) == {int} and min(tokens) >= 0 and max(tokens) < 1 << 32:
-            return list(tokens)
-    return None

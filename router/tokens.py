@@ -1,0 +1,43 @@
+"""Parses and hashes a prompt's token IDs as an array. With the native core, each step is one pass without the GIL. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeAlias, cast
+
+import numpy as np
+import numpy.typing as npt
+from pydantic_core import from_json
+
+from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys, hash_root
+from kvferry.transfer import native
+
+__all__ = ["Tokens", "hash_keys", "parse_tokens", "to_tokens"]
+
+Tokens: TypeAlias = npt.NDArray[np.uint32]
+
+
+def to_tokens(value: object) -> Tokens | None:
+    """Return a parsed JSON value as token IDs, or None if it is anything else or empty."""
+    is_valid = isinstance(value, list) and set(map(type, value)) == {int} and min(value) >= 0 and max(value) < 1 << 32
+    return np.array(value, np.uint32) if is_valid else None
+
+
+def parse_tokens(text: bytes | memoryview) -> Tokens | None:
+    """Like :func:`to_tokens`, for the text of a JSON array."""
+    if native.prompts:
+        return np.frombuffer(packed, np.uint32) if (packed := native.prompts.parse_tokens(text)) else None
+    try:
+        return to_tokens(from_json(bytes(text)))
+    except ValueError:
+        return None
+
+
+def hash_keys(
+    namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, tokens: Tokens, extra_keys: Sequence[bytes] = ()
+) -> list[BlockKey]:
+    """Return the same keys as :func:`kvferry.keys.block_keys`."""
+    if not native.prompts:
+        return block_keys(namespace, fingerprint, block_tokens, tokens.tolist(), extra_keys)
+    root = hash_root(namespace, fingerprint, block_tokens, extra_keys)
+    return cast("list[BlockKey]", native.prompts.chain_keys(root, tokens, block_tokens))

@@ -1,0 +1,53 @@
+"""How long an oversized request keeps the router's event loop from other streams. Run with ``-s`` to see the figures.
+
+A pause is the CPU time of the whole process between two ticks of the loop, so it includes threads that hold the GIL.
+"""
+
+import asyncio
+import gc
+import sys
+import time
+from asyncio.subprocess import PIPE
+
+import pytest
+
+from kvferry.config import Engine
+from kvferry.transfer import native
+from tests.fakes.cluster import eventually, serving
+
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.skipif(not native.prompts, reason="needs the native core")]
+
+
+async def measure_pause(peer, url, example):
+    peer.stdin.write(f"{url} {example}\n".encode())
+    result, pause, before = asyncio.create_task(peer.stdout.readline()), 0.0, time.process_time()
+    while not result.done():
+        await asyncio.sleep(0.001)
+        now = time.process_time()
+        pause, before = max(pause, now - before), now
+    assert result.result() == b"ok\n"
+    return pause
+
+
+@pytest.mark.parametrize("engine", [Engine.VLLM, Engine.SGLANG])
+async def test_oversized_bodies_pause_the_loop_for_at_most_50_ms(engine, tmp_path):
+    (tmp_path / "keys.toml").write_text('keys = [{ name = "acme", key = "secret-acme" }]')
+    peer = await asyncio.create_subprocess_exec(sys.executable, "-m", "tests.fakes.bulk_peer", stdin=PIPE, stdout=PIPE)
+    gc.freeze()  # Otherwise a collection would scan the objects of the whole test session.
+    try:
+        prefill, decode = (await peer.stdout.readline()).decode().split()
+        options = {"engine": engine, "prefill": (prefill,), "decode": (decode,), "api_keys_file": tmp_path / "keys.toml"}
+        async with serving([], wait_ready=False, **options) as cluster:
+            records = cluster.router.cluster.registry.records
+            await eventually(lambda: sum(each.is_ready for each in records.values()) == 2, "both are ready", 60)
+            # On a busy machine, threads without the GIL can add to a pause, but nothing can shorten one.
+            pauses = {
+                example: min([await measure_pause(peer, cluster.url, example) for _ in range(3)])
+                for example in ("messages", "logprobs", "token_ids")
+            }
+    finally:
+        gc.unfreeze()
+        peer.kill()
+        await peer.wait()
+    print(engine.value, {example: f"{1e3 * seconds:.0f} ms" for example, seconds in pauses.items()})
+    assert max(pauses.values()) <= 0.05, pauses

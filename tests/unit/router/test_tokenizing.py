@@ -1,0 +1,115 @@
+"""Tokenizing only the new end of a prompt, and hashing tokens natively."""
+
+import asyncio
+import json
+import random
+import re
+import zlib
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from kvferry.keys import Fingerprint, block_keys
+from kvferry.router.backends.proxy.bodies import read
+from kvferry.router.backends.vllm.known_prompts import KnownPrompts, Prompt
+from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
+from kvferry.router.engine_cache import hash_blocks
+from kvferry.router.tokens import hash_keys, parse_tokens
+from kvferry.transfer import native
+
+needs_core = pytest.mark.skipif(not native.prompts, reason="needs the native core")
+
+DOCUMENT = " ".join(f'wörd{index} "語"\n' for index in range(3000))
+
+
+class Engine:
+    """Stands in for the client of an instance, with a chat template and one token per word."""
+
+    def __init__(self):
+        self.num_bytes, self.seconds, self.now, self.numbers_turns = 0, 0, 0, False
+        self.tokenizer = Tokenizer(SimpleNamespace(now=lambda: self.now))
+
+    def encode(self, body):
+        turns = [f"<{each['role']}> {each['content']} <end> " for each in body.get("messages", ())]
+        text = body.get("prompt") or f"<start> {''.join(turns)}<assistant>{len(turns) if self.numbers_turns else ''} <think>"
+        return [zlib.crc32(word.encode()) for word in re.findall(r"\s*\S+", text)]
+
+    async def fetch(self, path, headers, body):
+        self.num_bytes += len(body)
+        await asyncio.sleep(self.seconds)
+        return 200, json.dumps({"count": 1, "tokens": self.encode(json.loads(bytes(body))), "token_strs": None}).encode()
+
+    async def check(self, seconds=30, **body):
+        """Check the router's tokens for a request, and return the bytes that it sent to get them."""
+        self.num_bytes = 0
+        tokens = await self.tokenizer.tokenize(self, read(json.dumps(body).encode()), {}, seconds)
+        assert tokens.tolist() == self.encode(body)
+        return self.num_bytes
+
+
+def build_chat(*texts, role_first=True):
+    messages = [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
+    return messages if role_first else [dict(reversed(each.items())) for each in messages]
+
+
+@needs_core
+@pytest.mark.parametrize("role_first", [True, False])
+async def test_only_the_new_end_of_a_chat_is_tokenized(role_first):
+    engine, texts = Engine(), [DOCUMENT + " Why?"]
+    assert await engine.check(messages=build_chat(*texts, role_first=role_first)) > len(DOCUMENT)
+    assert await engine.check(messages=build_chat(DOCUMENT + " How so?", role_first=role_first)) < 1500
+    for turn in range(5):
+        texts += f"Answer {turn}.", f"Question {turn}?"
+        assert await engine.check(messages=build_chat(*texts, role_first=role_first)) < 1500
+    assert await engine.check(messages=build_chat(*texts, role_first=role_first)) == 0
+
+
+@needs_core
+async def test_known_text_is_used_only_by_its_tenant_and_template_until_it_expires():
+    engine = Engine()
+    await engine.check(prompt=DOCUMENT, cache_salt="a")
+    assert await engine.check(prompt=DOCUMENT + "s and more", cache_salt="a") < 1500
+    for other in ({"cache_salt": "b"}, {}, {"cache_salt": "a", "model": "m"}, {"cache_salt": "a", "add_special_tokens": False}):
+        assert await engine.check(prompt=DOCUMENT, **other) > len(DOCUMENT)
+    engine.now += 601
+    assert await engine.check(prompt=DOCUMENT, cache_salt="a") > len(DOCUMENT)
+
+
+@needs_core
+async def test_excerpt_that_tokenizes_differently_is_not_trusted():
+    engine = Engine()
+    engine.numbers_turns = True
+    await engine.check(messages=build_chat(DOCUMENT, "a", "b"))
+    assert await engine.check(messages=build_chat(DOCUMENT, "a", "b", "c", "d")) > len(DOCUMENT)
+
+
+async def test_time_limit_grows_with_the_text():
+    engine = Engine()
+    await engine.check(seconds=0, prompt="w" * 4_000_000)
+    engine.seconds = 60
+    with pytest.raises(NotTokenizedError, match="timeout"):
+        await engine.check(seconds=0, prompt="short")
+
+
+def test_oldest_prompts_make_room():
+    known, prompts = KnownPrompts(max_bytes=50_000), [Prompt(b"", letter * 10_000) for letter in (b"a", b"b", b"c")]
+    for prompt in prompts:
+        known.add(prompt, np.zeros(1, np.uint32), 0)
+    assert [known.find(each, 0) is not None for each in prompts] == [False, True, True]
+
+
+@pytest.mark.parametrize("block_tokens", [1, 16, 25, 26, 27, 58, 528])  # 26 and 58 end exactly with a BLAKE2b block.
+def test_native_keys_equal_the_stored_format(block_tokens):
+    rng, model = random.Random(block_tokens), Fingerprint("m", "r", "float32")
+    tokens = [rng.getrandbits(32) for _ in range(4 * block_tokens - 1)]
+    parsed = parse_tokens(json.dumps(tokens).encode())
+    assert hash_keys("n", model, block_tokens, parsed, [b"v"]) == block_keys("n", model, block_tokens, tokens, [b"v"])
+    first, *others = hash_blocks(("n",), parsed, block_tokens)
+    assert hash_blocks(first, tokens[block_tokens:], block_tokens) == others
+    assert first not in hash_blocks(("m",), tokens, block_tokens)
+
+
+@pytest.mark.parametrize("text", [b"[]", b"[-1]", b"[1.5]", b"[4294967296]", b"[1,]", b"[1", b"[[1]]", b"[true]", b"null"])
+def test_other_values_are_not_tokens(text):
+    assert parse_tokens(text) is None
