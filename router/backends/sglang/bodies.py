@@ -22,7 +22,7 @@ _UNSALTED_FIELDS = (*_ID_FIELDS, "mm_hashes", "mm_content_hashes", "session_id")
 _STATEFUL_FIELDS = ("background", "previous_response_id", "session_params")
 
 DIALECT = Dialect(
-    paths=("/v1/completions",),
+    paths=("/v1/completions", "/v1/chat/completions"),
     neutral={
         **dict.fromkeys(("json_schema", "regex", "ebnf", "stop_regex", "suffix", "custom_logit_processor", "watermark")),
         **dict.fromkeys(("return_hidden_states", "return_routed_experts"), False),
@@ -31,6 +31,7 @@ DIALECT = Dialect(
     omits_ids=True,
     holds_back_text=False,
     usage={"reasoning_tokens": 0},
+    chat_prompt_field="input_ids",
 )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import ChainMap
 from collections.abc import Container, Hashable, Mapping
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -133,8 +133,10 @@ class PrefixFinder:
         """Return a lightly loaded tracked instance, preferring prefill ones. With ``needs_choice``, its role must have others."""
         if not self._monitors:
             return None
-        for groups in zip(*self._cluster.registry.find_ready(model, VLLM), strict=True):
-            records = list(chain.from_iterable(groups))
+        registry = self._cluster.registry
+        for side in (0, 1):
+            if not (records := [registry.records[name] for name in registry.list_ready(model, VLLM, side)]):
+                continue
             start = self._cluster.rng.randrange(len(records))
             rotated = records[start:] + records[:start]
             tracked = list(islice((each for each in rotated if each.instance.name in self._monitors), _NUM_TOKENIZERS))

@@ -1,0 +1,80 @@
+"""The router keeps a conversation on one rank of a real vLLM with ``--data-parallel-size 2`` and no store."""
+
+import contextlib
+import json
+import re
+
+import httpx
+import pytest
+
+from tests.fakes.vllm import router_process
+from tests.integration.daemons import eventually
+from tests.tiny_models import tiny_llama
+from tests.vllm.conftest import PYTHON
+from tests.vllm.fleet import Server, expected_tokens, make_prompts
+from tests.vllm.servers import ready, serving
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+]
+
+TURN, KEY = 64, "an-admin-key-for-the-tests"
+
+
+async def converse(server, model, seed):
+    """Interleave three conversations of three turns, and return each turn's cached tokens. Taking turns would change ranks."""
+    cached = []
+    for length in (TURN, 2 * TURN, 3 * TURN):
+        prompts = [each[:length] for each in make_prompts(seed, 3, 3 * TURN)]
+        responses = [await server.complete(prompt) for prompt in prompts]
+        assert [each["choices"][0]["token_ids"] for each in responses] == expected_tokens(model, prompts)
+        cached.append([each["usage"]["prompt_tokens_details"]["cached_tokens"] for each in responses])
+    return cached
+
+
+async def count_requests(engine):
+    """Return the finished requests of each rank."""
+    found = re.findall(
+        r'request_success_total\{engine="\d",finished_reason="length".* (\d+)', (await engine.http.get("/metrics")).text
+    )
+    return [int(each) for each in found]
+
+
+async def test_conversations_stay_on_their_ranks(tmp_path):
+    model = tiny_llama(tmp_path / "model", head_dim=32)
+    events = json.dumps({"enable_kv_cache_events": True, "endpoint": "tcp://*:0"})
+    flags = "-dp", "2", "--api-server-count=1", "--enable-prompt-tokens-details", f"--kv-events-config={events}"
+    async with contextlib.AsyncExitStack() as stack:
+        url = await stack.enter_async_context(serving(model, tmp_path / "serve.log", {}, *flags, forks=True))
+        await ready([url])
+        http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
+        engine = Server(await stack.enter_async_context(http))
+
+        async with router_process([], [url], extra=[f"--admin-key={KEY}"]) as http:
+            router = Server(http)
+            assert await converse(router, model, "routed") == [[0] * 3, [TURN] * 3, [2 * TURN] * 3]
+            assert sorted(await count_requests(engine)) == [3, 6]
+
+            # Only KV events can tell the router where these prompts are.
+            for prompt, rank in zip(make_prompts("direct", 4), "1100", strict=True):
+                await engine.complete(prompt, headers={"x-data-parallel-rank": rank})
+
+                async def is_mirrored(prompt=prompt):
+                    return (
+                        await router.post(
+                            "/admin/api/LocatePrefix", {"authorization": f"Bearer {KEY}"}, prefix={"token_ids": prompt}
+                        )
+                    ).json()["matches"]
+
+                await eventually(is_mirrored, "the router has the events")
+                assert (await router.complete(prompt))["usage"]["prompt_tokens_details"]["cached_tokens"] == 192
+
+            [prompt] = make_prompts("named", 1)
+            for rank, num_cached in (("0", 0), ("1", 0), ("1", 192)):
+                response = await router.complete(prompt, headers={"x-data-parallel-rank": rank})
+                assert response["usage"]["prompt_tokens_details"]["cached_tokens"] == num_cached
+
+        async with router_process([], [url], extra=["--placement=load"]) as http:  # It leaves the choice to vLLM.
+            assert 0 in (await converse(Server(http), model, "control"))[1]
