@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
+from itertools import accumulate, pairwise, starmap
 from operator import itemgetter
+
+from xxhash import xxh3_64_intdigest
 
 __all__ = ["RoutingHistory", "hash_prefixes"]
 
@@ -12,6 +15,7 @@ _MIN_STEP_BYTES = 64
 _MAX_INSTANCES_PER_PREFIX = 16
 
 _Prefix = tuple[int, float]
+_STEPS = list(starmap(slice, pairwise(accumulate(range(160), lambda end, _: end + max(_MIN_STEP_BYTES, end // 8)))))
 
 
 def hash_prefixes(scope: Hashable, prompt: bytes) -> list[_Prefix]:
@@ -19,10 +23,12 @@ def hash_prefixes(scope: Hashable, prompt: bytes) -> list[_Prefix]:
 
     Each prefix is an eighth longer than the previous one, so their number is logarithmic in the prompt's length.
     """
-    prefixes, key, start = [], hash(scope), 0
-    while (end := start + max(_MIN_STEP_BYTES, start // 8)) <= len(prompt):
-        key, start = hash((key, prompt[start:end])), end
-        prefixes.append((key, end / len(prompt)))
+    prefixes, key, view, size = [], hash(scope) % (1 << 64), memoryview(prompt), len(prompt)
+    for step in _STEPS:
+        if step.stop > size:
+            break
+        key = xxh3_64_intdigest(view[step], key)
+        prefixes.append((key, step.stop / size))
     return prefixes
 
 
