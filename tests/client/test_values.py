@@ -206,7 +206,7 @@ def test_retained_value_outlives_later_ones(connect):
         (lambda client: client.put_value(7, b""), "string or bytes"),
         (lambda client: client.put_value("key", b"", retention_seconds=-1), "retention_seconds"),
         (lambda client: client.put_values(["key", "key"], [b"", b""]), "distinct"),
-        (lambda client: client.put_values(["key"], []), "one item for each"),
+        (lambda client: client.put_values(["key"], []), "as many items as"),
         (lambda client: client.put_values(["key", "big"], [b"", bytes(1 << 20)]), "cannot store a value of 1048576 bytes"),
         (lambda client: client.delete_values("key"), "not one string"),
         (lambda client: client.get_value_into("key", b"12345"), "read-only"),

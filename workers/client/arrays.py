@@ -67,8 +67,8 @@ def as_buffer(value: object, name: str, *, writable: bool = False) -> Bytes:
     except (BufferError, RuntimeError, TypeError, ValueError):
         data = None
     if data is None:
-        what = f"{name} must be bytes-like or a tensor, and contiguous in host memory; got a {type(value).__name__}"
-        raise InvalidRequestError(what, field=name)
+        why = "it is strided or on a device" if is_array(array) else f"its type is {type(value).__name__}"
+        raise InvalidRequestError(f"{name} must be bytes-like or a tensor, and contiguous in host memory", why=why, field=name)
     if writable:
         require_writable(data, name)
     return data

@@ -333,7 +333,7 @@ def _check_retention(seconds: float) -> float:
 
 def _view_buffers(values: Sequence[object], num_keys: int, name: str, *, writable: bool = False) -> list[Bytes]:
     if not isinstance(values, list | tuple) or len(values) != num_keys:
-        raise InvalidRequestError(f"{name}s must be a list with one item for each of the {num_keys} keys", field=name)
+        raise InvalidRequestError(f"{name}s must be a list with as many items as there are keys ({num_keys})", field=f"{name}s")
     return [as_buffer(value, name, writable=writable) for value in values]
 
 

@@ -37,6 +37,7 @@ from kvferry.workers.client.session import Context, PoolSession
 from kvferry.workers.client.sharing import Sharing
 from kvferry.workers.client.spec import KVSpec, is_foreign
 from kvferry.workers.client.tensors import KVTensors
+from kvferry.workers.client.value_format import VALUES_MODEL
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.session.attachment import Attachment, request_pool
 from kvferry.workers.session.holds import Hold
@@ -215,6 +216,8 @@ def _require_same_format(worker: WorkerInfo, pool: OpenedPool) -> None:
     if pool.layout is None or pool.fingerprint is None:
         return
     where, hint = Where(stage=Stage.ATTACH, peer=pool.control), "Correct the spec, or pass replace=True to discard those blocks."
+    if worker.fingerprint.model.startswith(VALUES_MODEL):
+        hint = "Set value_block_bytes as the store's other clients do, or pass replace=True to discard those blocks."
     if found := fingerprint_differences(worker.fingerprint, pool.fingerprint):
         raise FingerprintMismatchError(
             "the store holds another model's KV", where=where, why=render_differences(found), hint=hint

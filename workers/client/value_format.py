@@ -17,11 +17,12 @@ from kvferry.errors import InvalidRequestError, ProtocolError
 from kvferry.keys import KEY_BYTES, NAMED_SALT, BlockKey, Namespace, hash_names
 from kvferry.workers.client.spec import KVSpec
 
-__all__ = ["HEADER_BYTES", "NONCE_BYTES", "Header", "hash_heads", "make_value_spec"]
+__all__ = ["HEADER_BYTES", "NONCE_BYTES", "VALUES_MODEL", "Header", "hash_heads", "make_value_spec"]
 
 NONCE_BYTES = 16
 _MAGIC = b"kvfval01"
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
+VALUES_MODEL = "kvferry values/"
 HEADER_BYTES = _HEADER.size
 
 
@@ -53,7 +54,7 @@ class Header(NamedTuple):
 def make_value_spec(block_bytes: int) -> KVSpec:
     """Describe the pool of a client that has no spec of its own."""
     return KVSpec(
-        f"kvferry values/{block_bytes}", layers=1, heads=1, head_dim=block_bytes, dtype="uint8", block_tokens=1, latent=True
+        f"{VALUES_MODEL}{block_bytes}", layers=1, heads=1, head_dim=block_bytes, dtype="uint8", block_tokens=1, latent=True
     )
 
 

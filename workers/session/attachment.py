@@ -22,6 +22,7 @@ from kvferry import tracing
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Receive, Seal
 from kvferry.errors import (
+    CancelledByCallerError,
     ConfigError,
     DeadlineExceededError,
     KvferryError,
@@ -221,7 +222,10 @@ async def request_pool(socket_dir: Path, method: rpc.Rpc[Any, R], request: objec
     if socket_dir == DEFAULT_SOCKET_DIR:
         _require_own(socket_dir)
     async with rpc.connect(f"unix:{socket_dir / 'control.sock'}") as channel:
-        return await rpc.call(channel, method, request, _OPEN_SECONDS, f"daemon at {socket_dir}")
+        try:
+            return await rpc.call(channel, method, request, _OPEN_SECONDS, f"daemon at {socket_dir}")
+        except CancelledByCallerError as error:  # This caller would have got CancelledError.
+            raise PeerUnavailableError(error.what, where=error.where, why="the sidecar is stopping") from error
 
 
 class Session(ABC):
@@ -317,7 +321,7 @@ async def keep_attached(
             taken_since = taken_since if taken_since is not None else loop.time()
             if loop.time() - taken_since > _STILL_TAKEN_SECONDS:
                 raise
-        except PeerUnavailableError as error:
+        except (CancelledByCallerError, PeerUnavailableError) as error:  # A sidecar that stops cancels its calls.
             taken_since = None
             log.debug("the daemon is unavailable: %s", error)
             if (denied := explain_denied(socket_dir)) and denied != reported:

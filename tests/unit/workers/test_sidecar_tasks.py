@@ -3,8 +3,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvferry.errors import DeadlineExceededError, PeerUnavailableError
-from kvferry.workers.session.attachment import Attachment
+from kvferry.errors import CancelledByCallerError, ConfigError, DeadlineExceededError, PeerUnavailableError
+from kvferry.proto.codec import api
+from kvferry.workers.session.attachment import Attachment, keep_attached, request_pool
 from kvferry.workers.session.holds import Hold
 from kvferry.workers.session.tasks import Tasks, settle
 
@@ -40,3 +41,17 @@ async def test_copies_stop_before_a_timeout_ends_the_session(monkeypatch):
     with pytest.raises(PeerUnavailableError, match="Seal timed out"):
         await Hold(Tasks(asyncio.get_running_loop()), attachment, ()).seal()
     assert events == ["stopped", "closed"]
+
+
+async def test_a_call_that_a_stopping_sidecar_cancels_is_retried(tmp_path, monkeypatch):
+    errors = [CancelledByCallerError("OpenPool was cancelled"), ConfigError("refused")]
+
+    async def call(*_):
+        raise errors.pop(0)
+
+    monkeypatch.setattr("kvferry.proto.codec.rpc.call", call)
+    with pytest.raises(ConfigError):
+        await keep_attached(tmp_path, None, None, None, lambda directory: request_pool(directory, api.OPEN_POOL, None))
+    errors.append(CancelledByCallerError("OpenPool was cancelled"))
+    with pytest.raises(PeerUnavailableError):
+        await request_pool(tmp_path, api.OPEN_POOL, None)
