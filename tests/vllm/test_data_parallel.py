@@ -52,7 +52,7 @@ async def test_conversations_stay_on_their_ranks(tmp_path):
         http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
         engine = Server(await stack.enter_async_context(http))
 
-        async with router_process([], [url], extra=[f"--admin-key={KEY}"]) as http:
+        async with router_process([url], [url], extra=[f"--admin-key={KEY}"]) as http:
             router = Server(http)
             assert await converse(router, model, "routed") == [[0] * 3, [TURN] * 3, [2 * TURN] * 3]
             assert sorted(await count_requests(engine)) == [3, 6]
@@ -76,5 +76,5 @@ async def test_conversations_stay_on_their_ranks(tmp_path):
                 response = await router.complete(prompt, headers={"x-data-parallel-rank": rank})
                 assert response["usage"]["prompt_tokens_details"]["cached_tokens"] == num_cached
 
-        async with router_process([], [url], extra=["--placement=load"]) as http:  # It leaves the choice to vLLM.
+        async with router_process([url], [url], extra=["--placement=load"]) as http:  # It leaves the choice to vLLM.
             assert 0 in (await converse(Server(http), model, "control"))[1]

@@ -7,7 +7,7 @@ PACKAGE = Path(needs.__file__).parents[1]
 
 
 def test_sglang_is_imported_only_in_compat_and_only_by_checked_names():
-    checked = [need.name for need in (*needs.HANDOFFS, *needs.STORAGE, *needs.WEIGHT_FETCHES)]
+    checked = [need.name for need in (*needs.HANDOFFS, *needs.CHAT_IDS, *needs.STORAGE, *needs.WEIGHT_FETCHES)]
     imports = [
         (path, node.module, alias.name)
         for path in PACKAGE.rglob("*.py")
