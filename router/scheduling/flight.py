@@ -9,6 +9,7 @@ from enum import Enum
 from kvferry.router.instances import Pair
 from kvferry.router.scheduling.estimates.engines import prefill_features
 from kvferry.router.scheduling.estimates.network import Transfer
+from kvferry.router.scheduling.estimates.stalls import Stream
 from kvferry.router.scheduling.forecast import Forecast, Prediction
 
 __all__ = ["Flight", "Progress"]
@@ -60,6 +61,7 @@ class Flight:
         self._transfer: Transfer | None = None
         self._fetch: Transfer | None = None
         self._tail_seconds = 0.0
+        self._stream = Stream(0.0, is_awaited=self.demand.streams and not self.demand.aggregated)
         self._batch_at_start = self._measure_batch()
 
     def start(self, now: float) -> None:
@@ -69,10 +71,14 @@ class Flight:
         self.decode.load += 1
         self.decode.backlog.num_decodes += 1
         self.decode.backlog.decode_tokens += self.num_tokens
+        self.prefill.backlog.streams.add_stall(now + plan.queue, plan.compute, now)
+        self._stream.start = now + (plan.seconds if self.prefill is self.decode else prediction.ttft)
+        self.decode.backlog.streams[self._stream] = None
         self.prefill.backlog.add_prefill(plan.compute, prediction.tpot * self._profile.output_tokens.value, now)
         if self.pair.is_aggregated and (self.demand.aggregated or not self.demand.streams):
             self.prefill.backlog.detach_prefill(plan.compute, now)
             self._is_queued = False
+        self._profile.num_requests += 1
         self._profile.prompt_tokens.add(self.num_tokens)
         self._profile.prefill_seconds.add(plan.compute)
         if plan.source:
@@ -103,6 +109,8 @@ class Flight:
             is_guess = self.pair.is_aggregated and cached_tokens is None and self._decode_hit >= _MAX_SIZING_HIT
             self._dequeue(None if is_guess or plan.fetch > 0.1 * plan.compute else features, now)
             self._batch_at_start = self._measure_batch()
+            if self._transfer and Progress.FIRST_TOKEN not in self.times:
+                self._stream.start = now + self.prediction.transfer
             if self._transfer and Progress.TRANSFER_DONE not in self.times:
                 self._transfer.end = now + self.prediction.transfer
                 self._transfer.start = self._transfer.end - self.prediction.wire
@@ -138,6 +146,8 @@ class Flight:
         if self.pair.is_aggregated:
             self.prefill_done(now)
         if self._note(Progress.FIRST_TOKEN, now):
+            stream = self._stream
+            stream.start, stream.is_awaited, stream.stalled = now, False, max(0.0, self.decode.backlog.busy_until - now)
             self._batch_at_start = self._measure_batch()
 
     def finish(self, now: float, output_tokens: int = 0) -> None:
@@ -149,6 +159,7 @@ class Flight:
             self._network.close(transfer)
         if output_tokens > 0 and not self.demand.aggregated:
             self._learn_decode(now, output_tokens)
+        self.decode.backlog.streams.pop(self._stream, None)
         self.decode.load -= 1
         self.decode.backlog.num_decodes -= 1
         self.decode.backlog.decode_tokens -= self.num_tokens
@@ -183,6 +194,9 @@ class Flight:
     def _learn_decode(self, now: float, output_tokens: int) -> None:
         profile, prefilled, first = self._profile, self.times.get(Progress.PREFILL_DONE), self.times.get(Progress.FIRST_TOKEN)
         profile.output_tokens.add(output_tokens)
+        profile.output_steps.add(output_tokens - 1)
+        if first is not None and output_tokens > 1:
+            profile.tpots.add((now - first) / (output_tokens - 1))
         if prefilled is None:
             return
         if first is None:

@@ -8,6 +8,7 @@ from kvferry.router.records import Record
 from kvferry.router.scheduling.demand import Demand
 from kvferry.router.scheduling.estimates.engines import Profile, prefill_features
 from kvferry.router.scheduling.estimates.network import Network
+from kvferry.router.scheduling.estimates.stalls import predict_end
 
 __all__ = ["Forecast", "Prediction", "PrefillPlan"]
 
@@ -121,6 +122,25 @@ class Forecast:
         return self.profile.step.predict(
             1.0, backlog.num_decodes + backlog.num_foreign + 1, self._count_held(record) + self.num_tokens
         )
+
+    def predict_misses(self, plan: PrefillPlan, objective: float, limit: float) -> float:
+        """Return how many responses on its instance a prefill would push beyond a TPOT bound, or any number above ``limit``."""
+        backlog, lengths, step = plan.record.backlog, self.profile.output_steps, self.predict_step(plan.record)
+        if not 0 < step < objective:
+            return backlog.num_decodes + backlog.num_foreign
+        now, slack = self._now, objective - step
+        misses = backlog.streams.predict_misses(
+            lengths, now + plan.queue, plan.compute, step=step, slack=slack, limit=limit, now=now
+        )
+        if backlog.num_foreign:  # Their ages are unknown. The shorter a response, the less likely it is to be running.
+            num_needed = plan.compute / slack
+            weight = min(1.0, num_needed / self.profile.output_tokens.value)
+            misses += backlog.num_foreign * weight * predict_end(lengths, 0, 0, num_needed)
+        return misses
+
+    def predict_cold_seconds(self) -> float:
+        """Return the time of the prefill on a typical instance that caches none of the prompt."""
+        return self.profile.prefill.predict(*prefill_features(self.num_tokens, self.num_tokens))
 
     def _count_rest(self, ratio: float) -> int:
         return max(1, round(self.num_tokens * (1 - ratio)))  # The last token is always computed.

@@ -1,4 +1,4 @@
-"""The ``joint`` placement: the option with the lowest predicted TTFT under a TPOT bound. Pure."""
+"""The ``joint`` and ``auto`` placements: the option with the lowest predicted TTFT under a TPOT bound. Pure."""
 
 from __future__ import annotations
 
@@ -24,6 +24,12 @@ _DEGRADED_SECONDS = 0.02
 _BOUND_SECONDS = 1e6
 # The fraction of its TTFT that an option saves by using a prefetch. Other instances with an equal hit may have it only on disk.
 _PREFETCH_BONUS = 0.1
+# When even the shortest prefill queue is this long, half of ``congested_copy_weight`` applies.
+_CONGESTED_SECONDS = 2.0
+# The expected TPOT misses that one prefill may cause. The limit falls as the share of recent misses nears its maximum.
+_MIN_RISK, _MAX_RISK, _MAX_MISS_SHARE = 0.01, 0.15, 0.006
+# With an objective, the misses that a stall causes have their own price, so the stall itself costs only this fraction.
+_BOUNDED_STALL = 1 / 3
 
 _Option = tuple[float, Prediction]
 
@@ -39,16 +45,29 @@ class Joint(PlacementPolicy):
         decode_weight: Cost of a second that is added to a response after its first token.
         excess_weight: The same, beyond the TPOT bound.
         jitter: Options whose TTFT is within this fraction are chosen at random, so that routers do not herd.
+        copy_weight: Cost of a second's worth of prefix that only another instance caches. Whether it is fetched or
+            recomputed, the copy evicts other prefixes.
+        congested_copy_weight: What that cost grows by when all prefill instances have long queues.
+        miss_seconds: Cost of making another response miss the TPOT bound.
+        prefills_on_decodes: Whether a decode-only instance may run a prefill although prefill instances are available.
+        num_warmup_requests: The choice is left to the ``prefix`` rule for this many requests, and until some were timed.
     """
 
     tpot_objective: float = 0.0
     compute_weight: float = 2.0
-    wire_weight: float = 0.5
+    wire_weight: float = 2.0
     decode_weight: float = 0.15
     excess_weight: float = 10.0
     jitter: float = 0.03
+    copy_weight: float = 3.0
+    congested_copy_weight: float = 30.0
+    miss_seconds: float = 4.0
+    prefills_on_decodes: bool = True
+    num_warmup_requests: int = 0
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
+        if not self.is_warm(forecast):
+            return None
         options = self.search(candidates, forecast, now, rng.random())
         if not options:
             return None
@@ -57,6 +76,10 @@ class Joint(PlacementPolicy):
         # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
         fetch = best.plan.source is not None or forecast.plan_fetch(best.plan) is None
         return Choice(best.plan.record, best.decode, fetch, cost, [each for _, each in others], self._explain(best, options))
+
+    def is_warm(self, forecast: Forecast) -> bool:
+        profile, needed = forecast.profile, self.num_warmup_requests
+        return not needed or (profile.num_requests >= needed and profile.prefill.num_samples >= _MIN_SAMPLES)
 
     def search(self, candidates: Candidates, forecast: Forecast, now: float, offset: float = 0.0) -> list[_Option]:
         """Return the promising options with their costs. ``offset``, in [0, 1), selects among equally loaded instances."""
@@ -70,32 +93,53 @@ class Joint(PlacementPolicy):
 
         def evaluate(plan: PrefillPlan, decodes: Iterable[Record]) -> list[_Option]:
             predictions = [forecast.predict(plan, each) for each in decodes if candidates.allows(plan.record, each)]
-            return [(self._compute_cost(each, forecast), each) for each in predictions]
+            harm = price_copy(plan.record) + self._price_misses(plan, forecast)
+            return [(self._compute_cost(each, forecast) + harm, each) for each in predictions]
 
         senders = _shortlist(candidates.prefills, get_queue, forecast.demand, health.senders, offset)
         receivers = _shortlist(candidates.decodes, get_batch, forecast.demand, health.receivers, offset)
+        price_copy = self._find_copy_prices(senders or receivers, forecast, now)
         options: list[_Option] = []
         if candidates.allows_local and (not senders or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
             for each in receivers:
-                options += evaluate(self._plan(each, forecast), [each])
-        plans = sorted([self._plan(each, forecast) for each in senders], key=self._rank_plan)
+                if self.prefills_on_decodes or not senders or each.instance.role.prefills:
+                    options += evaluate(self._plan(each, forecast), [each])
+        plans = [self._plan(each, forecast) for each in senders]
+        ranked = sorted([(self._rank_plan(plan) + price_copy(plan.record), plan) for plan in plans], key=itemgetter(0))
         racks = {plan.record.instance.rack for plan in plans} - {""}
         nearby = sorted([each for each in candidates.decodes if each.instance.rack in racks], key=get_batch) if racks else []
         max_rank = math.inf
-        for index, plan in enumerate(plans):
-            rank, rack = self._rank_plan(plan), plan.record.instance.rack
+        for index, (rank, plan) in enumerate(ranked):
             if index > 1 and rank > max_rank:  # The second plan is always kept, as a runner-up.
                 break
-            near = [each for each in nearby if each.instance.rack == rack][:_NUM_NEAR]
+            near = [each for each in nearby if each.instance.rack == plan.record.instance.rack][:_NUM_NEAR]
             if found := evaluate(plan, dict.fromkeys(receivers + near)):
                 options += found
                 best = min(found, key=itemgetter(0))[1]
                 receivers = [best.decode]  # Outside its own rack, every sender has about the same best receiver.
-                if (
-                    forecast.network.get_health(plan.record.instance, best.decode.instance) == 1
-                ):  # Others can only save the transfer.
+                is_healthy = forecast.network.get_health(plan.record.instance, best.decode.instance) == 1
+                if is_healthy and not plan.record.backlog.streams:  # Others can only save the transfer.
                     max_rank = min(max_rank, rank + best.transfer + self.wire_weight * best.wire + self.jitter * best.ttft)
         return self._apply_bound(options) if self.tpot_objective else options
+
+    def _find_copy_prices(self, pool: Sequence[Record], forecast: Forecast, now: float) -> Callable[[Record], float]:
+        """Return a function for the cost of giving an instance the part of the prompt that only others in ``pool`` cache."""
+        holder, stored = max(pool, key=forecast.get_hit_ratio), forecast.demand.stored_ratios
+        best, queue = forecast.get_hit_ratio(holder), max(0.0, min(each.backlog.busy_until for each in pool) - now)
+        weight = self.copy_weight + self.congested_copy_weight * queue / (queue + _CONGESTED_SECONDS)
+        # The ranks of an instance share its queue, so that each of them waits for only a part of it.
+        price = weight * holder.num_ranks * forecast.profile.prefill_reuse.value * forecast.predict_cold_seconds()
+        return lambda each: price * max(0.0, best - max(forecast.get_hit_ratio(each), stored.get(each.instance.name, 0.0)))
+
+    def _price_misses(self, plan: PrefillPlan, forecast: Forecast) -> float:
+        """Return the cost of the risk that a prefill stalls the responses on its instance beyond the TPOT bound."""
+        if not (self.tpot_objective and plan.record.instance.role.decodes):
+            return 0.0
+        tpots = forecast.profile.tpots
+        share = tpots.count_above(self.tpot_objective) / max(1, len(tpots))
+        limit = max(_MIN_RISK, _MAX_RISK * (1 - share / _MAX_MISS_SHARE))
+        misses = forecast.predict_misses(plan, self.tpot_objective, limit)
+        return self.miss_seconds * misses if misses <= limit else _BOUND_SECONDS
 
     def _apply_bound(self, options: list[_Option]) -> list[_Option]:
         """Rank options beyond the TPOT bound behind all that are within it, however much TTFT they would save."""
@@ -108,7 +152,8 @@ class Joint(PlacementPolicy):
         if plan.record.instance.name == forecast.demand.prefetched_at:
             cost -= _PREFETCH_BONUS * option.ttft
         if plan.record is option.decode:
-            cost += self.decode_weight * plan.compute * (option.decode.backlog.num_decodes + option.decode.backlog.num_foreign)
+            stalled = plan.compute * (option.decode.backlog.num_decodes + option.decode.backlog.num_foreign)
+            cost += self.decode_weight * stalled * (_BOUNDED_STALL if self.tpot_objective else 1)
         else:
             cost += _DEGRADED_SECONDS * (1 / forecast.network.get_health(plan.record.instance, option.decode.instance) - 1)
         if 0 < self.tpot_objective < option.tpot:
@@ -123,7 +168,7 @@ class Joint(PlacementPolicy):
             return f"Of {len(options)} options, this one had the lowest predicted TTFT, or tied for it."
         if 0 < self.tpot_objective < fastest.tpot and best.tpot < fastest.tpot:
             return "The option with the lowest predicted TTFT would have exceeded the TPOT objective."
-        return "Options with a lower predicted TTFT would have slowed decoding or other requests, or used a degraded link."
+        return "Options with a lower predicted TTFT would have slowed other requests, copied a prefix or used a degraded link."
 
     def _plan(self, record: Record, forecast: Forecast) -> PrefillPlan:
         plan = forecast.plan_prefill(record)

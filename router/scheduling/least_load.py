@@ -24,7 +24,7 @@ _RANK, _LAST_CHOSEN = itemgetter(0, 1, 2), attrgetter("last_chosen")
 
 
 class LeastLoad(PlacementPolicy):
-    """A pair costs its requests in flight, minus the weighted prefill hit ratio, plus a penalty for a degraded path.
+    """A pair costs its requests in flight per rank, minus the weighted prefill hit ratio, plus a penalty for a degraded path.
 
     Ties go to the decode instance with the larger hit, which needs a smaller transfer, and then to the least recently chosen.
     """
@@ -66,8 +66,8 @@ def _rank(records: Iterable[Record], hits: Mapping[str, float], weight: float) -
     for record in records:
         if record.instance.name in hits:
             hit = hits[record.instance.name]
-            adjusted.append((record.load - weight * hit, -hit, record.last_chosen, record))
+            adjusted.append((record.load / record.num_ranks - weight * hit, -hit, record.last_chosen, record))
         else:
-            by_load[record.load].append(record)
+            by_load[record.load / record.num_ranks].append(record)
     plain = ((load, 0.0, each.last_chosen, each) for load in sorted(by_load) for each in sorted(by_load[load], key=_LAST_CHOSEN))
     yield from merge(sorted(adjusted, key=_RANK), plain, key=_RANK)

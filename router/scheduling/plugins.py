@@ -18,11 +18,12 @@ log = logging.getLogger(__name__)
 
 _GROUP = "kvferry.placement"
 _LOG_INTERVAL_SECONDS = 60.0
+_NUM_WARMUP_REQUESTS = 32
 
 
 def create_policy(placement: Placement, plugin: str = "", tpot_objective: float = 0.0) -> PlacementPolicy:
     """Return the built-in policy, or the named plug-in backed by it. Raises ConfigError if the plug-in cannot be loaded."""
-    builtin = Joint(tpot_objective) if placement is Placement.JOINT else LeastLoad()
+    builtin = _create_builtin(placement, tpot_objective)
     if not plugin:
         return builtin
     installed = entry_points(group=_GROUP)
@@ -34,6 +35,12 @@ def create_policy(placement: Placement, plugin: str = "", tpot_objective: float 
     except Exception as error:
         hint = "Its entry point must be callable without arguments, and return an object with a choose method."
         raise ConfigError(f"cannot load placement plug-in {plugin!r}", why=repr(error), hint=hint) from error
+
+
+def _create_builtin(placement: Placement, tpot_objective: float) -> PlacementPolicy:
+    if placement is Placement.AUTO:
+        return Joint(tpot_objective, prefills_on_decodes=tpot_objective > 0, num_warmup_requests=_NUM_WARMUP_REQUESTS)
+    return Joint(tpot_objective) if placement is Placement.JOINT else LeastLoad()
 
 
 class GuardedPolicy(PlacementPolicy):

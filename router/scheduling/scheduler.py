@@ -61,13 +61,13 @@ class Scheduler:
                 record.load, record.backlog.busy_until = state
 
     def estimate(self, demand: Demand, now: float) -> Prediction | None:
-        """Predict the best option for a request without placing it. Only ``joint`` is credited with optional local prefills."""
+        """Predict the best option for a request without placing it. Optional local prefills count if the policy uses them."""
         joint = self.policy if isinstance(self.policy, Joint) else Joint()
         for classes in find_candidates(self.registry, demand, Failures(), now):
             options: list[tuple[float, Prediction]] = []
             for candidates in classes:
                 forecast = self._create_forecast(demand, candidates, now)
-                takes_any = joint is self.policy or not candidates.prefills
+                takes_any = (joint is self.policy and joint.is_warm(forecast)) or not candidates.prefills
                 found = joint.search(candidates, forecast, now)
                 options += (each for each in found if takes_any or each[1].plan.record.instance.role.prefills)
             if options:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-from kvferry.router.scheduling.estimates.fits import LinearFit, Ratio
+from kvferry.router.scheduling.estimates.fits import LinearFit, Ratio, Samples
+from kvferry.router.scheduling.estimates.stalls import Streams
 
 __all__ = ["Backlog", "Profile", "prefill_features"]
 
@@ -32,9 +33,12 @@ class Profile:
         kv_bytes_per_token: 0 until a hand-off has been reported.
         prefill_reuse: The fraction of an expected hit that a prefill instance really has. Routing history misses evictions.
         decode_reuse: The same for a decode instance, as the size of a hand-off shows.
+        output_steps: The tokens of recent responses after their first.
+        tpots: The time per output token of recent streams.
     """
 
     def __init__(self) -> None:
+        self.num_requests = 0
         self.prefill = LinearFit(0.02, 6e-5, 2e-9)
         self.step = LinearFit(0.015, 1e-4, 2e-8)
         self.handoff = LinearFit(0.02, 1e-7)
@@ -44,6 +48,7 @@ class Profile:
         self.tokens_per_byte = Ratio(0.25)
         self.prompt_tokens = Ratio(1024.0)
         self.output_tokens = Ratio(256.0)
+        self.output_steps, self.tpots = Samples(), Samples()
         self.prefill_seconds = Ratio(0.1)
 
 
@@ -59,6 +64,7 @@ class Backlog:
         num_foreign: Requests from elsewhere, such as other routers, when the engine's metrics were last read.
         capacity_tokens: The size of the engine's KV cache.
         total_prefill_seconds: The predicted time of all prefills that were ever sent there.
+        streams: The responses of ``num_decodes``.
     """
 
     busy_until: float = -math.inf
@@ -76,6 +82,7 @@ class Backlog:
     _slowdown_at: float = -math.inf
     _sample_since: float = 0.0
     _sample: list[tuple[float, float, float] | None] = field(default_factory=list)
+    streams: Streams = field(default_factory=Streams)
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""

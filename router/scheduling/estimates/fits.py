@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right, insort
+from collections import deque
 from collections.abc import Sequence
 from operator import mul
 
 import numpy as np
 
-__all__ = ["LinearFit", "Ratio"]
+__all__ = ["LinearFit", "Ratio", "Samples"]
 
 _RETENTION = 0.995  # Per sample, which gives a memory of about 200 samples.
 _PRIOR_WEIGHT = 0.003  # In samples.
 _NUM_EAGER_SAMPLES, _BATCH_SIZE = 32, 16
 _MIN_SECONDS = 1e-4
+_NUM_KEPT = 512
 
 
 class Ratio:
@@ -29,6 +32,26 @@ class Ratio:
             self._numerator = 0.98 * self._numerator + numerator
             self._denominator = 0.98 * self._denominator + denominator
             self.value = self._numerator / self._denominator
+
+
+class Samples:
+    """The distribution of the most recent samples."""
+
+    def __init__(self) -> None:
+        self._recent: deque[float] = deque()
+        self._sorted: list[float] = []
+
+    def __len__(self) -> int:
+        return len(self._sorted)
+
+    def add(self, sample: float) -> None:
+        self._recent.append(sample)
+        insort(self._sorted, sample)
+        if len(self._recent) > _NUM_KEPT:
+            del self._sorted[bisect_left(self._sorted, self._recent.popleft())]
+
+    def count_above(self, value: float) -> int:
+        return len(self._sorted) - bisect_right(self._sorted, value)
 
 
 class LinearFit:

@@ -164,6 +164,65 @@ def test_no_prefill_queue_is_long_enough_to_outweigh_the_tpot_bound():
     assert not fleet.choose().pair.is_aggregated
 
 
+@pytest.mark.parametrize(("age", "is_local"), [(0.1, False), (0.7, True)])
+def test_local_prefill_spares_a_response_that_could_end_before_it_makes_up_for_the_stall(age, is_local):
+    """Responses end after 10 or 49 steps of 20 ms. A stall of 0.95 s leaves them within 50 ms only after 32 steps."""
+    fleet = Fleet("p d", Joint(0.05)).train()
+    for _ in range(32):
+        fleet.scheduler.get_profile(fleet.instances["d"]).output_steps.add(10)
+    running = fleet.place(needs_handoff=True)
+    running.prefill_done(fleet.now)
+    running.first_token(fleet.now)
+    running.prefill.backlog.busy_until += 1000
+    fleet.now += age
+    assert fleet.choose().pair.is_aggregated is is_local
+
+
+def test_observed_tpot_misses_lower_the_accepted_risk():
+    fleet = Fleet("p d", Joint(0.05)).train()
+    running = fleet.place(needs_handoff=True)
+    running.prefill_done(fleet.now)
+    running.first_token(fleet.now)
+    running.prefill.backlog.busy_until += 1000
+    demand = Demand("m", engine=VLLM, prompt_tokens=8000)
+    assert fleet.scheduler.estimate(demand, fleet.now).plan.record is running.decode
+    fleet.scheduler.get_profile(fleet.instances["d"]).tpots.add(0.06)
+    assert fleet.scheduler.estimate(demand, fleet.now).plan.record is running.prefill
+
+
+@pytest.mark.parametrize(("queues", "prefill"), [((1, 0), "p1"), ((10, 0), "p2"), ((20, 10), "p1"), ((90, 10), "p2")])
+def test_prefix_is_copied_to_escape_a_long_queue_but_less_readily_if_all_queues_are_long(queues, prefill):
+    fleet, hits = Fleet("p1 p2 d").train(), {"p1": 0.9}
+    for name, seconds in zip(("p1", "p2"), queues, strict=True):
+        fleet.registry.records[name].backlog.busy_until = fleet.now + seconds
+    assert fleet.choose(hit_ratios=hits, stored_ratios=hits, needs_handoff=True).pair.prefill.name == prefill
+
+
+@each_policy
+@pytest.mark.parametrize(("num_ranks", "prefill"), [(1, "p2"), (32, "p1")])
+def test_load_counts_per_data_parallel_rank(policy, num_ranks, prefill):
+    fleet = Fleet("p1 p2 d", policy)
+    for record in fleet.registry.records.values():
+        record.num_ranks = num_ranks
+    for _ in range(16):
+        fleet.place(failures=Failures(excluded={"p2"}))
+    assert fleet.choose(hit_ratios={"p1": 0.9}, hit_weight=4).pair.prefill.name == prefill
+
+
+def test_auto_starts_with_the_prefix_rule_and_then_uses_its_estimates():
+    fleet = Fleet("p1 p2 d", create_policy(Placement.AUTO))
+    assert [fleet.choose().pair.prefill.name for _ in range(40)] == ["p1", "p2"] * 20
+    assert fleet.train(lambda sender, _: BANDWIDTH / (4 if sender == "p1" else 1)).count_choices() == {"p2-d": 40}
+
+
+@pytest.mark.parametrize(("objective", "needs_handoff", "pair"), [(0, False, "p-d"), (0.1, False, "d-d"), (0.1, True, "p-d")])
+def test_auto_prefills_locally_only_under_a_tpot_objective(objective, needs_handoff, pair):
+    fleet = Fleet("p d", create_policy(Placement.AUTO, "", objective)).train()
+    fleet.registry.records["p"].backlog.busy_until += 1000
+    assert fleet.count_choices(needs_handoff=needs_handoff) == {pair: 40}
+    assert fleet.choose(aggregated=True).pair.key == ("d", "d")
+
+
 def test_unstreamed_local_prefill_leaves_the_queue_at_its_predicted_time():
     fleet = Fleet("p d").train()
     assert fleet.place(streams=False).pair.is_aggregated
@@ -210,6 +269,7 @@ def test_any_order_of_reports_keeps_predictions_finite_and_leaks_nothing(seed):
         flight.finish(fleet.now)
     for each in fleet.registry.records.values():
         assert (each.load, each.backlog.num_prefills, each.backlog.num_decodes, each.backlog.decode_tokens) == (0, 0, 0, 0)
+        assert not each.backlog.streams
     assert not any(link.open for links in fleet.scheduler.network._nics.values() for link in links)
 
 
