@@ -1,10 +1,11 @@
 """Round robin, and our reimplementations of other routers' placement rules. docs/benchmarks.md lists their sources.
 
-They see the same prefix hits as kvferry's policies. Their default parameters are the best that we found on the tuning trace.
+They see the same prefix hits as kvferry's policies. Their parameters are the best that we found on the tuning workloads.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from kvferry.router.records import Record
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Flight, Forecast, PlacementPolicy, Progress, Rng
 from kvferry.sim.model.spec import EngineSpec
 
-__all__ = ["Dynamo", "LlmD", "Mooncake", "RoundRobin", "Sglang"]
+__all__ = ["ConditionalDynamo", "ConditionalLlmD", "Dynamo", "LlmD", "Mooncake", "RoundRobin", "Sglang"]
 
 
 def _find_cheapest(records: Sequence[Record], cost: Callable[[Record], float]) -> Record:
@@ -100,6 +101,44 @@ class Dynamo(_Accounting):
 
 
 @dataclass
+class ConditionalDynamo(Dynamo):
+    """With conditional disaggregation: decode instances get credit for cached tokens too, and may run the prefill.
+
+    The default thresholds are Dynamo's, and give its ``isl_bounding`` policy. ``prefill_busy_tokens`` makes it ``isl_or_load``.
+
+    Attributes:
+        max_uncached_tokens: A prefill is local if the decode instance lacks less than this and ``max_uncached_ratio``.
+        prefill_busy_tokens: It is also local if the chosen prefill instance has more tokens queued.
+        decode_busy_tokens: It is never local if the decode instance would then hold more tokens.
+    """
+
+    is_topology_aware: bool = True
+    decode_credit: float = 4.0
+    max_uncached_tokens: int = 2048
+    max_uncached_ratio: float = 0.7
+    prefill_busy_tokens: float = math.inf
+    decode_busy_tokens: float = math.inf
+
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
+        prefill, num_tokens = super().choose(demand, candidates, forecast, now, rng).prefill, forecast.num_tokens
+
+        def get_cost(record: Record) -> float:
+            return (
+                self._sum_queue(record) + self._decode_tokens[record] - self.decode_credit * num_tokens * _get_hit(demand, record)
+            )
+
+        decode = _find_cheapest(candidates.decodes, get_cost)
+        is_short = self._measure_work(demand, decode, num_tokens) < min(
+            self.max_uncached_tokens, self.max_uncached_ratio * num_tokens
+        )
+        has_room = candidates.allows_local and self._decode_tokens[decode] + num_tokens <= self.decode_busy_tokens
+        if has_room and (is_short or self._sum_queue(prefill) > self.prefill_busy_tokens):
+            return Choice(decode, decode)
+        near = [each for each in candidates.decodes if self.is_topology_aware and each.instance.rack == prefill.instance.rack]
+        return Choice(prefill, _find_cheapest(near or candidates.decodes, get_cost))
+
+
+@dataclass
 class LlmD(_Accounting):
     """Prefill: the lowest token load, among the instances with a long prefix unless they lag too far. Decode: the least load."""
 
@@ -114,6 +153,26 @@ class LlmD(_Accounting):
             pool = sticky if lag_tokens * self.profile.token_seconds <= self.max_penalty_seconds else pool
         prefill = _find_cheapest(pool, lambda each: self._sum_queue(each) + self._measure_work(demand, each, forecast.num_tokens))
         return Choice(prefill, _find_cheapest(candidates.decodes, _get_load))
+
+
+@dataclass
+class ConditionalLlmD(LlmD):
+    """With the prefix-based decider: a prefill is local if the decode instance lacks less than ``max_uncached_tokens``.
+
+    Attributes:
+        prefix_weight: The weight of a decode instance's hit ratio. Its load, scaled to the pool's range, has weight 1.
+    """
+
+    max_uncached_tokens: int = 2048
+    prefix_weight: float = 2.0
+
+    def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
+        pool = candidates.decodes
+        spread = max(1, max(map(_get_load, pool)) - min(map(_get_load, pool)))
+        decode = _find_cheapest(pool, lambda each: each.load / spread - self.prefix_weight * _get_hit(demand, each))
+        if candidates.allows_local and self._measure_work(demand, decode, forecast.num_tokens) < self.max_uncached_tokens:
+            return Choice(decode, decode)
+        return Choice(super().choose(demand, candidates, forecast, now, rng).prefill, decode)
 
 
 @dataclass

@@ -201,7 +201,7 @@ class PlanConfig(OfflineOptions):
     )
     admission: Admission = _admission(Admission.QUEUE)
     placement: str = _routing(
-        "joint", "A placement of the router, a plug-in, or a rule of kvferry sim compare.", values.parse_name
+        "auto", "A placement of the router, a plug-in, or a rule of kvferry sim compare.", values.parse_name
     )
 
 

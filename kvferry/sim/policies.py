@@ -9,24 +9,36 @@ from kvferry.config import Placement
 from kvferry.errors import ConfigError
 from kvferry.router.scheduling import plugins
 from kvferry.router.scheduling.policy import PlacementPolicy
-from kvferry.sim.baselines import Dynamo, LlmD, Mooncake, RoundRobin, Sglang
+from kvferry.sim.baselines import ConditionalDynamo, ConditionalLlmD, Dynamo, LlmD, Mooncake, RoundRobin, Sglang
 from kvferry.sim.model.spec import EngineSpec
 from kvferry.sim.results import Objectives
 from kvferry.values import parse_choice
 
-__all__ = ["BUILT_IN", "JOINT_REMOTE", "REIMPLEMENTED", "create_policy", "resolve_policy"]
+__all__ = ["AUTO_REMOTE", "BUILT_IN", "JOINT_REMOTE", "REIMPLEMENTED", "create_policy", "resolve_policy"]
 
 REIMPLEMENTED: dict[str, Callable[[EngineSpec], PlacementPolicy]] = {
     "sglang": lambda _: Sglang(),
     "dynamo": lambda _: Dynamo(),
     "dynamo-topology": lambda _: Dynamo(is_topology_aware=True),
+    "dynamo-isl": lambda _: ConditionalDynamo(),
+    "dynamo-load": lambda _: ConditionalDynamo(prefill_busy_tokens=16384),
     "mooncake": Mooncake,
     "llm-d": LlmD,
+    "llm-d-decider": ConditionalLlmD,
 }
 JOINT_REMOTE = "joint-remote"
 """``joint`` without local prefill, which shows how much of its gain comes from the decode pool's spare compute."""
+AUTO_REMOTE = "auto-remote"
+"""``auto`` on a router without ``--tpot-objective``, which always hands off."""
 
-_PLACEMENTS = {"load": Placement.LOAD, "prefix": Placement.PREFIX, JOINT_REMOTE: Placement.JOINT, "joint": Placement.JOINT}
+_PLACEMENTS = {
+    "load": Placement.LOAD,
+    "prefix": Placement.PREFIX,
+    JOINT_REMOTE: Placement.JOINT,
+    "joint": Placement.JOINT,
+    AUTO_REMOTE: Placement.AUTO,
+    "auto": Placement.AUTO,
+}
 BUILT_IN = ("round-robin", *REIMPLEMENTED, *_PLACEMENTS)
 
 
@@ -47,4 +59,5 @@ def create_policy(name: str, engine: EngineSpec, objectives: Objectives) -> Plac
         return REIMPLEMENTED[name](engine)
     if name == "round-robin":
         return RoundRobin()
-    return plugins.create_policy(_PLACEMENTS.get(name, Placement.JOINT), "" if name in _PLACEMENTS else name, objectives.tpot)
+    tpot = 0.0 if name == AUTO_REMOTE else objectives.tpot
+    return plugins.create_policy(_PLACEMENTS.get(name, Placement.JOINT), "" if name in _PLACEMENTS else name, tpot)

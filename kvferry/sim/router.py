@@ -96,7 +96,8 @@ class Simulation:
             )
 
     def _admit(self, request: Request) -> Generator[Event, Any, None]:
-        prefixes = _hash_prompt(request, self._spec.engine.block_tokens)
+        is_exact = self._routing.has_kv_events and self._routing.dispatch is not Dispatch.SGLANG  # Events replace the history.
+        prefixes = [] if is_exact else _hash_prompt(request, self._spec.engine.block_tokens)
         entry = Entry(self._build_demand(request, prefixes), "", self._env.now)
         is_admitted = self._gate is None or (yield from self._gate.enter(entry))
         if is_admitted and (flight := self.scheduler.place(entry.demand, Failures(), self._env.now, self._rng)):

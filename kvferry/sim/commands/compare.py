@@ -12,7 +12,7 @@ from kvferry.sim.commands.output import collect, label_policy, print_assumptions
 from kvferry.sim.commands.plots import plot_comparison
 from kvferry.sim.config import CompareConfig, Scenario
 from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_windows
-from kvferry.sim.policies import BUILT_IN, JOINT_REMOTE, REIMPLEMENTED
+from kvferry.sim.policies import AUTO_REMOTE, BUILT_IN, JOINT_REMOTE, REIMPLEMENTED
 from kvferry.sim.results import Summary, summarize
 from kvferry.sim.router import Simulation
 from kvferry.sim.scenarios import DESCRIPTIONS, apply_scenario
@@ -49,7 +49,7 @@ def run(config: CompareConfig) -> int:
     else:
         print(f"{config.prefill}P{config.decode}D: mean ± standard deviation of {config.rounds} x {len(windows[0]):,} requests.")
         print_assumptions(config, base, objectives)
-        print("* marks our reimplementation of another system's rule, not that system. joint-remote has no local prefill.")
+        print("* marks our reimplementation of another system's rule, not that system. -remote: no local prefill.")
         for scenario, by_policy in results.items():
             print(f"\n{scenario.value}: {DESCRIPTIONS[scenario]}, {fmean(rates[scenario]):.1f} requests per second")
             print_table("policy", ((label_policy(name), rounds) for name, rounds in by_policy.items()))
@@ -60,11 +60,14 @@ def run(config: CompareConfig) -> int:
 
 
 def _print_margin(by_policy: Mapping[str, Sequence[Summary]]) -> None:
-    """Compare ``joint`` with the best other policy round by round, because windows differ more than policies do."""
+    """Compare ``auto`` or ``joint`` with the best other policy round by round, because windows differ more than policies do."""
     ttfts = {name: values for name, rounds in by_policy.items() if len(values := collect(rounds, "ttft_mean")) == len(rounds)}
-    ttfts.pop(JOINT_REMOTE, None)
-    if (joint := ttfts.pop("joint", None)) and ttfts:
+    own = "auto" if "auto" in ttfts else "joint"
+    joint = ttfts.get(own)
+    for name in ("auto", "joint", AUTO_REMOTE, JOINT_REMOTE):
+        ttfts.pop(name, None)
+    if joint and ttfts:
         best = min(ttfts, key=lambda name: fmean(ttfts[name]))
         changes = [ours / theirs - 1 for ours, theirs in zip(joint, ttfts[best], strict=True)]
         margin = f"{fmean(joint) / fmean(ttfts[best]) - 1:+.0%} ({min(changes):+.0%} to {max(changes):+.0%} by round)"
-        print(f"Mean TTFT of joint against the best other policy, {label_policy(best)}: {margin}")
+        print(f"Mean TTFT of {own} against the best other policy, {label_policy(best)}: {margin}")

@@ -38,7 +38,7 @@ def plot_comparison(file: Path, results: Mapping[Scenario, Mapping[str, Sequence
             for axes, statistic in ((top, "goodput"), (bottom, "ttft_mean")):
                 for row, (name, rounds) in enumerate(by_policy.items()):
                     if values := collect(rounds, statistic):
-                        points, color = [min(values), fmean(values), max(values)], _BLUE if name == "joint" else _GRAY
+                        points, color = [min(values), fmean(values), max(values)], _BLUE if name in {"auto", "joint"} else _GRAY
                         axes.plot(points, [row] * 3, marker="o", markevery=[1], color=color)
                 axes.set_yticks(range(len(by_policy)), map(label_policy, by_policy))
                 axes.grid(alpha=0.3)

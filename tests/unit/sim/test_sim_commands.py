@@ -64,8 +64,12 @@ def test_comparison_is_reproducible_and_labels_reimplementations(sim):
     rows = sim(flags)["rows"]
     assert rows == sim(flags)["rows"]
     assert [(row["policy"], row["unserved"]) for row in rows] == [(name, 0) for name in BUILT_IN]
-    assert {row["policy"] for row in rows if row["reimplemented"]} == {"sglang", "dynamo", "dynamo-topology", "mooncake", "llm-d"}
-    assert {row["policy"] for row in rows if row["local"]} <= {"joint"}
+    remote, conditional = (
+        {"sglang", "dynamo", "dynamo-topology", "mooncake", "llm-d"},
+        {"dynamo-isl", "dynamo-load", "llm-d-decider"},
+    )
+    assert {row["policy"] for row in rows if row["reimplemented"]} == remote | conditional
+    assert {row["policy"] for row in rows if row["local"]} <= {"joint", "auto", *conditional}
 
 
 @pytest.mark.slow

@@ -41,6 +41,26 @@ def test_rule_weighs_a_hit_against_a_queue(policy, num_queued, hit, pair):
     assert flight.pair.key == (f"prefill-{pair[0]}", f"decode-{pair[1]}")
 
 
+@pytest.mark.parametrize(
+    ("policy", "num_queued", "length", "hit", "is_local"),
+    [
+        ("dynamo-isl", 90_000, 10_000, 0.8, True),
+        ("dynamo-isl", 90_000, 10_000, 0.75, False),
+        ("dynamo-isl", 90_000, 1000, 0.25, False),
+        ("dynamo-load", 16_000, 10_000, 0.75, False),
+        ("dynamo-load", 17_000, 10_000, 0.75, True),
+        ("llm-d-decider", 90_000, 2000, 0.0, True),
+        ("llm-d-decider", 90_000, 10_000, 0.75, False),
+    ],
+)
+def test_conditional_rule_prefills_on_the_decode_instance(policy, num_queued, length, hit, is_local):
+    scheduler = Simulation(build_cluster(CONFIG, 1, 1, 0), build_routing(CONFIG, policy, 0)).scheduler
+    scheduler.place(Demand("simulated", engine="vllm", prompt_tokens=num_queued), Failures(), 0, Random(0))
+    demand = Demand("simulated", engine="vllm", prompt_tokens=length, hit_ratios={"decode-0": hit})
+    assert scheduler.place(demand, Failures(), 0, Random(0)).pair.is_aggregated is is_local
+    assert not scheduler.place(replace(demand, needs_handoff=True), Failures(), 0, Random(0)).pair.is_aggregated
+
+
 @pytest.mark.parametrize(("has_events", "hit", "length"), [(True, 0, 2048), (False, 1, 0)])
 def test_policy_sees_evictions_and_token_counts_only_with_kv_events(has_events, hit, length):
     demands = []
