@@ -8,7 +8,7 @@ import resource
 import sys
 from contextlib import AsyncExitStack
 from dataclasses import asdict
-from itertools import islice
+from itertools import islice, product
 from pathlib import Path
 from statistics import median
 
@@ -118,7 +118,7 @@ def _time_decisions(config: BenchRouterConfig) -> list[DecisionResult]:
     results = []
     for size in sorted({_SMALL_FLEET, config.instances or _SMALL_FLEET}):
         print(f"{size:,} instances: decisions", file=sys.stderr)
-        for placement, has_stores in ((Placement.PREFIX, False), (Placement.JOINT, False), (Placement.JOINT, True)):
+        for placement, has_stores in ((Placement.PREFIX, False), *product((Placement.AUTO, Placement.JOINT), (False, True))):
             results.append(asyncio.run(measure_decisions(placement, size, config.decisions, has_stores=has_stores)))
     return results
 
