@@ -52,8 +52,8 @@ async def read_events(
             if not end and rest and rest[-1].endswith(b"\n") and part.startswith(b"\n"):
                 end, tail = b"\n", part[1:]
             if end:
-                events, rest = b"".join([*rest, head, end]), [tail] if tail else []
-                yield events, False
+                batch, rest = [b"".join([*rest, head, end])], [tail] if tail else []
+                yield batch.pop(), False  # A variable would keep the prompt's IDs for as long as tokens bypass this loop.
             else:
                 rest.append(part)
             # If the input ends with a line break that the output lacks, the parser took that for the end of a chunk.
