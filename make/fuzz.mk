@@ -4,16 +4,20 @@ FUZZ_SECONDS ?= 60
 FUZZ_CXX := clang++ -std=c++17 -O1 -gline-tables-only -Itransfer/native -fsanitize=fuzzer,address,undefined -fno-sanitize-recover=all
 FUZZ_SOURCES := tests/fuzz/parsers.cpp $(wildcard $(addprefix transfer/native/,doorbell.cpp endpoint.cpp common/*.cpp shm/*.cpp tcp/*.cpp))
 
-.PHONY: fuzz fuzz-parsers fuzz-events
-fuzz: fuzz-parsers fuzz-events ## fuzz the native frame, ring and event parsers under ASan and UBSan for 2 x FUZZ_SECONDS (60)
+.PHONY: fuzz fuzz-parsers fuzz-events fuzz-json
+fuzz: fuzz-parsers fuzz-events fuzz-json ## fuzz the native frame, ring, event and JSON parsers under ASan and UBSan for 3 x FUZZ_SECONDS (60)
 
 fuzz-events: FUZZ_FLAGS := -dict=tests/fuzz/events.dict
-fuzz-parsers fuzz-events: fuzz-%: $(FUZZ)/%
+fuzz-json: FUZZ_FLAGS := -dict=tests/fuzz/json.dict
+fuzz-parsers fuzz-events fuzz-json: fuzz-%: $(FUZZ)/%
 	@mkdir -p $<-corpus
 	$< $<-corpus -max_total_time=$(FUZZ_SECONDS) -max_len=2048 -timeout=20 $(FUZZ_FLAGS) \
 		-artifact_prefix=$<- -print_funcs=0 $(if $(SEED),-seed=$(SEED)) $(ARGS)
 
 $(FUZZ)/events: $(FUZZ)/tests/fuzz/events.o $(FUZZ)/transfer/native/relay/events.o
+	$(FUZZ_CXX) $^ -o $@
+
+$(FUZZ)/json: $(FUZZ)/tests/fuzz/json.o $(FUZZ)/transfer/native/prompts/json.o
 	$(FUZZ_CXX) $^ -o $@
 
 $(FUZZ)/parsers: $(FUZZ_SOURCES:%.cpp=$(FUZZ)/%.o)
