@@ -9,7 +9,7 @@ import numpy as np
 
 from kvferry.keys import Namespace
 from kvferry.kvstore.pool.block_map import CellState, Columns, build_map
-from kvferry.router.tokens import Tokens
+from kvferry.router.tokens import HAS_CORE, Tokens
 from kvferry.stored import MapBlocks, TierMap
 from kvferry.transfer import native
 from kvferry.types import PoolCounts
@@ -19,7 +19,7 @@ __all__ = ["EngineCache", "hash_blocks"]
 
 def hash_blocks(parent: Hashable, tokens: Sequence[int] | Tokens, block_size: int) -> list[int]:
     """Return a hash chain over the full blocks. An engine's own hashes depend on its configuration and may be randomly seeded."""
-    if native.prompts:
+    if HAS_CORE:
         packed = tokens if isinstance(tokens, np.ndarray) else np.fromiter(tokens, np.int64).astype(np.uint32)
         return native.prompts.chain_hashes(parent if isinstance(parent, int) else hash(parent), packed, block_size)
     tokens = tokens.tolist() if isinstance(tokens, np.ndarray) else tokens

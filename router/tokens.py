@@ -12,9 +12,11 @@ from pydantic_core import from_json
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys, hash_root
 from kvferry.transfer import native
 
-__all__ = ["Tokens", "hash_keys", "parse_tokens", "to_tokens"]
+__all__ = ["HAS_CORE", "Tokens", "hash_keys", "parse_tokens", "to_tokens"]
 
 Tokens: TypeAlias = npt.NDArray[np.uint32]
+
+HAS_CORE = native.prompts is not None
 
 
 def to_tokens(value: object) -> Tokens | None:
@@ -25,7 +27,7 @@ def to_tokens(value: object) -> Tokens | None:
 
 def parse_tokens(text: bytes | memoryview) -> Tokens | None:
     """Like :func:`to_tokens`, for the text of a JSON array."""
-    if native.prompts:
+    if HAS_CORE:
         return np.frombuffer(packed, np.uint32) if (packed := native.prompts.parse_tokens(text)) else None
     try:
         return to_tokens(from_json(bytes(text)))
@@ -37,7 +39,7 @@ def hash_keys(
     namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, tokens: Tokens, extra_keys: Sequence[bytes] = ()
 ) -> list[BlockKey]:
     """Return the same keys as :func:`kvferry.keys.block_keys`."""
-    if not native.prompts:
+    if not HAS_CORE:
         return block_keys(namespace, fingerprint, block_tokens, tokens.tolist(), extra_keys)
     root = hash_root(namespace, fingerprint, block_tokens, extra_keys)
     return cast("list[BlockKey]", native.prompts.chain_keys(root, tokens, block_tokens))

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.payload import Payload
 
-__all__ = ["MAX_INLINE_BYTES", "Outgoing", "Piece", "Spliced", "offload", "to_payload"]
+from kvferry.router.api.spliced import Outgoing, Spliced
+
+__all__ = ["MAX_INLINE_BYTES", "Outgoing", "offload", "to_payload"]
 
 T = TypeVar("T")
 
@@ -20,44 +22,12 @@ MAX_INLINE_BYTES = 256 << 10
 _SLICE_BYTES = 1 << 20
 _THREADS = ThreadPoolExecutor(4, "bodies")  # In the default executor, large bodies would delay DNS lookups.
 
-Piece = bytes | bytearray | memoryview
-
 
 async def offload(num_bytes: int, work: Callable[..., T], *arguments: object) -> T:
     """Call ``work``, in a thread if ``num_bytes`` is large. That helps only if no single C call in it holds the GIL for long."""
     if num_bytes <= MAX_INLINE_BYTES:
         return work(*arguments)
     return await asyncio.get_running_loop().run_in_executor(_THREADS, work, *arguments)
-
-
-class Spliced:
-    """A body that is the concatenation of ``pieces``, which it shares with other bodies instead of copying them."""
-
-    def __init__(self, pieces: Sequence[Piece]) -> None:
-        self._pieces = pieces
-        self._size = sum(map(len, pieces))
-
-    def __len__(self) -> int:
-        return self._size
-
-    def __bytes__(self) -> bytes:
-        return b"".join(self._pieces)
-
-    def slices(self, size: int = _SLICE_BYTES) -> Iterator[bytes]:
-        """Yield the body in parts of ``size`` bytes, except for the last."""
-        parts, room = [], size
-        for piece in map(memoryview, self._pieces):
-            start = 0
-            while len(piece) - start >= room:
-                yield b"".join((*parts, piece[start : start + room]))
-                parts, start, room = [], start + room, size
-            parts.append(piece[start:])
-            room -= len(piece) - start
-        if room < size:
-            yield b"".join(parts)
-
-
-Outgoing = bytes | Spliced
 
 
 def to_payload(body: Outgoing) -> bytes | Payload:
@@ -78,7 +48,7 @@ class _SlicedPayload(Payload):
         return bytes(self._value).decode(encoding, errors)
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        for index, part in enumerate(self._value.slices()):
+        for index, part in enumerate(self._value.slices(_SLICE_BYTES)):
             if index:
                 await asyncio.sleep(0)  # Writing does not yield while the peer keeps up.
             await writer.write(part)

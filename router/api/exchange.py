@@ -104,6 +104,7 @@ class Admission:
         finally:
             self.running.discard(exchange)
             self.num_inflight_bytes -= exchange.num_body_bytes
+            exchange.folds.clear()
             exchange.record()
             self.on_finish(exchange, endpoint.name)
         return exchange.response

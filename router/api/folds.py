@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import secrets
 
-from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing, Piece, Spliced, offload
+from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
+from kvferry.router.api.spliced import Outgoing, Piece, Spliced
 from kvferry.transfer import native
 
 __all__ = ["Folds"]
@@ -27,7 +28,7 @@ class Folds:
 
     async def fold(self, response: bytes) -> bytes:
         """Return the folded response. It is unchanged if it is small or not JSON, or if the native core is missing."""
-        if len(response) <= MAX_INLINE_BYTES or not native.prompts:
+        if len(response) <= MAX_INLINE_BYTES or native.prompts is None:
             return response
         try:
             spans = await offload(len(response), native.prompts.find_bulk, response, _MIN_FOLDED_BYTES, _ENTERED, _SKIPPED)
@@ -41,6 +42,9 @@ class Folds:
             self._parts.append(view[start:end])
             kept = end
         return b"".join((*pieces, view[kept:])) if spans else response
+
+    def clear(self) -> None:
+        self._parts.clear()
 
     def unfold(self, body: bytes) -> Outgoing:
         """Replace the placeholders in ``body`` with the engine's own bytes."""

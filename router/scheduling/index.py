@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Mapping, Sequence
 
 from kvferry.clock import Clock
@@ -22,6 +23,7 @@ log = logging.getLogger(__name__)
 # (`kvferry bench directory`).
 _LOOKUP_SECONDS = 0.05
 _LOOKUP_BLOCKS = 512
+_MAX_KEYS = 1024
 _PAUSE_SECONDS = 5.0
 
 
@@ -34,19 +36,24 @@ class Index:
         self._paused_until = float("-inf")
 
     async def shares(self, keys: Sequence[BlockKey]) -> Mapping[NodeAddress, float]:
-        """Return the fraction of ``keys`` that each node caches, omitting nodes that cache none."""
+        """Return the fraction of ``keys`` that each node caches, omitting nodes that cache none.
+
+        Of a long prompt, only evenly spaced keys up to the last are looked up, because each key stands for its whole prefix.
+        """
         if not keys or self._clock.now() < self._paused_until:
             return {}
-        seconds = _LOOKUP_SECONDS * max(1, len(keys) / _LOOKUP_BLOCKS)
+        stride = math.ceil(len(keys) / _MAX_KEYS)
+        sample = keys[(len(keys) - 1) % stride :: stride]
+        seconds = _LOOKUP_SECONDS * max(1, len(sample) / _LOOKUP_BLOCKS)
         try:
             async with asyncio.timeout(seconds):
-                replicas = await self._directory.locate(keys)
+                replicas = await self._directory.locate(sample)
         except TimeoutError:
-            self._pause(f"the lookup of {len(keys)} blocks timed out after {seconds:.2g} s")
+            self._pause(f"the lookup of {len(sample)} blocks timed out after {seconds:.2g} s")
         except KvferryError as error:
             self._pause(redact(str(error)))
         else:
-            return {replica.address: replica.blocks / len(keys) for replica in replicas}
+            return {each.address: (len(keys) - (len(sample) - each.blocks) * stride) / len(keys) for each in replicas}
         return {}
 
     def _pause(self, why: str) -> None:

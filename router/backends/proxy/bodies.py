@@ -11,7 +11,7 @@ from typing import Any
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.bulk import Outgoing, Piece, Spliced
+from kvferry.router.api.spliced import Outgoing, Piece, Spliced
 from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
 from kvferry.transfer import native
 
@@ -92,7 +92,7 @@ def read(raw: bytes | bytearray) -> dict[str, Any]:
     The long values of a large body stay :class:`Raw`, so call this through ``offload`` and write the result with :func:`splice`.
     """
     try:
-        body = RawReader(parse).read(raw) if len(raw) > _MAX_PARSED_BYTES and native.prompts else parse(bytes(raw))
+        body = RawReader(parse).read(raw) if len(raw) > _MAX_PARSED_BYTES and native.prompts is not None else parse(bytes(raw))
     except ValueError as error:
         raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
     if not isinstance(body, dict):

@@ -6,6 +6,7 @@ are written anew, so an engine never sees a duplicate or another spelling of a f
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from typing import Any
 from kvferry.errors import InvalidRequestError
 from kvferry.transfer import native
 
-__all__ = ["PROMPT_FIELDS", "Raw", "RawReader", "outline"]
+__all__ = ["PROMPT_FIELDS", "Raw", "RawReader", "outline", "release"]
 
 PROMPT_FIELDS = ("tools", "system", "instructions", "messages", "input", "prompt", "token_ids", "text", "input_ids")
 
@@ -57,6 +58,16 @@ def outline(body: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value.outline if type(value) is Raw and name in PROMPT_FIELDS else value for name, value in body.items()}
 
 
+def release(body: Mapping[str, Any], depth: int = _MAX_OPTIONS_DEPTH) -> None:
+    """Free the buffer of a request that has ended. Its objects form cycles, so they would keep it until a full collection."""
+    for value in body.values():
+        if type(value) is Raw:
+            with contextlib.suppress(BufferError):  # A thread is still scanning it.
+                value.text.release()
+        elif depth and type(value) is dict:
+            release(value, depth - 1)
+
+
 class RawReader:
     """Reads one request. No step holds the GIL for long. ``parse`` is for the values that do not stay :class:`Raw`."""
 
@@ -73,7 +84,7 @@ class RawReader:
             raw = raw.decode(encoding, "surrogatepass").encode("utf-8", "surrogatepass")
         text = memoryview(raw if isinstance(raw, bytearray) else bytearray(raw))
         fields = self._read_fields(text, 0)
-        return fields if text[:1] == b"{" else None
+        return fields if text[0] == ord("{") else None
 
     def _read_fields(self, text: memoryview, depth: int) -> dict[str, Any]:
         members = native.prompts.normalize(text, self._num_fields_left)
@@ -100,6 +111,6 @@ class RawReader:
             return self._parse(bytes(value.text))
         elif name in _NEEDED and not depth:
             raise InvalidRequestError(f"{name}: exceeds {_MAX_PARSED_BYTES >> 10} KiB", field=name)
-        elif name.endswith(_OPTIONS) and value.text[:1] == b"{" and depth < _MAX_OPTIONS_DEPTH:
+        elif name.endswith(_OPTIONS) and value.text[0] == ord("{") and depth < _MAX_OPTIONS_DEPTH:
             return self._read_fields(value.text, depth + 1)
         return value

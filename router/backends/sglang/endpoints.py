@@ -11,6 +11,7 @@ from kvferry.router.api.bulk import offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.bodies import parse, read, write
+from kvferry.router.backends.proxy.raw import release
 from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.sglang import bodies, samples
 from kvferry.router.backends.sglang.backend import SglangBackend
@@ -46,12 +47,15 @@ async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: byt
         id_, arrived = (f"{exchange.id}.{index}", backend.cluster.clock.now()) if index else (exchange.id, exchange.arrived)
         return SglangRequest(id_, replace(call, body=divided[index]), backend, arrived, exchange.deadline, exchange.idle_seconds)
 
-    if len(divided) > 1:
-        fanout = Fanout(create_request, len(divided))
-        await relay.serve(fanout.first, exchange, fanout.pieces())
-    else:
-        request = create_request(0)
-        await relay.serve(request, exchange, request.pieces() if request.needs_prefill_output else None)
+    try:
+        if len(divided) > 1:
+            fanout = Fanout(create_request, len(divided))
+            await relay.serve(fanout.first, exchange, fanout.pieces())
+        else:
+            request = create_request(0)
+            await relay.serve(request, exchange, request.pieces() if request.needs_prefill_output else None)
+    finally:
+        release(call.body)
 
 
 def _parse(path: str, exchange: Exchange, raw: bytes) -> list[Mapping[str, Any]]:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.bulk import Outgoing
+from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, splice
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.raw import Raw, outline

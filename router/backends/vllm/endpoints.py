@@ -13,7 +13,7 @@ from kvferry.errors import InvalidRequestError, NotFoundError
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
-from kvferry.router.backends.proxy.raw import outline
+from kvferry.router.backends.proxy.raw import outline, release
 from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
@@ -65,6 +65,7 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     try:
         await relay.serve(request, exchange)
     finally:
+        release(call.body)
         if request.aggregation_reason and request.refusal is None and path in (*_SALTED_PATHS, *_UNSALTED_PATHS):
             exchange.log_fields["undivided"] = request.aggregation_reason
             backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()

@@ -15,7 +15,7 @@ from email.utils import collapse_rfc2231_value
 from urllib.parse import quote
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.bulk import Piece, Spliced
+from kvferry.router.api.spliced import Piece, Spliced
 
 __all__ = ["Field", "read", "write"]
 
@@ -45,7 +45,7 @@ def read(content_type: str, raw: bytes) -> list[Field]:
         if header.get_content_type() != "multipart/form-data" or not (boundary := header.get_boundary()):
             raise ValueError("Content-Type must be multipart/form-data with a boundary")
         parts = _split(raw, b"\r\n--" + boundary.encode())
-        if not parts or parts.pop()[:2] != b"--":
+        if not parts or bytes(parts.pop()[:2]) != b"--":
             raise ValueError(f"it has no closing boundary within {_MAX_FIELDS} fields")
         if not _CHARSET.fullmatch(charset := header.get_content_charset("utf-8")):
             raise ValueError("its charset is not supported")
@@ -69,7 +69,8 @@ def write(fields: Sequence[Field], boundary: str) -> Spliced:
 
 def _split(raw: bytes, delimiter: bytes) -> list[memoryview]:
     """Return what follows each delimiter, up to the next. The first needs no line break before it."""
-    parts, view, end = [], memoryview(raw), -2 if raw.startswith(delimiter[2:]) else raw.find(delimiter)
+    parts: list[memoryview] = []
+    view, end = memoryview(raw), -2 if raw.startswith(delimiter[2:]) else raw.find(delimiter)
     while end != -1:
         start = end + len(delimiter)
         end = raw.find(delimiter, start) if len(parts) < _MAX_FIELDS else -1

@@ -74,9 +74,7 @@ class Tokenizer:
                 return base.tokens
             if excerpts := cut_excerpts(base.prompt.text, prompt.text, num_common):
                 options = {each: value for each, value in fields.items() if each != "tools"}  # They precede the excerpts.
-                old, new = await asyncio.gather(
-                    *(_fetch(client, headers, {**options, name: Raw(memoryview(each))}) for each in excerpts)
-                )
+                old, new = [await _fetch(client, headers, {**options, name: Raw(memoryview(each))}) for each in excerpts]
                 if old is not None and new is not None and (tokens := replace_end(base.tokens, old, new)) is not None:
                     self._known.add(prompt, tokens, now, base)
                     return tokens

@@ -6,10 +6,10 @@ import random
 import pytest
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api.bulk import Spliced
 from kvferry.router.api.folds import Folds
+from kvferry.router.api.spliced import Spliced
 from kvferry.router.backends.proxy.bodies import measure_prompt, read, serialize_prompt, splice
-from kvferry.router.backends.proxy.raw import Raw, outline
+from kvferry.router.backends.proxy.raw import Raw, outline, release
 from kvferry.router.backends.sglang import bodies as sglang
 from kvferry.router.backends.sglang import samples
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput
@@ -65,11 +65,13 @@ def test_large_body_keeps_its_meaning_and_its_prompt_prefix(encoding):
     assert serialize_prompt(large).startswith(serialize_prompt({"messages": [message]})[:-2])
 
 
-def test_spliced_request_shares_the_clients_buffer():
+def test_spliced_request_shares_the_clients_buffer_until_it_is_released():
     raw = bytearray(encode({"prompt": LONG}))
-    sent = bodies.for_decode(read(raw), None)
+    sent = bodies.for_decode(body := read(raw), None)
     raw[100:101] = b"y"
     assert b"y" in bytes(sent)
+    release(body)
+    raw.clear()  # This raises BufferError while any view of it exists.
 
 
 def test_no_spelling_hides_a_field_from_the_checks():
