@@ -304,13 +304,17 @@ class OpenedPool:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """Holds the longest available prefix of ``keys``. ``source`` is the gRPC target of a pool to read missing blocks from."""
+    """Holds the longest available prefix of ``keys``. ``source`` is the gRPC target of a pool to read missing blocks from.
+
+    If ``keys`` are a hybrid model's tail, ``after`` is the last key of its prefix.
+    """
 
     owner: OwnerId
     keys: tuple[BlockKey, ...]
     namespace: Namespace = NO_NAMESPACE
     source: str = ""
     retention_seconds: float = 0.0
+    after: BlockKey | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,6 @@ class Block:
         stored_at: Time at which the block was sealed.
         used_at: Time of the latest release.
         retained_until: Time until which the block is protected from eviction, or 0.
-        is_tail: Whether the block belongs to a hybrid model's tail, and so does not extend its parent's prefix.
     """
 
     id: BlockId
@@ -49,7 +48,6 @@ class Block:
     used_at: float = 0.0
     hits: int = 0
     retained_until: float = 0.0
-    is_tail: bool = False
 
     def judged(self) -> BlockState:
         """Return the state that the writer and the reference counts imply."""

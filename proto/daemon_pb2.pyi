@@ -298,12 +298,15 @@ class LeaseRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     RETENTION_SECONDS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     namespace: _builtins.str
     source: _builtins.str
     """If set, the gRPC target of a pool from which missing blocks are read at background priority."""
     retention_seconds: _builtins.float
     """As in AcquireRequest."""
+    after: _builtins.bytes
+    """If the keys are a hybrid model's tail, the last key of its prefix."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -314,10 +317,11 @@ class LeaseRequest(_message.Message):
         namespace: _builtins.str = ...,
         source: _builtins.str = ...,
         retention_seconds: _builtins.float = ...,
+        after: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "keys", b"keys", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

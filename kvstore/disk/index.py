@@ -16,6 +16,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.disk.records import NOBODY, Record
 from kvferry.kvstore.pool.deadlines import Deadlines
 from kvferry.kvstore.pool.journal import Journal, Removal, Stored
+from kvferry.tail_keys import is_tail
 
 __all__ = ["DiskIndex", "Keep", "SlotBusyError"]
 
@@ -58,6 +59,7 @@ class DiskIndex:
         self._free: list[int] = []  # A min-heap, so that consecutive blocks get adjacent slots and share one write.
         self._locked: set[int] = set()
         self._num_children: Counter[BlockKey] = Counter()  # Includes parents that are not on disk.
+        self._num_tails: Counter[BlockKey] = Counter()
         # Leaves in LRU order: one queue per tenant with a quota, and one under None for all other tenants.
         self._leaves: dict[int | None, Deadlines[BlockKey]] = {tenant: Deadlines() for tenant in (None, *quotas)}
         self._kept: dict[BlockKey, Keep] = {}
@@ -87,6 +89,11 @@ class DiskIndex:
     def num_children(self) -> Mapping[BlockKey, int]:
         """A live view of the number of children on disk of each key that has any."""
         return self._num_children
+
+    @property
+    def num_tails(self) -> Mapping[BlockKey, int]:
+        """A live view of how many children of a prefix's key begin a tail, for each key that has any."""
+        return self._num_tails
 
     @property
     def num_free(self) -> int:
@@ -251,6 +258,7 @@ class DiskIndex:
         self._queue_if_leaf(record)
         if record.parent is not None:
             self._add_child(record.parent)
+            self._count_tail(record.key, record.parent, 1)
 
     def _remove(self, key: BlockKey) -> Record:
         """Remove and return a record. The caller must reuse or free its slot."""
@@ -263,7 +271,14 @@ class DiskIndex:
         self._get_leaves(record).drop(key)
         if record.parent is not None:
             self._remove_child(record.parent)
+            self._count_tail(key, record.parent, -1)
         return record
+
+    def _count_tail(self, key: BlockKey, parent: BlockKey, change: int) -> None:
+        if is_tail(key) and not is_tail(parent):
+            self._num_tails[parent] += change
+            if not self._num_tails[parent]:
+                del self._num_tails[parent]
 
     def _queue_if_leaf(self, record: Record) -> None:
         if (key := record.key) not in self._num_children:

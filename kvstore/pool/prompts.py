@@ -18,6 +18,7 @@ from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool, chains
 from kvferry.stored import StoredPrompt, StoredPrompts
+from kvferry.tail_keys import is_tail
 from kvferry.types import BlockState, Pin
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "evictable",
     "keys_of",
     "keys_up_to",
+    "list_extensions",
     "list_prompts",
     "named",
     "parse_key",
@@ -76,8 +78,13 @@ def evict_prompt(pool: BlockPool, digits: str) -> int:
 
     Raises the errors of :func:`evictable`.
     """
-    first = evictable(pool.stored(), digits, lambda key: sum(not child.is_tail for child in pool.tree.get_children(key)))
+    first = evictable(pool.stored(), digits, lambda key: len(list_extensions(pool, key)))
     return 0 if first is None else pool.evict((first,))
+
+
+def list_extensions(pool: BlockPool, key: BlockKey) -> list[BlockKey]:
+    """Return the keys of the blocks in memory that directly extend a prefix, which its tails do not."""
+    return [child for block in list(pool.tree.get_children(key)) if (child := block.key) and not is_tail(child)]
 
 
 def evictable(

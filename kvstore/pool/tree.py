@@ -13,15 +13,19 @@ __all__ = ["Tree"]
 
 
 class Tree:
-    """Indexes stored blocks by key and by parent, and logs the changes. A parent need not be stored. Callers only read fields.
+    """Indexes stored blocks by key and by parent, and logs the changes. A parent need not be stored.
 
     A *tail* is a short chain with what a hybrid model's windows and recurrent states need at one block of a prefix, its
-    *boundary*. It hangs off that prefix but does not extend it. Tails of nearby boundaries may share blocks.
+    *boundary*. It hangs off that prefix but does not extend it. Tails of nearby boundaries may share blocks. Their keys are
+    marked (:mod:`kvferry.tail_keys`).
+
+    Callers write only ``anchors``.
 
     Attributes:
         leaves: The blocks without children.
         forks: The children of each key that has several.
         tails: The keys of each boundary's tail.
+        anchors: The boundary of each tail that is being restored, by its first key. Its source seals that block without a parent.
         num_children: A live view of the number of children of each key that has any.
     """
 
@@ -30,6 +34,7 @@ class Tree:
         self.leaves: dict[Block, None] = {}
         self.forks: dict[BlockKey, dict[Block, None]] = {}
         self.tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
+        self.anchors: dict[BlockKey, BlockKey] = {}
         self.journal = Journal()
         self._child: dict[BlockKey, Block] = {}  # One child of each parent. Nearly all have no other.
         self._boundaries: dict[BlockKey, BlockKey] = {}  # By the last key of their tails.
@@ -43,9 +48,10 @@ class Tree:
         stored, leaves, child = self.stored, self.leaves, self._child
         keys: list[BlockKey] = []
         parents: list[BlockKey | None] = []
-        for block, key, parent, place in entries:
+        for block, key, sealed_after, place in entries:
             if stored.setdefault(key, block) is not block or block.parent is not None:
                 continue
+            parent = sealed_after or self.anchors.get(key)
             if block.key is None:
                 block.key = key
                 keys.append(key)
@@ -58,7 +64,6 @@ class Tree:
             block.parent = parent
             if (before := stored.get(parent)) is not None:
                 leaves.pop(before, None)
-                block.is_tail |= before.is_tail
                 if before.place >= place:
                     block.place = before.place + 1
             if (sibling := child.setdefault(parent, block)) is not block:
@@ -76,9 +81,8 @@ class Tree:
             del stored[key]
             leaves.pop(block, None)
             block.key = block.parent = None
-            if block.is_tail:
-                block.is_tail = False
-                self.tails.pop(self._boundaries.pop(key, key), None)
+            if key in self._boundaries:
+                self.tails.pop(self._boundaries.pop(key), None)
             if parent is None:
                 continue
             if parent in forks:
@@ -100,10 +104,8 @@ class Tree:
         found = {key: self.stored[key] for key in (*self.tails.get(boundary, ()), *keys) if key in self.stored}
         if not found:
             return
-        first, last = next(iter(found)), next(reversed(found))
-        self.add([(found[first], first, boundary, 0)])  # A restore does not know the parent.
-        for block in found.values():
-            block.is_tail = True
+        last = next(reversed(found))
+        self.add((block, key, boundary, 0) for key, block in found.items() if block.parent is None)
         self.tails.pop(self._boundaries.get(last, boundary), None)
         self.tails[boundary], self._boundaries[last] = tuple(found), boundary
 

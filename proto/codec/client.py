@@ -59,7 +59,8 @@ def _read_opened_pool(message: daemon_pb2.OpenPoolResponse) -> OpenedPool:
 
 def _read_lease(message: daemon_pb2.LeaseRequest) -> Lease:
     owner, retention = OwnerId(read_name(message.owner)), read_retention(message.retention_seconds)
-    return Lease(owner, read_keys(message.keys), Namespace(message.namespace), message.source, retention)
+    after = read_keys([message.after])[0] if message.after else None
+    return Lease(owner, read_keys(message.keys), Namespace(message.namespace), message.source, retention, after)
 
 
 def _read_reserve(message: daemon_pb2.ReserveRequest) -> Acquire:
@@ -111,6 +112,7 @@ LEASE: Wire[Lease] = Wire(
         namespace=value.namespace,
         source=value.source,
         retention_seconds=value.retention_seconds,
+        after=value.after or b"",
     ),
     _read_lease,
 )

@@ -9,11 +9,12 @@ from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.tiers import keeper
 from kvferry.kvstore.pool.pin_file import SavedPin, parse_pins
 from kvferry.proto.codec import api
+from kvferry.tail_keys import mark_tail
 from kvferry.types import Pin
 from tests.client.conftest import wait_until
 from tests.store.conftest import POOL, chain, restart
 
-KEYS, TAIL, OTHER = chain("prompt", 6), chain("tail", 4), chain("other", 5)
+KEYS, TAIL, OTHER = chain("prompt", 6), tuple(map(mark_tail, chain("tail", 4))), chain("other", 5)
 
 
 @pytest.fixture
@@ -115,15 +116,16 @@ def test_overlapping_tails_follow_their_own_pins(worker):
     assert [worker.count_in_memory(keys) for keys in (KEYS, TAIL)] == [5, 3]
 
 
-def test_tail_that_returns_from_disk_hangs_off_its_prefix(worker):
+def test_tail_on_disk_is_neither_a_prefix_nor_a_branch(worker, attach):
     store(worker, KEYS)
-    store(worker, TAIL, after=KEYS[-1])
-    flush_memory(worker)
-    for keys in (KEYS, TAIL):
-        worker.call(api.LEASE, Lease("reader", keys))
-        worker.call(api.RELEASE, "reader")
-    assert list_prompts(worker, disk=True) == {KEYS[-1]: (6, None)}
+    store(worker, TAIL[:2], after=KEYS[2])
+    store(worker, TAIL[2:], after=KEYS[-1])
+    worker = restart(worker, attach)
+    worker.wait_for_disk(10)
+    assert list_prompts(worker, disk=True, shared=True) == {KEYS[-1]: (6, None)}
+    assert [worker.sidecar.call(api.EVICT_PROMPT, TAIL[-1].hex()[:size], POOL) for size in (8, 32)] == [0, 0]
     assert worker.sidecar.call(api.EVICT_PROMPT, KEYS[-1].hex(), POOL) == 10
+    assert not any(worker.probe(KEYS + TAIL))
 
 
 def test_corrupt_lines_cost_only_their_own_pins(worker, attach, tmp_path, caplog):

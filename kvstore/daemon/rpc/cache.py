@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator
+from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from random import Random
 from typing import cast
@@ -173,12 +173,12 @@ class CacheServices:
         node = self._node
         node.require_allocator(engine=False)
         wanted = Acquire(request.owner, request.keys, len(request.keys), request.namespace)
-        if request.source:
-            await self._pull(request)
-        held = await self._restorer.acquire(wanted, hits_only=True)
+        with self._anchor_tail(request):
+            if request.source:
+                await self._pull(request)
+            held = await self._restorer.acquire(wanted, hits_only=True)
         self.members.require(request.owner)
         self._retain(request)
-        self._reconnect_tail(request.keys[: len(held.blocks)])
         # The statistics are recorded after the response, while the client copies.
         asyncio.get_running_loop().call_soon(node.lookups.answered, request.owner, request.namespace, request.keys)
         return held.blocks
@@ -229,13 +229,19 @@ class CacheServices:
         if after is not None:
             store.ask(lambda pool, _: pool.add_tail(after, pool.keys_of(request.owner)))
 
-    def _reconnect_tail(self, keys: Sequence[BlockKey]) -> None:
-        """Hang a tail that was restored from disk off its prefix again."""
-        index = self._node.disk.index() if self._node.disk else None
-        if keys and index is not None and (record := index.get(keys[0])) and (parent := record.parent):
-            self._node.generation.store.ask(
-                lambda pool, _: pool.add_tail(parent, keys) if pool.stored()[keys[0]].parent is None else None
-            )
+    @contextmanager
+    def _anchor_tail(self, request: Lease) -> Iterator[None]:
+        """Hang a leased tail off its prefix. Restored blocks get the link when they are sealed, so that the disk records it."""
+        store, keys, after = self._node.generation.store, request.keys, request.after
+        if after is None or not keys:
+            yield
+            return
+        store.ask(lambda pool, _: pool.tree.anchors.setdefault(keys[0], after))
+        try:
+            yield
+        finally:
+            store.ask(lambda pool, _: pool.tree.anchors.pop(keys[0], None))
+        store.ask(lambda pool, _: pool.add_tail(after, pool.keys_of(request.owner)))
 
     async def _pull(self, request: Lease) -> None:
         """Read and cache the missing blocks, if the source has all of them."""

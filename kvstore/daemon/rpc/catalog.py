@@ -16,6 +16,7 @@ from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool, prompts
 from kvferry.kvstore.pool.prompts import Entry
 from kvferry.stored import StoredPrompts
+from kvferry.tail_keys import is_tail
 
 __all__ = ["Catalog"]
 
@@ -44,12 +45,15 @@ class Catalog:
         return self._memory.get(key) or self._disk.get(key)
 
     async def resolve(self, digits: str, more: Collection[BlockKey] = ()) -> BlockKey | None:
-        """Return the key, stored or among ``more``, that starts with ``digits``. Raises InvalidRequestError if several do."""
+        """Return the key, stored or among ``more``, that starts with ``digits``. Raises InvalidRequestError if several do.
+
+        A tail's key identifies no prefix.
+        """
         if full := prompts.parse_key(digits):
-            return full if self.get(full) or full in more else None
+            return full if (self.get(full) or full in more) and not is_tail(full) else None
         found: set[BlockKey] = set()
         async for keys in _slice([*self._memory, *self._disk.keys(), *more]):
-            found.update(key for key in keys if key.hex().startswith(digits))
+            found.update(key for key in keys if key.hex().startswith(digits) and not is_tail(key))
         return prompts.named(found, digits)
 
     async def find_chain(self, digits: str) -> tuple[BlockKey, ...]:
@@ -103,23 +107,25 @@ class Catalog:
             consider(keys)
         async for keys in _slice(disk.keys()):  # Nearly all have exactly one child.
             consider(compress(keys, map(ne, map(disk.num_children.get, keys), repeat(1))))
+        async for keys in _slice(list(disk.num_tails)):
+            consider(keys)
         return ends
 
     def _skip_tail(self, first: BlockKey) -> BlockKey | None:
-        """Return the key, or for a block of a tail the key from which the tail hangs."""
+        """Return the key, or for a block of a tail the key from which it hangs in memory, if any."""
         key: BlockKey | None = first
         passed: set[Block] = set()
-        while key is not None and (block := self._memory.get(key)) and block.is_tail:
-            key = None if block in passed else block.parent
+        while key is not None and is_tail(key):
+            if (block := self._memory.get(key)) is None or block in passed:
+                return None
+            key = block.parent
             passed.add(block)
         return key
 
     def _count_children(self, key: BlockKey) -> int:
-        """Return the number of blocks in either tier that extend a prefix. A tail is recognized only while it is in memory."""
-        in_memory = list(self._pool.tree.get_children(key))
-        return max(
-            0, self._disk.num_children.get(key, 0) + sum((not each.is_tail) - (each.key in self._disk) for each in in_memory)
-        )
+        """Return the number of blocks in either tier that extend a prefix."""
+        on_disk = self._disk.num_children.get(key, 0) - self._disk.num_tails.get(key, 0)
+        return on_disk + sum(child not in self._disk for child in prompts.list_extensions(self._pool, key))
 
     async def _measure(self, last: BlockKey, digits: str) -> float:
         """Return the length of the prefix that ends at ``last``, and note which of its blocks match ``digits``."""

@@ -148,7 +148,8 @@ async def _change(
     elif not operation.error:
         if any(each.num_cached == each.num_blocks > 0 for each in found):
             why = {"evicted": "in use or pinned", "pinned": "only on disk", "unpinned": "not pinned"}[done]
-            raise ConfigError(f"no blocks were {done}", why=f"the prefix is {why}")
+            hint = "Send the prompt once to restore it to memory, and then pin it." if done == "pinned" else ""
+            raise ConfigError(f"no blocks were {done}", why=f"the prefix is {why}", hint=hint)
         raise NotFoundError(f"no blocks were {done}", why="no selected sidecar has the prefix cached", hint=_LIST_HINT)
 
 

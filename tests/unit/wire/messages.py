@@ -27,6 +27,7 @@ __all__ = ["Kind", "has", "kinds", "plain", "schema"]
 LAYOUT = Layout(layers=3, tensors=2, heads=4, head_dim=8, dtype=DType.BFLOAT16, block_tokens=16, blocks=9)
 # Fields whose text or number has to be one of few.
 _SPECIAL: dict[str, Any] = {
+    "LeaseRequest.after": bytes(range(16)),
     "SealRequest.after": bytes(range(16)),
     "store_rank": 1,
     "dtype": "bfloat16",

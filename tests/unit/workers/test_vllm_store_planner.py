@@ -113,4 +113,5 @@ def test_keys_of_further_groups_and_of_media_follow_the_documented_format():
     derived = [blake(units[0], struct.pack("<II", 1, offset)) for offset in (0, 1)]
     assert chains.derive_chain_keys(units)[:3] == (*derived, units[0])
     assert chains.list_tail([2]) == [Entry(0, 2), Entry(0, 3)]
-    assert chains.derive_keys(units, [Entry(0, 3)]) == (blake(units[1], struct.pack("<II", 0, 1)),)
+    digest = blake(units[1], struct.pack("<II", 0, 1))
+    assert chains.derive_keys(units, [Entry(0, 3)]) == (digest[:8] + b"tail" + digest[12:],)

@@ -16,6 +16,7 @@ from math import lcm
 from typing import NamedTuple
 
 from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.tail_keys import mark_tail
 from kvferry.workers.vllm.groups import Groups
 
 __all__ = ["Chains", "Entry"]
@@ -94,8 +95,13 @@ class Chains:
             key = units[unit]
             if self._unit[-1:] != [(group, offset)]:
                 key = BlockKey(blake2b(key + struct.pack("<II", group, offset), digest_size=KEY_BYTES).digest())
-            keys.append(key)
+            # Without a chain, tails are the only prefixes that an operator can list.
+            keys.append(mark_tail(key) if self._unit and group in self.tailed else key)
         return tuple(keys)
+
+    def get_anchor(self, units: Sequence[BlockKey], boundary: int) -> BlockKey | None:
+        """Return the chain's key from which the tail of ``boundary`` hangs, or None if there is no chain."""
+        return units[boundary - 1] if self._unit else None
 
     def list_markers(self, max_boundary: int) -> list[Entry]:
         """Return one block of the tail of each boundary from 1 on. A boundary whose marker is missing has no tail."""

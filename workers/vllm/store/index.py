@@ -220,7 +220,7 @@ class _Index:
         find, inputs, chains, access = prompt.find, prompt.find.inputs, self._chains, self._access
         extra_keys, digest = [inputs.weights] if inputs.weights else [], inputs.adapter_digest
         if inputs.adapter is not None:
-            hashed = digest or await asyncio.to_thread(self._hash_adapter, inputs.adapter.path)
+            hashed: str | None = digest or await asyncio.to_thread(self._hash_adapter, inputs.adapter.path)
             if hashed is None:
                 return None
             extra_keys, digest = [inputs.weights, hashed], hashed
@@ -247,9 +247,9 @@ class _Index:
         for boundary in sorted({*local, *remote}, reverse=True):
             if not (keys := chains.derive_keys(prompt.units, chains.list_tail([boundary]))):  # A chunk has just ended.
                 return boundary, ()
-            owner = self._add_part(prompt, HIT_TAIL, keys).owner
+            owner, after = self._add_part(prompt, HIT_TAIL, keys).owner, chains.get_anchor(prompt.units, boundary)
             slots = await self._calls.call(
-                api.LEASE, control.Lease(owner, keys, find.inputs.namespace, "", find.retention_seconds)
+                api.LEASE, control.Lease(owner, keys, find.inputs.namespace, "", find.retention_seconds, after)
             )
             if len(slots) == len(keys):
                 return boundary, slots
@@ -264,7 +264,7 @@ class _Index:
         part = self._add_part(
             prompt, order.part, self._chains.derive_keys(prompt.units, self._chains.list_tail(order.boundaries))
         )
-        part.after = prompt.units[max(order.boundaries) - 1] if self._chains.blocks_per_unit else None
+        part.after = self._chains.get_anchor(prompt.units, max(order.boundaries))
         await self._acquire(prompt, part, skip_restore=True)
         return Answer(self._access.pool, order.request, order.part, part.slots, part.num_sealed)
 

@@ -1,0 +1,22 @@
+"""Marks the keys of a hybrid model's tails, so that every tier and peer can tell them from the blocks of a prefix.
+
+The marker is stored data; see docs/compatibility.md. It leaves the first bytes random, which users see, and the last ones, which
+select a partition in Redis. One in 2^32 other keys has it by chance, which affects only ``kvferry blocks``.
+"""
+
+from __future__ import annotations
+
+from kvferry.keys import BlockKey
+
+__all__ = ["is_tail", "mark_tail"]
+
+_MARKER = b"tail"
+_START, _END = 8, 12
+
+
+def mark_tail(key: BlockKey) -> BlockKey:
+    return BlockKey(key[:_START] + _MARKER + key[_END:])
+
+
+def is_tail(key: BlockKey) -> bool:
+    return key[_START:_END] == _MARKER
