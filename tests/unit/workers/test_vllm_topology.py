@@ -80,6 +80,7 @@ def test_dense_data_parallel_engine_on_a_second_node(is_external, dp_rank, local
         data_parallel_size=1,
         data_parallel_index=5,
         data_parallel_rank_local=1,
+        data_parallel_size_local=1,
         data_parallel_external_lb=is_external,
         nnodes_within_dp=1,
         prefill_context_parallel_size=1,
