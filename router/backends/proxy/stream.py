@@ -42,12 +42,13 @@ async def read_events(
     returns True, those events are not yielded. ``lend`` may be offered the connection and a function that takes the input
     that it leaves over, until it returns False.
     """
-    tap, num_read = _Tap(response, forward, lend), 0
+    tap = _Tap(response, forward, lend)
     rest: list[bytes] = []  # An event can be megabytes, so its parts are joined only once.
-    is_plain = "content-encoding" not in response.headers
     try:
         while part := await response.content.readany():
-            num_read += len(part)
+            # If the parser turned exactly one chunk into exactly its payload, it now expects the start of a chunk.
+            is_aligned = tap.last_parsed == b"%x\r\n%b\r\n" % (len(part), part)
+            tap.last_parsed = None
             head, end, tail = part.rpartition(b"\n\n")
             if not end and rest and rest[-1].endswith(b"\n") and part.startswith(b"\n"):
                 end, tail = b"\n", part[1:]
@@ -56,8 +57,7 @@ async def read_events(
                 yield batch.pop(), False  # A variable would keep the prompt's IDs for as long as tokens bypass this loop.
             else:
                 rest.append(part)
-            # If the input ends with a line break that the output lacks, the parser took that for the end of a chunk.
-            tap.may_forward = is_plain and tap.may_end_chunk and not rest and num_read == response.content.total_bytes
+            tap.may_forward = is_aligned and not rest and tap.last_parsed is None
             tap.offer_soon()
     finally:
         tap.may_forward = False
@@ -68,12 +68,13 @@ class _Tap(asyncio.Protocol):
     """Sits between a response's socket and aiohttp's protocol until the body ends.
 
     Attributes:
-        may_end_chunk: The bytes that were most recently passed to aiohttp end like a chunk of whole events.
+        last_parsed: The bytes that were most recently passed to aiohttp.
         may_forward: The parser is between two chunks, and all its output has been consumed.
     """
 
     def __init__(self, response: aiohttp.ClientResponse, forward: Callable[[bytes], bool], lend: Lend | None = None) -> None:
-        self.may_end_chunk = self.may_forward = False
+        self.last_parsed: bytes | None = None
+        self.may_forward = False
         self._forward, self._lend, self._content = forward, lend, response.content
         self._handler = response.connection.protocol if response.connection else None
         if response.connection and (transport := response.connection.transport) and not transport.is_closing():
@@ -112,7 +113,7 @@ class _Tap(asyncio.Protocol):
             self._lend = None
 
     def _parse(self, data: bytes) -> None:
-        self.may_forward, self.may_end_chunk = False, data.endswith(_CHUNK_END)
+        self.may_forward, self.last_parsed = False, data
         self._inner.data_received(data)
         self._check_parser()
 

@@ -80,6 +80,28 @@ async def test_payload_that_looks_like_a_chunk_is_not_forwarded():
     assert b"".join(events for events, _ in outputs) == b"a\n\nx\n\n" + inner
 
 
+async def test_a_chunk_that_the_parser_holds_after_backpressure_is_not_overtaken():
+    async with open_response() as response:
+        transport, protocol, outputs = response.connection.transport, response.connection.protocol, []
+        batches = read_events(response, lambda chunk: outputs.append(chunk[3:-2]) or True)
+        reading = asyncio.ensure_future(anext(batches))
+        await asyncio.sleep(0)
+        transport.get_protocol().data_received(frame(b"a\n\n"))
+        await reading
+        protocol.pause_reading()
+        protocol.resume_reading()
+        transport.get_protocol().data_received(frame(b"b\n\n"))
+        reading = asyncio.ensure_future(anext(batches))
+        reading.add_done_callback(lambda done: outputs.append(done.result()[0]))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        for packet in (frame(b"c\n\n"), END):
+            transport.get_protocol().data_received(packet)
+        await asyncio.wait([reading])
+        outputs += [events async for events, _ in batches]
+    assert b"".join(outputs) == b"b\n\nc\n\n"
+
+
 async def test_a_lost_connection_raises():
     with pytest.raises(aiohttp.ClientPayloadError):
         await relay([frame(b"a\n\n"), frame(b"b\n\n")])
