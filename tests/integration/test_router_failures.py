@@ -348,7 +348,7 @@ async def test_a_slow_reader_does_not_fill_the_routers_memory(nodes: list[FakeNo
         assert decode.decoding == 1
         assert decode.given_out < 50_000
         assert not reader.at_eof()
-        writer.close()
+        writer.transport.abort()
         with contextlib.suppress(ConnectionError):
             await writer.wait_closed()
         await cluster.idle(nodes)
