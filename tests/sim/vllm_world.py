@@ -124,11 +124,14 @@ class World:
                 return format_metrics(engine.steps, block_size=1, num_blocks=engine.kv_tokens).encode()
             return json.dumps({"data": [{"id": each, "parent": each != "m"} for each in engine.models]}).encode()
 
+        async def iter_any():
+            yield await read()
+
         kind = {"content-type": "text/event-stream" if body.get("stream") else "application/json"}
         engine.running += "authorization" in headers
         try:
             async with contextlib.aclosing(engine.generate(body)) as parts:
-                content = SimpleNamespace(readany=lambda: anext(parts, b""))
+                content = SimpleNamespace(readany=lambda: anext(parts, b""), iter_any=iter_any)
                 yield SimpleNamespace(status=status, headers=kind, read=read, content=content, connection=None)
         finally:
             engine.running -= "authorization" in headers
