@@ -20,7 +20,7 @@ router:
   envFrom: []
   volumeMounts: []
   resources:
-    requests: {cpu: 1, memory: 512Mi}
+    requests: {cpu: 1, memory: 512Mi} # a limit must also cover the bodies in flight; see --max-inflight-bytes
   service:
     type: ClusterIP
     port: 8000

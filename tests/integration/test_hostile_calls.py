@@ -28,6 +28,7 @@ from kvferry.control import (
     ListPrompts,
     OpenGrant,
     PinPrompt,
+    Prefetch,
     ReadBlocks,
     RevokeGrant,
     TakeOver,
@@ -84,6 +85,7 @@ def right(world: Scene, ticket: Ticket) -> dict[Rpc[Any, Any], Any]:
         api.READ_BLOCKS: ReadBlocks(ticket, tuple(READ)),
         api.COPY_PROMPT: CopyPrompt(COPIED[-1].hex(), NodeId("p")),
         api.FETCH_BLOCKS: FetchBlocks(world.source.node.address, tuple(FETCHED), world.random.random() < 0.5),
+        api.PREFETCH: Prefetch(tuple(FETCHED), skip_peer_fetch=True),
     }
 
 
