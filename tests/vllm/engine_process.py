@@ -56,7 +56,9 @@ def main() -> None:
                 engine.collective_rpc("reload_weights", kwargs={"weights_path": command["reload"]})
                 continue
             if "forget" in command:
-                engine.reset_prefix_cache()
+                deadline = time.monotonic() + 5  # The store holds blocks until its copies have ended.
+                while not (engine.reset_prefix_cache() or engine.has_unfinished_requests()) and time.monotonic() < deadline:
+                    engine.step()
                 continue
             extra = {"kv_transfer_params": command["params"]} if command["params"] else None
             sampling = SamplingParams(temperature=0, max_tokens=command["max_tokens"], ignore_eos=True, extra_args=extra)

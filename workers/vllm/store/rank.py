@@ -88,7 +88,6 @@ class RankStore(Session):
         self._tasks = Tasks(loop)
         self._copying = copying
         self._copier = copier or Copier(HostDevice())
-        self._is_synchronous = copier is None
         self._session: Attachment | None = None
         self._copies: list[Future[None]] = []  # includes all unfinished copies
         self._arena: Bytes | None = None
@@ -139,17 +138,15 @@ class RankStore(Session):
             )
 
     def write(self, copies: Iterable[Copy]) -> None:
-        """Start copying computed blocks into the store. Copies from host memory are done when this returns."""
+        """Start copying computed blocks into the store. The scheduler holds them until the copy is reported."""
         for copy in copies:
             self._count_started()
             num_slots = len(copy.slots.get(self.access.pool, ())) if self.access else 0
             started = self._start(copy, self.share.select_writes(num_slots), self._copier.device.record_event(), to_engine=False)
             if started is None:
                 self._end(copy, is_read=False, is_complete=False)
-                continue
-            if self._is_synchronous:
-                wait([started])
-            started.add_done_callback(partial(self._end_write, copy))
+            else:
+                started.add_done_callback(partial(self._end_write, copy))
 
     def wait_briefly(self, seconds: float) -> None:
         """Wait for a running copy to end, unless there is already a result."""
@@ -177,6 +174,8 @@ class RankStore(Session):
 
     async def on_attached(self, attachment: Attachment) -> None:
         attached, worker = attachment.attached, self._worker
+        if isinstance(self._copier.device, HostDevice):  # For another device, pinning maps the pages.
+            await asyncio.to_thread(attachment.arena.touch)
         pool = f"{attached.address}/{attached.membership or -attached.attachment}"
         has_shards = any(shard.fingerprint != worker.fingerprint for shard in worker.shards)
         socket_id, num_ranks = identify_socket(self.directory), self.share.num_ranks
