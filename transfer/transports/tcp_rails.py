@@ -48,10 +48,12 @@ class LinkSources:
             if sources == self._sources:
                 return
             self._forget_closed(descriptors)
-            vacant = Counter(sources[index % len(sources)] for index in range(len(self._streams)))
-            for name, source in self._streams.items():
+            num_streams = len(self._streams) + len(self._destinations)  # including those that an earlier move has yet to replace
+            vacant = Counter(sources[index % len(sources)] for index in range(num_streams))
+            for name, source in list(self._streams.items()):
                 vacant[source] -= 1
                 if vacant[source] < 0:
+                    del self._streams[name]  # Its descriptor may stay open for longer than its replacement takes to connect.
                     _shut_down(descriptors[name], name)
             self._sources, self._destinations = sources, list(vacant.elements())
 
