@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeAlias, cast
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
-from pydantic_core import from_json
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys, hash_root
 from kvferry.transfer import native
@@ -30,8 +30,8 @@ def parse_tokens(text: bytes | memoryview) -> Tokens | None:
     if HAS_CORE:
         return np.frombuffer(packed, np.uint32) if (packed := native.prompts.parse_tokens(text)) else None
     try:
-        return to_tokens(from_json(bytes(text)))
-    except ValueError:
+        return to_tokens(msgspec.json.decode(text))
+    except (msgspec.DecodeError, RecursionError, ValueError):
         return None
 
 
