@@ -1,6 +1,6 @@
 """Starts one vLLM instance per store and sends each turn to all of them, one request at a time.
 
-The order of the setups is drawn anew for every turn, so a drift in the machine's speed affects them equally. No setup is paused,
+The order of the setups is shuffled for every turn, so a drift in the machine's speed affects them equally. No setup is paused,
 because a store saves KV after the response and exchanges heartbeats.
 """
 

@@ -1,6 +1,6 @@
 """One restore from disk. Threads read, verify and scatter its batches, and the event loop seals them in order.
 
-A thread writes to the arena only after its read and before :meth:`Restore.abort` returns. Whoever releases the blocks aborts the
+A thread writes to the arena only after its read and before :meth:`Restore.abort` returns. The caller that frees blocks aborts the
 restore first, so a late read never lands in a reallocated block or in another generation.
 """
 
