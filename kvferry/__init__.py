@@ -1,7 +1,7 @@
 """KV-cache transfer for prefill/decode disaggregation.
 
 The top-level modules define the types, errors and configuration that the subpackages share. They import no subpackage.
-The Python client (docs/client.md) is imported when one of its names is first used.
+The Python client (docs/start/client.md) is imported when one of its names is first used.
 """
 
 import importlib

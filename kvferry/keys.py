@@ -2,7 +2,7 @@
 
 Block keys form a hash chain: ``key(i) = H(key(i-1), token IDs of block i)``. The root covers the namespace, fingerprint, block
 size and extra keys. A key therefore identifies the whole prefix up to its block and never matches in another namespace or model
-(invariant I8). Keys are stored data; see docs/compatibility.md before changing them.
+(invariant I8). Keys are stored data; see docs/reference/compatibility.md before changing them.
 """
 
 from __future__ import annotations

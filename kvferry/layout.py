@@ -7,7 +7,7 @@ the pages of one layer's tensor are adjacent, as in the per-layer tensors of pag
 Pipeline parallelism gives a rank a range of layers, and tensor parallelism gives it an equal share of the KV heads. With more
 ranks than heads, ``head_copies`` consecutive ranks hold the same heads. An MLA latent is one head, replicated on every rank.
 
-Field names and enum values are stored data; see docs/compatibility.md before changing them.
+Field names and enum values are stored data; see docs/reference/compatibility.md before changing them.
 """
 
 from __future__ import annotations

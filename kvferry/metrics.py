@@ -1,4 +1,4 @@
-"""The Prometheus metrics of the router and the sidecar. docs/generate.py builds docs/metrics.md from these tables."""
+"""The Prometheus metrics of the router and the sidecar. docs/generate.py builds docs/reference/metrics.md from these tables."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ class EngineInfo:
 
 
 class NodeState(Enum):
-    """The lifecycle state of a node. docs/state-machines.md lists the transitions."""
+    """The lifecycle state of a node. docs/design/state-machines.md lists the transitions."""
 
     STARTING = "starting"
     """No worker is attached yet, or the worker has detached."""

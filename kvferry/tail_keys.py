@@ -1,7 +1,7 @@
 """Marks the keys of a hybrid model's tails, so that every tier and peer can tell them from the blocks of a prefix.
 
-The marker is stored data; see docs/compatibility.md. It leaves the first bytes random, which users see, and the last ones, which
-select a partition in Redis. One in 2^32 other keys has it by chance, which affects only ``kvferry blocks``.
+The marker is stored data; see docs/reference/compatibility.md. It leaves the first bytes random, which users see, and the last
+ones, which select a partition in Redis. One in 2^32 other keys has it by chance, which affects only ``kvferry blocks``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 .PHONY: install-grpcurl
 
-# The slow suite runs the examples in docs/api.md.
+# The slow suite runs the examples in docs/reference/api.md.
 test-slow test-ci: install-grpcurl
 
 install-grpcurl: setup

@@ -1,4 +1,4 @@
-"""Generate ``docs/state-machines.md`` from the transition tables in the code."""
+"""Generate ``docs/design/state-machines.md`` from the transition tables in the code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvferry.workers.reference import sequence
 
 __all__ = ["PAGE", "page"]
 
-PAGE = Path(__file__).parents[1] / "docs" / "state-machines.md"
+PAGE = Path(__file__).parents[1] / "docs" / "design/state-machines.md"
 
 _Edge = tuple[Enum, str, Enum]
 

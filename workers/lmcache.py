@@ -1,4 +1,4 @@
-"""An L2 adapter for LMCache's ``native_plugin`` point, on the client's values. docs/lmcache.md is its manual.
+"""An L2 adapter for LMCache's ``native_plugin`` point, on the client's values. docs/start/lmcache.md is its manual.
 
 LMCache submits batches from several threads, polls ``event_fd`` and then drains the completions. Any failure is a cache miss.
 """

@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these values, and values.schema.json checks them.
+# docs/deploy/kubernetes.md explains these values, and values.schema.json checks them.
 
 image:
   # The chart uses REGISTRY/kvferry-{router,daemon,vllm,sglang}:TAG, as built by docker/build.sh. The registry is required.

@@ -55,7 +55,7 @@ def build_sglang_processes(config: UpConfig, run_dir: Path, model_dir: Path, por
 
 def require_sglang(feature: str) -> None:
     if find_spec("sglang") is None:
-        raise ConfigError(f"{feature} needs SGLang", hint="Install kvferry into SGLang's environment: see docs/sglang.md.")
+        raise ConfigError(f"{feature} needs SGLang", hint="Install kvferry into SGLang's environment: see docs/start/sglang.md.")
 
 
 def build_sglang_server(

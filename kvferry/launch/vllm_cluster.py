@@ -101,7 +101,7 @@ def configure_sidecars(
 def require_vllm(who: str) -> None:
     """Raise ConfigError if vLLM is not installed. ``who`` is the command or flag that needs it."""
     if find_spec("vllm") is None:
-        raise ConfigError(f"{who} needs vLLM", hint="Install kvferry into vLLM's environment: see docs/vllm.md.")
+        raise ConfigError(f"{who} needs vLLM", hint="Install kvferry into vLLM's environment: see docs/start/vllm.md.")
 
 
 def router_over(config: UpConfig, port: int, prefill: Sequence[int], decode: Sequence[int], directory: str = "") -> ProcessSpec:

@@ -1,4 +1,7 @@
-"""Mutual TLS between kvferry processes: roles, credentials that reload, and warnings about plaintext. See docs/security.md."""
+"""Mutual TLS between kvferry processes: roles, credentials that reload, and warnings about plaintext.
+
+See docs/deploy/security.md.
+"""
 
 from kvferry.security.credentials import Credentials, configure, get_credentials
 from kvferry.security.exposure import is_loopback, list_warnings, warn_if_exposed

@@ -1,4 +1,4 @@
-"""Format of the disk tier's index file. Object runs use the same records. See docs/compatibility.md before changing it.
+"""Format of the disk tier's index file. Object runs use the same records. See docs/reference/compatibility.md before changing it.
 
 The file starts with a 4 KiB JSON header that holds the format version, fingerprint and layout. One fixed-size record per slot
 follows. Each record ends with its own checksum, so a torn record reads as an empty slot.

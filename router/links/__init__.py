@@ -1,1 +1,1 @@
-"""Link monitoring: the latency and bandwidth matrix, anomaly detection, and steering. See docs/links.md."""
+"""Link monitoring: the latency and bandwidth matrix, anomaly detection, and steering. See docs/operate/links.md."""

@@ -37,7 +37,7 @@ def test_summary_has_median_and_range() -> None:
 
 def test_missing_vllm_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "vllm"]) == 2
-    assert "docs/vllm.md" in capsys.readouterr().err
+    assert "docs/start/vllm.md" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("last", "says"), [(503, "HTTP status 503"), (None, "no response")])

@@ -171,7 +171,7 @@ def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start
 
 
 def test_stored_format(connect, start_sidecar):
-    """Follows the specification in docs/compatibility.md."""
+    """Follows the specification in docs/reference/compatibility.md."""
     sidecar, value = start_sidecar(), make(BLOCK)
     client = connect(None, sidecar, namespace="tenant", **SMALL)
     client.put_value("kéy", value)

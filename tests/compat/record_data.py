@@ -1,4 +1,7 @@
-"""Records the block keys, disk tiers, object runs and Redis entries of the latest release. See docs/compatibility.md."""
+"""Records the block keys, disk tiers, object runs and Redis entries of the latest release.
+
+See docs/reference/compatibility.md.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,7 @@
-"""Records the disk tiers and object runs of each tensor-parallel rank. The argument is the release. See docs/compatibility.md."""
+"""Records the disk tiers and object runs of each tensor-parallel rank. The argument is the release.
+
+See docs/reference/compatibility.md.
+"""
 
 import asyncio
 import shutil

@@ -1,4 +1,4 @@
-"""Checks the command lines and connector settings in version 0.1.0's docs/vllm.md, without vLLM."""
+"""Checks the command lines and connector settings in version 0.1.0's docs/start/vllm.md, without vLLM."""
 
 import contextlib
 import json

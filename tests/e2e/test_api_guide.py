@@ -1,4 +1,4 @@
-"""The examples in docs/api.md run as written, with the address and key that ``kvferry up`` prints."""
+"""The examples in docs/reference/api.md run as written, with the address and key that ``kvferry up`` prints."""
 
 import os
 import re
@@ -11,7 +11,7 @@ import pytest
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "api.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs" / "reference/api.md").read_text()
 PROMPT = "The guide to the admin API looks for this prompt in the cache."  # 62 tokens, so 3 blocks
 
 

@@ -1,4 +1,4 @@
-"""Plants faults one at a time in a serving cluster, and scores the incidents of both routers. docs/links.md has the method."""
+"""Plants faults one at a time in a serving cluster, and scores the incidents of both routers. See docs/operate/links.md."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Runs the commands in docs/load-testing.md against a router over real vLLM. ``make test-loadgen`` installs the tools."""
+"""Runs the commands in docs/operate/load-testing.md against a router over real vLLM. ``make test-loadgen`` installs the tools."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,9 @@ from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, minimal_config, ready, serving
 
 TOOLS = os.environ.get("KVFERRY_LOADGEN_BIN", "")
-COMMANDS = {each.split()[0]: each for each in re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/load-testing.md").read_text())}
+COMMANDS = {
+    each.split()[0]: each for each in re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/operate/load-testing.md").read_text())
+}
 NUM_REQUESTS, NUM_OUTPUT_TOKENS = 16, 32
 
 pytestmark = [

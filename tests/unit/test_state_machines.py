@@ -1,4 +1,4 @@
-"""Check docs/state-machines.md against the transition tables. ``--rewrite`` regenerates the page."""
+"""Check docs/design/state-machines.md against the transition tables. ``--rewrite`` regenerates the page."""
 
 from __future__ import annotations
 

@@ -105,7 +105,9 @@ async def test_stored_responses_and_lease_renewal(tmp_path):
 
 async def test_store_beside_nixl_in_either_order(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
-    documented = re.search(r'(?s)```json\n(\{"kv_connector": "MultiConnector".*?)```', (ROOT / "docs/vllm.md").read_text())[1]
+    documented = re.search(r'(?s)```json\n(\{"kv_connector": "MultiConnector".*?)```', (ROOT / "docs/start/vllm.md").read_text())[
+        1
+    ]
 
     def configure(daemon, role):
         config = json.loads(documented)

@@ -112,7 +112,7 @@ async def test_router_splits_a_request_between_vllm_servers(installed):
 def test_put_get_example(installed):
     example = (ROOT / "examples/put_get.py").read_text()
     assert len(example.splitlines()) <= 12
-    assert example in (ROOT / "docs/client.md").read_text()
+    assert example in (ROOT / "docs/start/client.md").read_text()
     assert installed["base"].run("python", "-c", example) == "64 tokens were cached\n"
 
 

@@ -1,4 +1,4 @@
-"""The Python client, which ``kvferry`` exports. docs/client.md is its manual.
+"""The Python client, which ``kvferry`` exports. docs/start/client.md is its manual.
 
 ``api`` has the public classes, and ``operations`` what they share. They run the coroutines of ``store``, ``values``, ``weights``
 and ``paged_cache`` as ``jobs``, on sidecar pools that a ``session`` keeps attached; ``transfer`` is that of a paged cache, and

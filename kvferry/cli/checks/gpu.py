@@ -72,7 +72,9 @@ def examine_device(device: Device, cache: torch.Tensor, rdma: RdmaSettings = DEF
         if copier.pin(arena.array):
             yield Row("pinning", State.OK, f"pinned an arena of {shown_bytes(nbytes)}")
         else:
-            yield Row("pinning", State.SLOW, "the arena cannot be pinned, so copies use pageable memory", "See docs/gpu.md.")
+            yield Row(
+                "pinning", State.SLOW, "the arena cannot be pinned, so copies use pageable memory", "See docs/deploy/gpu.md."
+            )
         host = arena.array[:nbytes].reshape(num_layers, num_slots, page_bytes)
         copy = _scatter(cache, host)
         for what, check, success in (

@@ -56,7 +56,7 @@ def test_recommendation(results, setting, why):
 
 def test_recommendation_is_spelled_for_each_engine_and_the_chart():
     vllm, sglang = (recommend(make_outcomes(10, 20, 90, engine=engine)).data["settings"] for engine in Engine)
-    helm = {"helm": "--set engine.connector.device_path=nixl", "helm also needs": "nixl.resources; see docs/kubernetes.md"}
+    helm = {"helm": "--set engine.connector.device_path=nixl", "helm also needs": "nixl.resources; see docs/deploy/kubernetes.md"}
     assert vllm == {"kv_connector_extra_config": '{"device_path": "nixl"}', **helm}
     assert sglang == {"environment": "KVFERRY_DEVICE_PATH=nixl", **helm}
 

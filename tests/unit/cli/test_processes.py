@@ -49,7 +49,7 @@ def test_chunks_are_a_matter_of_who_computes_prompts() -> None:
 def test_a_router_over_the_vllms_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     config = UpConfig(prefill=2, decode=1, pool_bytes=1 << 20, context=512)
     monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"docs/vllm\.md"):
+    with pytest.raises(ConfigError, match=r"docs/start/vllm\.md"):
         vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)
     monkeypatch.setattr("kvferry.launch.vllm_cluster.find_spec", lambda name: name)
     specs = vllm_processes(config, Path("/run/k"), Path("/models/m"), 9000)

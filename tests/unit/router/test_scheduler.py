@@ -296,7 +296,7 @@ def test_plugin_whose_observer_raises_still_decides():
 
 
 def test_documented_plugin_loads_from_its_entry_point(tmp_path, monkeypatch, pytestconfig):
-    manual = (pytestconfig.rootpath / "docs/scheduling.md").read_text()
+    manual = (pytestconfig.rootpath / "docs/operate/scheduling.md").read_text()
     (tmp_path / "same_rack.py").write_text(manual.partition("```python\n")[2].partition("```")[0])
     (info := tmp_path / "same_rack-1.dist-info").mkdir()
     (info / "entry_points.txt").write_text("[kvferry.placement]\nsame-rack = same_rack:SameRack\nbroken = builtins:object\n")

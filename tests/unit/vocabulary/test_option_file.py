@@ -25,7 +25,7 @@ def load(tmp_path):
 
 
 def test_documented_example(load, tmp_path):
-    example = re.search(r"(?s)```toml\n(.*?)```", (Path(__file__).parents[3] / "docs/configuration.md").read_text())[1]
+    example = re.search(r"(?s)```toml\n(.*?)```", (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text())[1]
     router, daemon = load("router", example), load("daemon", example)
     assert (router.port, router.directory) == (9000, "redis://redis:6379")
     assert (daemon.pool_bytes, daemon.disk_dir, daemon.directory) == (8 << 30, tmp_path / "cache", router.directory)

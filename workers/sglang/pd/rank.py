@@ -280,7 +280,7 @@ def _read_device_path() -> DevicePath:
 
 
 def _make_refusal(what: str) -> ConfigError:
-    return ConfigError(f"the kvferry transfer backend does not support {what}", hint="See docs/sglang.md#limits.")
+    return ConfigError(f"the kvferry transfer backend does not support {what}", hint="See docs/start/sglang.md#limits.")
 
 
 def _bind_request(transfer: object, request: Any) -> None:

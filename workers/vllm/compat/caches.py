@@ -116,7 +116,7 @@ def can_resume_prompts(engine: VllmConfig) -> bool:
     return bool(engine.scheduler_config.enable_chunked_prefill or not getattr(model.hf_text_config, "prefix_lm", False))
 
 
-def refuse_cache(why: str, hint: str = "See docs/models.md.") -> ConfigError:
+def refuse_cache(why: str, hint: str = "See docs/reference/models.md.") -> ConfigError:
     return ConfigError("the connector does not support this model's KV cache", why=why, hint=hint)
 
 
@@ -191,7 +191,7 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
         case "full":
             pass
         case _:
-            raise refuse_cache(f"some of its layers have a {names[0]}", "Upgrade kvferry, or see docs/models.md.")
+            raise refuse_cache(f"some of its layers have a {names[0]}", "Upgrade kvferry, or see docs/reference/models.md.")
     return CacheGroup(
         blocks,
         specs,

@@ -4,7 +4,7 @@ A prompt is hashed in *units*, the fewest tokens that end on a block boundary in
 attention form the *chain*, whose every prefix is usable. The other groups need only their window or state at a boundary, its
 *tail*, so a hit ends at the last boundary that has both. With one group, the chain's keys are the units' own.
 
-The derivation of the keys is stored data; see docs/compatibility.md.
+The derivation of the keys is stored data; see docs/reference/compatibility.md.
 """
 
 from __future__ import annotations

@@ -120,7 +120,9 @@ def _spell(engine: Engine, setting: DevicePath, path: DevicePath) -> dict[str, s
     """Return the setting as it is written in each place."""
     chart = {"helm": f"--set engine.connector.device_path={setting.value}"}
     if path is not DevicePath.STAGED:
-        chart["helm also needs"] = f"{'rdma.enabled' if path is DevicePath.RDMA else 'nixl.resources'}; see docs/kubernetes.md"
+        chart["helm also needs"] = (
+            f"{'rdma.enabled' if path is DevicePath.RDMA else 'nixl.resources'}; see docs/deploy/kubernetes.md"
+        )
     if engine is Engine.VLLM:
         return {"kv_connector_extra_config": json.dumps({"device_path": setting.value}), **chart}
     return {"environment": f"KVFERRY_DEVICE_PATH={setting.value}", **chart}
