@@ -161,7 +161,7 @@ def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: 
             data, fds, flags, _ = socket.recv_fds(client, _MESSAGE.size, _DESCRIPTORS, socket.MSG_WAITALL)
     except OSError as error:
         raise PeerUnavailableError(
-            "the daemon's shared memory cannot be reached", where=where, why=str(error) or type(error).__name__
+            "the sidecar's shared memory cannot be reached", where=where, why=str(error) or type(error).__name__
         ) from error
     try:
         if flags & socket.MSG_CTRUNC:  # The kernel dropped descriptors because this process is at its limit.
@@ -170,7 +170,7 @@ def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: 
         arena = Arena(fds.pop(0), arena_bytes, ArenaKind.ATTACHED)
     except OSError as error:
         _close_all(fds)
-        raise MemoryUnavailableError("the daemon's arena cannot be mapped", where=where, why=str(error)) from error
+        raise MemoryUnavailableError("the sidecar's arena cannot be mapped", where=where, why=str(error)) from error
     except KvferryError:
         _close_all(fds)
         raise
@@ -181,24 +181,24 @@ def _check(data: bytes, fds: list[int], arena_bytes: int, attachment: int, where
     """Validate the message and descriptors received from the memory socket."""
     if not data:
         raise PeerUnavailableError(
-            "the daemon closed the memory socket",
+            "the sidecar closed the memory socket",
             where=where,
             why="it shares memory with processes of root and its own user only, and only while a worker is attached",
         )
     if len(data) != _MESSAGE.size or len(fds) != _DESCRIPTORS:
         why = f"received {len(data)} bytes and {len(fds)} file descriptors"
-        raise ProtocolError("malformed response on the daemon's memory socket", where=where, why=why)
+        raise ProtocolError("malformed response on the sidecar's memory socket", where=where, why=why)
     magic, version, size, number = _MESSAGE.unpack(data)
     if (magic, version, size) != (_MAGIC, _VERSION, arena_bytes) or os.fstat(fds[0]).st_size < size:
         raise ProtocolError(
-            "the daemon's arena does not match its Attach response",
+            "the sidecar's arena does not match its Attach response",
             where=where,
             why=f"{magic!r} version {version} of {size} bytes, expected {arena_bytes}",
-            hint="Check that the daemon and the worker run the same kvferry version.",
+            hint="Check that the sidecar and the worker run the same kvferry version.",
         )
     if number != attachment:
         raise PeerUnavailableError(
-            "another worker has attached to the daemon",
+            "another worker has attached to the sidecar",
             where=where,
             why=f"attachment {number}, expected {attachment}",
             hint="Retry.",

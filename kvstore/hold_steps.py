@@ -26,38 +26,45 @@ class HoldState(IntEnum):
 class Event(IntEnum):
     """An input to the hold state machine."""
 
-    TAKEN_UNTIL = auto()
+    ACQUIRED_WITH_DEADLINE = auto()
     """The owner acquired blocks with a deadline."""
-    TAKEN = auto()
+    ACQUIRED = auto()
     USED = auto()
     """The owner extended its hold or sealed blocks."""
     RENEWED = auto()
     ADOPTED = auto()
     """The attached worker took over the blocks."""
-    LET_GO = auto()
+    RELEASED = auto()
     EXPIRED = auto()
-    TOUCHED = auto()
+    QUARANTINED = auto()
     """The hold ended while a peer may still read or write its blocks."""
-    QUIET = auto()
+    QUIESCED = auto()
     """No peer can access the blocks any longer."""
+
+    # Released names.
+    TAKEN_UNTIL = ACQUIRED_WITH_DEADLINE
+    TAKEN = ACQUIRED
+    LET_GO = RELEASED
+    TOUCHED = QUARANTINED
+    QUIET = QUIESCED
 
 
 _H = HoldState
 TRANSITIONS: dict[tuple[HoldState, Event], HoldState] = {
-    (_H.ABSENT, Event.TAKEN_UNTIL): _H.TIMED,
-    (_H.ABSENT, Event.TAKEN): _H.BOUND,
-    (_H.ABSENT, Event.LET_GO): _H.ABSENT,
+    (_H.ABSENT, Event.ACQUIRED_WITH_DEADLINE): _H.TIMED,
+    (_H.ABSENT, Event.ACQUIRED): _H.BOUND,
+    (_H.ABSENT, Event.RELEASED): _H.ABSENT,
     (_H.TIMED, Event.USED): _H.TIMED,
     (_H.TIMED, Event.RENEWED): _H.TIMED,
     (_H.TIMED, Event.ADOPTED): _H.BOUND,
-    (_H.TIMED, Event.LET_GO): _H.ABSENT,
+    (_H.TIMED, Event.RELEASED): _H.ABSENT,
     (_H.TIMED, Event.EXPIRED): _H.ABSENT,
-    (_H.TIMED, Event.TOUCHED): _H.QUARANTINE,
+    (_H.TIMED, Event.QUARANTINED): _H.QUARANTINE,
     (_H.BOUND, Event.USED): _H.BOUND,
     (_H.BOUND, Event.ADOPTED): _H.BOUND,
-    (_H.BOUND, Event.LET_GO): _H.ABSENT,
-    (_H.BOUND, Event.TOUCHED): _H.QUARANTINE,
-    (_H.QUARANTINE, Event.QUIET): _H.ABSENT,
+    (_H.BOUND, Event.RELEASED): _H.ABSENT,
+    (_H.BOUND, Event.QUARANTINED): _H.QUARANTINE,
+    (_H.QUARANTINE, Event.QUIESCED): _H.ABSENT,
 }
 
 _WHY = {
@@ -72,6 +79,6 @@ def follow(owner: OwnerId, state: HoldState, event: Event) -> HoldState:
     """Return the state after ``event``. An invalid release raises InternalError, and any other invalid event ProtocolError."""
     after = TRANSITIONS.get((state, event))
     if after is None:
-        kind: type[KvferryError] = InternalError if event in (Event.LET_GO, Event.QUIET) else ProtocolError
+        kind: type[KvferryError] = InternalError if event in (Event.RELEASED, Event.QUIESCED) else ProtocolError
         raise kind(f"block owner {owner} cannot accept event {event.name} while it is {state.name}", why=_WHY[state])
     return after

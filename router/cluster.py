@@ -125,7 +125,7 @@ class Cluster:
             if max_tokens is not None and demand.num_tokens > max_tokens and any(self.registry.find_ready(demand.model)):
                 raise ContextLengthError(
                     f"prompt: needs KV blocks for {demand.num_tokens} tokens, which exceeds the pool capacity of every pair",
-                    hint="Shorten the prompt, or start daemons with a larger --pool-bytes.",
+                    hint="Shorten the prompt, or start sidecars with a larger --pool-bytes.",
                     field="prompt",
                 )
             may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes

@@ -84,7 +84,7 @@ def run(config: RouterConfig) -> int:
     open_files.raise_limit()
     if bool(config.prefill) != bool(config.decode):
         given, missing = ("--prefill", "--decode") if config.prefill else ("--decode", "--prefill")
-        raise ConfigError(f"{given} needs {missing}", hint="Pass both flags, or neither if daemons announce the instances.")
+        raise ConfigError(f"{given} needs {missing}", hint="Pass both flags, or neither if sidecars announce the instances.")
     for warning in list_http_warnings(config):
         log.warning("%s", warning)
     asyncio.run(_serve(config))

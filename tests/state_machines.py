@@ -36,21 +36,17 @@ Late events for finished work are ignored, and old entries are removed.
 _DESCRIPTIONS = {
     "Request": "The router runs one attempt at a time until the request completes or can no longer be retried.",
     "Prefill/decode pair": "The router tracks which pairs of registered nodes have proved that a hand-off between them works.",
-    "Node": "A daemon's state determines whether it accepts new work and when it may exit.",
+    "Node": "A sidecar's state determines whether it accepts new work and when it may exit.",
     "Block ownership": (
         "A hold on blocks is TIMED while it has a deadline: it is a grant that no worker has adopted yet, or a lease that is\n"
         "renewed during a remote read. A BOUND hold lasts as long as the attached worker does. Blocks stay in QUARANTINE while\n"
         "a peer may still access them."
     ),
     "Grant": (
-        "The receiving daemon tracks each grant until its blocks are adopted or freed. `quiet` means that the write window is\n"
-        "closed and no write is in progress; blocks are never freed earlier. `broke` is a protocol violation by the writer,\n"
-        "`taken back` is revocation or expiry, and `agreed` and `differed` are the results of checksum verification."
+        "The receiving sidecar tracks each grant until its blocks are adopted or freed. `quiesced` means that the write window\n"
+        "is closed and no write is in progress; blocks are never freed earlier. `revoked` includes expiry."
     ),
-    "Hand-off": (
-        "The sending daemon tracks each hand-off until its source blocks can be reused. `broke` is a failure with frames still\n"
-        "in flight, and `broke quiet` is a failure with none."
-    ),
+    "Hand-off": "The sending sidecar tracks each hand-off until no frame is in flight and its source blocks can be reused.",
     "Request for KV": (
         "The prefill sidecar matches each request with an offer, and fills its grant with one push for each run of readable\n"
         "blocks. STAGING waits for the rank to download blocks into slots. ABORTING has failed, but its push may still read them."
@@ -59,8 +55,11 @@ _DESCRIPTIONS = {
         "The decode sidecar joins each grant with the answers of the ranks that write it. `closed` means that no write can land\n"
         "any more. A fill succeeds only when every source has also confirmed that it read valid pages."
     ),
-    "Peer link": "The sending daemon connects to a peer on first use and backs off exponentially while the peer is unreachable.",
-    "Reference engine sequence": "The reference engine tracks each request as a sequence that holds its tokens and blocks.",
+    "Peer link": "The sending sidecar connects to a peer on first use and backs off exponentially while it is unreachable.",
+    "Reference engine sequence": (
+        "The reference engine tracks each request as a sequence that holds its tokens and blocks. It is ASKING while the sidecar\n"
+        "allocates its blocks."
+    ),
 }
 
 

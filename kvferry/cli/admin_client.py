@@ -176,10 +176,10 @@ async def _identify(fleet: Fleet, daemons: Sequence[str]) -> dict[str, str]:
     errors: list[KvferryError] = [each.error for each in pools if each.error]
     if errors and len(errors) == len(pools):
         raise PeerUnavailableError(
-            f"cannot reach a daemon at {daemons[0]}",
+            f"cannot reach a sidecar at {daemons[0]}",
             where=Where(peer=daemons[0]),
             why=errors[0].why or errors[0].what,
-            hint="Use the HOST:PORT that the daemon logs as control= at start-up.",
+            hint="Use the HOST:PORT that the sidecar logs as control= at start-up.",
         )
     for pool in pools:
         if pool.status is None:

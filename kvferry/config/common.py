@@ -109,13 +109,13 @@ arena_dir_option = partial(
     metavar="DIR",
 )
 disk_bytes_option = partial(
-    storage_option, 16 << 30, "Size of a daemon's disk tier. The space is reserved on first use.", parse_size
+    storage_option, 16 << 30, "Size of a sidecar's disk tier. The space is reserved on first use.", parse_size
 )
 disk_write_option = partial(
     storage_option,
     DiskWrite.THROUGH,
     "When cached blocks are written to disk. through: soon after they are stored. back: once three quarters of the pool is "
-    "unwritten; unwritten blocks are lost when the daemon exits.",
+    "unwritten; unwritten blocks are lost when the sidecar exits.",
 )
 object_url_option = partial(
     storage_option,

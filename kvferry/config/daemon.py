@@ -47,11 +47,11 @@ def _parse_engine_url(text: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class DaemonConfig(RdmaOptions, MtlsOptions):
-    """Run the sidecar daemon for one engine. It owns the KV memory, caches blocks and transfers them to other daemons."""
+    """Run the sidecar of one engine. It owns the KV memory, caches blocks and transfers them to other sidecars."""
 
     node: str = cluster_option(
         "",
-        "Unique name of this daemon and its engine in the cluster. By default, the host name, followed by the last component of "
+        "Unique name of this sidecar and its engine in the cluster. By default, the host name, followed by the last component of "
         "--socket-dir if that is set.",
         values.parse_name,
     )
@@ -63,7 +63,7 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     )
     ready_fd: int | None = cluster_option(
         None,
-        "Inherited file descriptor to which the daemon writes a newline once an engine can attach, for a supervisor.",
+        "Inherited file descriptor to which the sidecar writes a newline once an engine can attach, for a supervisor.",
         values.parse_count,
         metavar="FD",
     )
@@ -83,7 +83,7 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     )
     engine_url: str = cluster_option(
         "",
-        "URL at which routers reach the engine, or its port on the daemon's advertised host. With --role, the default is 8000.",
+        "URL at which routers reach the engine, or its port on the sidecar's advertised host. With --role, the default is 8000.",
         _parse_engine_url,
     )
     rack: str = cluster_option(

@@ -49,8 +49,8 @@ class UpConfig(RdmaOptions):
     """Options of a local cluster, shared by ``up``, ``demo`` and the serving benchmarks."""
 
     model: str = model_name_option()
-    prefill: int = cluster_option(1, "Number of prefill instances, each with its own daemon.", positive=True)
-    decode: int = cluster_option(1, "Number of decode instances, each with its own daemon.", positive=True)
+    prefill: int = cluster_option(1, "Number of prefill instances, each with its own sidecar.", positive=True)
+    decode: int = cluster_option(1, "Number of decode instances, each with its own sidecar.", positive=True)
     host: str = host_option()
     port: int = port_option(8000)
     path: PathPolicy = path_option()
@@ -62,7 +62,7 @@ class UpConfig(RdmaOptions):
     bandwidth: tuple[Bandwidth, ...] = bandwidth_option()
     disk_dir: Path | None = storage_option(
         None,
-        "Directory for the disk tier, which keeps blocks across evictions and restarts. Each prefill daemon gets a subdirectory.",
+        "Directory for the disk tier, which keeps blocks across evictions and restarts. Each prefill sidecar has a subdirectory.",
         metavar="DIR",
     )
     disk_bytes: int = disk_bytes_option()
@@ -110,7 +110,7 @@ class _EngineClusterConfig(UpConfig):
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class UpCommandConfig(_EngineClusterConfig):
-    """Run a router, daemons and engines on this host until interrupted. Processes that exit are restarted."""
+    """Run a router, sidecars and engines on this host until interrupted. Processes that exit are restarted."""
 
     store_bytes: int = memory_option(
         0,

@@ -66,7 +66,7 @@ class RouterConfig(AdmissionOptions):
         metavar="{embedded,URL}",
     )
     directory_listen: str = cluster_option(
-        "127.0.0.1:0", "Address on which daemons register with the embedded directory. May be unix:PATH.", values.parse_target
+        "127.0.0.1:0", "Address on which sidecars register with the embedded directory. May be unix:PATH.", values.parse_target
     )
     admin_listen: str = cluster_option(
         "127.0.0.1:0", "Address of the gRPC admin API. Port 0 selects a free port. May be unix:PATH.", values.parse_target

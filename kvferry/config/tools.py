@@ -126,7 +126,7 @@ class DrainConfig(AdminClientOptions):
 
     nodes: tuple[str, ...] = option(
         MISSING,
-        "Node name, HOST:PORT of a daemon's control API, or absolute path of its --socket-dir. Nodes drain concurrently.",
+        "Node name, HOST:PORT of a sidecar's control API, or absolute path of its --socket-dir. Nodes drain concurrently.",
         values.list_of(_parse_node),
         operand="NODE",
     )

@@ -23,11 +23,11 @@ from kvferry.types import Role
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class WorkerConfig(MtlsOptions):
-    """Run the reference PyTorch engine, attached to a daemon on the same host."""
+    """Run the reference PyTorch engine, attached to a sidecar on the same host."""
 
     role: Role = cluster_option(MISSING, "Which phases of a request this worker runs.", metavar="{prefill,decode,both}")
     model: str = model_name_option()
-    socket_dir: Path = cluster_option(MISSING, "The --socket-dir of this worker's daemon.", metavar="DIR")
+    socket_dir: Path = cluster_option(MISSING, "The --socket-dir of this worker's sidecar.", metavar="DIR")
     listen: str = network_option(
         "127.0.0.1:0", "Address of the worker's gRPC API. Port 0 selects a free port.", values.parse_target
     )

@@ -65,7 +65,7 @@ def ask_nodes(
         raise ConfigError(
             f"the router at {router} needs a valid key", why=f"HTTP status {status}", hint="Check --admin-key-file."
         )
-    hint = "Set --router URL, or address each daemon by the HOST:PORT of its control API."
+    hint = "Set --router URL, or address each sidecar by the HOST:PORT of its control API."
     if status is None and router.startswith("https:"):
         hint = f"If a private CA signed its certificate, set --http-ca-file. {hint}"
     if status != 200:

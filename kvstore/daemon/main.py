@@ -83,7 +83,7 @@ def _require_writable(ready_fd: int) -> None:
     with contextlib.suppress(OSError, OverflowError):
         if fcntl.fcntl(ready_fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY:
             return
-    raise ConfigError(f"--ready-fd {ready_fd} is not open for writing", hint="Pass a pipe that the daemon inherits.")
+    raise ConfigError(f"--ready-fd {ready_fd} is not open for writing", hint="Pass a pipe that the sidecar inherits.")
 
 
 def _with_defaults(config: DaemonConfig) -> DaemonConfig:
@@ -97,6 +97,6 @@ def _warn_if_hidden(config: DaemonConfig) -> None:
     control = config.advertise or config.listen
     if security.is_loopback(control) and config.directory and not security.is_loopback(config.directory):
         log.warning(
-            "only this machine can reach the daemon, but its directory is remote: %s. Set --listen and --data-listen.",
+            "only this machine can reach the sidecar, but its directory is remote: %s. Set --listen and --data-listen.",
             logs.shown(control=control),
         )

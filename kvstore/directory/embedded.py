@@ -65,7 +65,7 @@ class EmbeddedDirectory:
         self._forget_expired()
         self._placements.give_back()
         if len(self._entries) >= _MAX_NODES and node.address not in self._entries:
-            hint = "Check whether daemons are restarting in a loop."
+            hint = "Check whether sidecars are restarting in a loop."
             raise OverloadedError(f"the directory has reached its limit of {_MAX_NODES} nodes", hint=hint)
         known, expires = self._entries.get(node.address), self._clock.now() + ttl_seconds
         # A renewal keeps the old object, so that the router can compare listings by identity.

@@ -65,8 +65,8 @@ class DiskFolder:
             taken = error.errno == errno.EWOULDBLOCK
             raise ConfigError(
                 f"cannot lock the disk tier in {path}",
-                why="another daemon is using the directory" if taken else str(error),
-                hint="Give each daemon a --disk-dir of its own.",
+                why="another sidecar is using the directory" if taken else str(error),
+                hint="Give each sidecar a --disk-dir of its own.",
             ) from error
         if why := next(filter(None, map(_check_format, list_formats(path))), None):
             os.close(self._fd)

@@ -342,7 +342,7 @@ class BlockPool:
         if claim := self._claims.pop(owner, None):
             self._claimed.difference_update(claim[0])
         elif owner in self._holds:
-            hold = self._step(owner, Event.LET_GO)
+            hold = self._step(owner, Event.RELEASED)
             self._drop(owner, hold, wanted=wanted)
 
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
@@ -353,7 +353,7 @@ class BlockPool:
 
     def quarantine(self, owner: OwnerId) -> None:
         """Keep the owner's blocks reserved until :meth:`release_quarantine`, because a peer may still access them."""
-        hold = self._step(owner, Event.TOUCHED)
+        hold = self._step(owner, Event.QUARANTINED)
         self._deadlines.drop(owner)
         for block in hold.blocks:
             self._blocks[block].quarantined += 1
@@ -361,7 +361,7 @@ class BlockPool:
 
     def release_quarantine(self, owner: OwnerId) -> None:
         """Release quarantined blocks once no peer can access them. Raises InternalError if the owner is not quarantined."""
-        hold = self._step(owner, Event.QUIET)
+        hold = self._step(owner, Event.QUIESCED)
         for block in hold.blocks:
             self._blocks[block].quarantined -= 1
         self._drop(owner, hold)
@@ -467,7 +467,7 @@ class BlockPool:
             raise OutOfBlocksError(
                 f"{owner} needs {total} blocks",
                 why=f"the whole pool has {len(self._blocks)}, so it can never fit",
-                hint="Give the daemon a larger --pool-bytes, or shorten the request.",
+                hint="Give the sidecar a larger --pool-bytes, or shorten the request.",
             )
         if needed > free:
             raise OutOfBlocksError(
@@ -480,7 +480,7 @@ class BlockPool:
     def _get_initial_state(self, owner: OwnerId, deadline: float | None) -> HoldState:
         """Return the initial state of a new hold. Raises ProtocolError if the owner already has one."""
         self._record_claims()
-        event = Event.TAKEN if deadline is None else Event.TAKEN_UNTIL
+        event = Event.ACQUIRED if deadline is None else Event.ACQUIRED_WITH_DEADLINE
         return follow(owner, self._holds.get(owner, _NO_HOLD).state, event)
 
     def _step(self, owner: OwnerId, event: Event) -> Hold:

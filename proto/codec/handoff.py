@@ -193,7 +193,7 @@ class ReleasedService:
     def _find(self, request: Request) -> Rank:
         ranks = self._list_ranks()
         if self._has_one_rank and not ranks:
-            raise PeerUnavailableError("the engine has no daemon attached", where=_WHERE)
+            raise PeerUnavailableError("the engine has no sidecar attached", where=_WHERE)
         return ranks[0] if self._has_one_rank else find_rank(ranks, request)
 
 

@@ -116,7 +116,7 @@ async def test_errors_are_one_line(tmp_path: Path, capsys: pytest.CaptureFixture
             ([f"--router={cluster.url}/other"], 1, "no router answers"),
             ([f"--router=http://127.0.0.1:{no_http}"], 1, f"http://127.0.0.1:{no_http}"),
             (["--router=ftp://x"], 2, "--router cannot be 'ftp://x'"),
-            ([f"--daemon={nobody}"], 1, f"cannot reach a daemon at {nobody}"),
+            ([f"--daemon={nobody}"], 1, f"cannot reach a sidecar at {nobody}"),
             ([f"--router={cluster.url}", "--node=n7"], 2, "unknown node 'n7'"),
         ):
             assert await asyncio.to_thread(main, ["blocks", *arguments]) == status

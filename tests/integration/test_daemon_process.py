@@ -96,7 +96,7 @@ async def test_sockets_of_a_killed_daemon_are_taken_over_and_those_of_a_live_one
     async with daemon_and_directory(tmp_path) as (daemon, directory):
         first = await daemon.ready(directory)
         line = await asyncio.to_thread(refusal, f"--socket-dir={daemon.socket_dir}")
-        assert f"another daemon is running in {daemon.socket_dir}" in line
+        assert f"another sidecar is running in {daemon.socket_dir}" in line
         daemon.kill()
         assert len(list(daemon.socket_dir.iterdir())) >= 2
         daemon.start()

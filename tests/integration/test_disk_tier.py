@@ -274,4 +274,4 @@ async def test_two_daemons_cannot_share_a_disk(tmp_path: Path) -> None:
     async with daemon(tmp_path):
         second = Daemon("q", tmp_path, f"unix:{tmp_path / 'directory.sock'}", f"--disk-dir={tmp_path / 'disk'}")
         assert await asyncio.to_thread(second.process.wait, 20) == 2
-        assert "another daemon is using the directory" in second.log.read_text()
+        assert "another sidecar is using the directory" in second.log.read_text()

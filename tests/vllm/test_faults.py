@@ -54,7 +54,7 @@ async def test_engines_that_do_not_fit_and_a_daemon_that_comes_late(tmp_path: Pa
         }
         late.kill()
         await asyncio.gather(prefill.start(), *(other.start() for other in others.values()))
-        assert "until a daemon serves" in prefill.log.read_text()
+        assert "until a sidecar serves" in prefill.log.read_text()
         own = [(await prefill.ask(tokens, 12)).tokens for tokens in asked]
         late.start()
         await late.ready(directory)

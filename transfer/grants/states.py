@@ -44,17 +44,24 @@ class Event(Enum):
     """Pages or checksums arrived, and more are expected."""
     ALL_ARRIVED = auto()
     """The last expected pages or checksums arrived."""
-    BROKE = auto()
+    PROTOCOL_ERROR = auto()
     """The writer violated the protocol by sending unexpected pages or checksums."""
     PEER_FAILED = auto()
-    TAKEN_BACK = auto()
+    REVOKED = auto()
     """The grant was revoked or expired."""
-    QUIET = auto()
+    QUIESCED = auto()
     """The write window is closed and no write is in progress."""
-    AGREED = auto()
+    VERIFIED = auto()
     """The received pages match the writer's checksums, or no checksums were required."""
-    DIFFERED = auto()
+    CHECKSUM_MISMATCH = auto()
     ADOPTED = auto()
+
+    # Released names.
+    BROKE = PROTOCOL_ERROR
+    TAKEN_BACK = REVOKED
+    QUIET = QUIESCED
+    AGREED = VERIFIED
+    DIFFERED = CHECKSUM_MISMATCH
 
     __hash__ = object.__hash__
 
@@ -63,25 +70,25 @@ _G = GrantState
 TRANSITIONS: dict[tuple[GrantState, Event], GrantState] = {
     (_G.GRANTED, Event.PART_ARRIVED): _G.GRANTED,
     (_G.GRANTED, Event.ALL_ARRIVED): _G.COMPLETING,
-    (_G.GRANTED, Event.BROKE): _G.REVOKING,
+    (_G.GRANTED, Event.PROTOCOL_ERROR): _G.REVOKING,
     (_G.GRANTED, Event.PEER_FAILED): _G.REVOKING,
-    (_G.GRANTED, Event.TAKEN_BACK): _G.REVOKING,
-    (_G.COMPLETING, Event.BROKE): _G.REVOKING,
+    (_G.GRANTED, Event.REVOKED): _G.REVOKING,
+    (_G.COMPLETING, Event.PROTOCOL_ERROR): _G.REVOKING,
     (_G.COMPLETING, Event.PEER_FAILED): _G.COMPLETING,  # All pages have arrived, so the writer is no longer needed.
-    (_G.COMPLETING, Event.TAKEN_BACK): _G.REVOKING,
-    (_G.COMPLETING, Event.QUIET): _G.CHECKING,
-    (_G.CHECKING, Event.BROKE): _G.GONE,
+    (_G.COMPLETING, Event.REVOKED): _G.REVOKING,
+    (_G.COMPLETING, Event.QUIESCED): _G.CHECKING,
+    (_G.CHECKING, Event.PROTOCOL_ERROR): _G.GONE,
     (_G.CHECKING, Event.PEER_FAILED): _G.CHECKING,
-    (_G.CHECKING, Event.TAKEN_BACK): _G.GONE,
-    (_G.CHECKING, Event.AGREED): _G.COMPLETE,
-    (_G.CHECKING, Event.DIFFERED): _G.GONE,
-    (_G.COMPLETE, Event.BROKE): _G.GONE,
+    (_G.CHECKING, Event.REVOKED): _G.GONE,
+    (_G.CHECKING, Event.VERIFIED): _G.COMPLETE,
+    (_G.CHECKING, Event.CHECKSUM_MISMATCH): _G.GONE,
+    (_G.COMPLETE, Event.PROTOCOL_ERROR): _G.GONE,
     (_G.COMPLETE, Event.PEER_FAILED): _G.COMPLETE,
-    (_G.COMPLETE, Event.TAKEN_BACK): _G.GONE,
+    (_G.COMPLETE, Event.REVOKED): _G.GONE,
     (_G.COMPLETE, Event.ADOPTED): _G.GONE,
     (_G.REVOKING, Event.PEER_FAILED): _G.REVOKING,
-    (_G.REVOKING, Event.TAKEN_BACK): _G.REVOKING,
-    (_G.REVOKING, Event.QUIET): _G.GONE,
+    (_G.REVOKING, Event.REVOKED): _G.REVOKING,
+    (_G.REVOKING, Event.QUIESCED): _G.GONE,
 }
 
 

@@ -174,11 +174,11 @@ class GrantTable:
         if entry is None or entry.grant.epoch != epoch or entry.state is GrantState.REVOKING:
             return ()
         if now >= entry.deadline:
-            return self._end(entry, Event.TAKEN_BACK, _expired(entry.grant))
+            return self._end(entry, Event.REVOKED, _expired(entry.grant))
         try:
             entry.arrivals.add_pages(span, nbytes, source)
         except ProtocolError as error:
-            return self._end(entry, Event.BROKE, error)
+            return self._end(entry, Event.PROTOCOL_ERROR, error)
         return self._advance(entry)
 
     def vouched(
@@ -199,17 +199,17 @@ class GrantTable:
         if entry is None or entry.grant.epoch != epoch or entry.state is GrantState.REVOKING:
             return ()
         if now >= entry.deadline:
-            return self._end(entry, Event.TAKEN_BACK, _expired(entry.grant))
+            return self._end(entry, Event.REVOKED, _expired(entry.grant))
         try:
             is_new = entry.arrivals.add_checksums(checksums, writer, source)
         except ProtocolError as error:
-            return self._end(entry, Event.BROKE, error)
+            return self._end(entry, Event.PROTOCOL_ERROR, error)
         return self._advance(entry) if is_new else ()
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> tuple[Command, ...]:
         """Record that :class:`CloseWindow` has finished: the window is closed and no write is in progress."""
         entry = self._find(grant, epoch)
-        self._transition(entry, Event.QUIET)
+        self._transition(entry, Event.QUIESCED)
         if entry.state is GrantState.GONE:
             return (FreeBlocks(entry.owner),)
         sources = entry.arrivals.list_unverified()
@@ -227,7 +227,7 @@ class GrantTable:
         try:
             entry.arrivals.verify(checksums, source)
         except ChecksumMismatchError as error:
-            return self._end(entry, Event.DIFFERED, error)
+            return self._end(entry, Event.CHECKSUM_MISMATCH, error)
         return () if entry.arrivals.list_unverified() else self._complete(entry)
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> tuple[Command, ...]:
@@ -239,7 +239,7 @@ class GrantTable:
 
     def revoke(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> tuple[Command, ...]:
         """Revoke the grant and fail it with ``error``."""
-        return self._end(self._find(grant, epoch), Event.TAKEN_BACK, error)
+        return self._end(self._find(grant, epoch), Event.REVOKED, error)
 
     def adopt(self, grant: GrantId, epoch: Epoch) -> tuple[Grant, OwnerId]:
         """Remove a complete grant so that the decode side can use its blocks, and return the grant and the blocks' owner.
@@ -260,7 +260,7 @@ class GrantTable:
             deadline = heapq.heappop(self._deadlines)
             if self._is_live(deadline):
                 entry = self._entries[deadline[1]]
-                commands += self._end(entry, Event.TAKEN_BACK, _expired(entry.grant))
+                commands += self._end(entry, Event.REVOKED, _expired(entry.grant))
         return commands
 
     def next_deadline(self) -> float | None:
@@ -300,7 +300,7 @@ class GrantTable:
         return (CloseWindow(entry.grant),)
 
     def _complete(self, entry: _Entry) -> tuple[Command, ...]:
-        self._transition(entry, Event.AGREED)
+        self._transition(entry, Event.VERIFIED)
         return (Completed(entry.grant),)
 
     def _find_writable_blocks(self, grant: Grant) -> set[BlockId]:

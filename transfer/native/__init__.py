@@ -33,6 +33,7 @@ __all__ = [
     "copy",
     "create_doorbell",
     "create_ring",
+    "describe_implementation",
     "open_strided_window",
     "prompts",
     "receive_now",
@@ -42,8 +43,13 @@ __all__ = [
 DETAIL: str
 """The implementation in use: "native core", or "python twin (REASON)" for the fallback.
 
-The value appears in transfer reports and benchmark JSON, so its wording is part of the interface.
+The value appears in benchmark JSON, so its wording is part of the interface. Messages use :func:`describe_implementation`.
 """
+
+
+def describe_implementation(detail: str | None = None) -> str:
+    """Return ``detail``, by default :data:`DETAIL`, in the words that reports and logs use."""
+    return (DETAIL if detail is None else detail).replace("python twin", "pure-Python fallback", 1)
 
 
 def _select_implementation() -> tuple[Any, str]:

@@ -48,9 +48,10 @@ __all__ = [
 
 def require_core() -> None:
     """Raise ConfigError unless the native core is in use and was built with RDMA support."""
-    if VerbsLink is None or native.DETAIL != "native core":
+    is_core = native.DETAIL == "native core"
+    if VerbsLink is None or not is_core:
         raise ConfigError(
             "RDMA transfers require the native core with libibverbs support",
-            why="the native core was built without infiniband/verbs.h" if native.DETAIL == "native core" else native.DETAIL,
+            why="the native core was built without infiniband/verbs.h" if is_core else native.describe_implementation(),
             hint="Install libibverbs-dev and a C++ compiler, reinstall kvferry, and leave KVFERRY_NATIVE unset.",
         )

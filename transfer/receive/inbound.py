@@ -311,8 +311,8 @@ class InboundHandshake:
             raise VersionMismatchError(
                 "the peer does not send page checksums",
                 where=self._where(),
-                why="it uses GPUDirect or its version does not support them, but this daemon runs with --verify=full",
-                hint="Run the same version of kvferry on both sides, or use --verify=sampled on this daemon.",
+                why="it uses GPUDirect or its version does not support them, but this sidecar runs with --verify=full",
+                hint="Run the same version of kvferry on both sides, or use --verify=sampled on this sidecar.",
             )
         if self._verify is Verify.SAMPLED and hello.stream == 0 and not self._regions.has_device_memory:  # Warn once per link.
             log.warning("skipping checksum verification for peer %s", shown(peer=self._peer_name, why="it sends no checksums"))

@@ -56,7 +56,7 @@ def dial(endpoint: DataEndpoint, target: NodeAddress, path: Path, seconds: float
             f"the peer cannot be reached at {address}" + (f" from {source}" if source else ""),
             where=Where(stage=Stage.CONNECT, peer=str(target), path=path),
             why=str(error),
-            hint="Check that its daemon is running and that this host can reach the address.",
+            hint="Check that its sidecar is running and that this host can reach the address.",
         ) from error
     set_options(sock)
     return sock
@@ -94,7 +94,7 @@ def greet(
         send_with_descriptors(sock, encode(replace(hello, target=name_target(target))), fds)
         response, peer_fds = read_frame_with_descriptors(sock, seconds, MAX_REGIONS)
     except OSError as error:
-        hint = "Check whether its daemon is stalled or overloaded."
+        hint = "Check whether its sidecar is stalled or overloaded."
         raise PeerUnavailableError("the peer did not respond to the handshake", where=where, why=str(error), hint=hint) from error
     except KvferryError as error:
         placed(error, where)
@@ -107,7 +107,7 @@ def greet(
             case Refuse(identity, refusal):
                 _raise_refusal(hello.identity, identity, target, where, refusal)
             case None:
-                hint = "Check the peer daemon's log for the cause."
+                hint = "Check the peer sidecar's log for the cause."
                 raise PeerUnavailableError("the peer closed the connection during the handshake", where=where, hint=hint)
             case _:
                 raise ProtocolError(f"unexpected {type(response).__name__} frame in response to HELLO", where=where)
@@ -181,7 +181,7 @@ def _authenticate(
 
 def _verify_address(found: NodeAddress, target: NodeAddress, where: Where) -> None:
     if found != target:
-        what, hint = "the peer is not the daemon that issued the ticket", "Request a new ticket."
+        what, hint = "the peer is not the sidecar that issued the ticket", "Request a new ticket."
         if found.node != target.node:
             raise OtherNodeError(what, where=where, why=f"{found} is listening at its address", hint=hint)
         raise PeerUnavailableError(what, where=where, why=f"it was restarted and is now {found}", hint=hint)

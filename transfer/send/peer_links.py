@@ -39,21 +39,21 @@ class LinkState(Enum):
 
 
 class Event(Enum):
-    WANTED = auto()
-    REACHED = auto()
+    REQUESTED = auto()
+    CONNECTED = auto()
     REFUSED = auto()
     """The peer responded, but no link was established."""
-    UNREACHED = auto()
+    UNREACHABLE = auto()
     ENDED = auto()
 
 
 _L = LinkState
 TRANSITIONS: dict[tuple[LinkState, Event], LinkState] = {
-    (_L.ABSENT, Event.WANTED): _L.CONNECTING,
-    (_L.CONNECTING, Event.REACHED): _L.ESTABLISHED,
+    (_L.ABSENT, Event.REQUESTED): _L.CONNECTING,
+    (_L.CONNECTING, Event.CONNECTED): _L.ESTABLISHED,
     (_L.CONNECTING, Event.REFUSED): _L.ABSENT,
-    (_L.CONNECTING, Event.UNREACHED): _L.BACKOFF,
-    (_L.BACKOFF, Event.WANTED): _L.CONNECTING,
+    (_L.CONNECTING, Event.UNREACHABLE): _L.BACKOFF,
+    (_L.BACKOFF, Event.REQUESTED): _L.CONNECTING,
     (_L.ESTABLISHED, Event.ENDED): _L.ABSENT,
 }
 
@@ -96,13 +96,13 @@ class PeerLinks:
                 hint=f"Retry in {entry.retry_at - now:.1f} s.",
             )
         if before in (LinkState.ABSENT, LinkState.BACKOFF):
-            self._transition(peer, Event.WANTED)
+            self._transition(peer, Event.REQUESTED)
             return LinkState.ABSENT
         return before
 
     def reached(self, peer: NodeAddress) -> None:
         """Record a successful connection and reset the backoff."""
-        self._transition(peer, Event.REACHED)
+        self._transition(peer, Event.CONNECTED)
         self._peers[peer].num_failures = 0
 
     def refused(self, peer: NodeAddress) -> None:
@@ -111,7 +111,7 @@ class PeerLinks:
 
     def unreached(self, peer: NodeAddress, error: KvferryError, now: float, chance: Chance) -> None:
         """Start a backoff that doubles with each failure. Jitter keeps the peer's many senders from retrying together."""
-        self._transition(peer, Event.UNREACHED)
+        self._transition(peer, Event.UNREACHABLE)
         entry = self._peers[peer]
         backoff = min(_MAX_BACKOFF_SECONDS, _INITIAL_BACKOFF_SECONDS * 2.0**entry.num_failures)
         entry.num_failures = min(entry.num_failures + 1, 10)

@@ -54,9 +54,9 @@ class Event(Enum):
     ANNOUNCED_ALL = auto()
     ALL_ARRIVED = auto()
     """All pages have arrived and any required checksums have been sent."""
-    BROKE = auto()
+    FAILED_IN_FLIGHT = auto()
     """The hand-off failed with frames still in flight."""
-    BROKE_QUIET = auto()
+    FAILED_IDLE = auto()
     """The hand-off failed and no frame is in flight."""
 
     __hash__ = object.__hash__
@@ -65,13 +65,13 @@ class Event(Enum):
 _S = SessionState
 TRANSITIONS: dict[tuple[SessionState, Event], SessionState] = {
     (_S.OPEN, Event.ANNOUNCED_ALL): _S.CLOSING,
-    (_S.OPEN, Event.BROKE): _S.FAILING,
-    (_S.OPEN, Event.BROKE_QUIET): _S.FAILED,
+    (_S.OPEN, Event.FAILED_IN_FLIGHT): _S.FAILING,
+    (_S.OPEN, Event.FAILED_IDLE): _S.FAILED,
     (_S.CLOSING, Event.ALL_ARRIVED): _S.DONE,
-    (_S.CLOSING, Event.BROKE): _S.FAILING,
-    (_S.CLOSING, Event.BROKE_QUIET): _S.FAILED,
-    (_S.FAILING, Event.BROKE): _S.FAILING,
-    (_S.FAILING, Event.BROKE_QUIET): _S.FAILED,
+    (_S.CLOSING, Event.FAILED_IN_FLIGHT): _S.FAILING,
+    (_S.CLOSING, Event.FAILED_IDLE): _S.FAILED,
+    (_S.FAILING, Event.FAILED_IN_FLIGHT): _S.FAILING,
+    (_S.FAILING, Event.FAILED_IDLE): _S.FAILED,
 }
 
 
@@ -381,7 +381,7 @@ class Session:
     def _advance(self) -> None:
         """Move to FAILING, FAILED or DONE if the recorded error and the outstanding work call for it."""
         if self._error is not None:
-            self._transition(Event.BROKE if self._in_flight else Event.BROKE_QUIET)
+            self._transition(Event.FAILED_IN_FLIGHT if self._in_flight else Event.FAILED_IDLE)
         elif (
             self._state is SessionState.CLOSING
             and self._arrived_cells == self._num_expected_cells

@@ -143,7 +143,7 @@ class FakeTransport:
         peer = self._peers.get(target)
         if peer is None or not peer.alive:
             where = Where(stage=Stage.CONNECT, peer=str(target), path=self.path)
-            raise PeerUnavailableError("the peer cannot be reached", where=where, hint="Check that its daemon is running.")
+            raise PeerUnavailableError("the peer cannot be reached", where=where, hint="Check that its sidecar is running.")
         link = FakeLink(self, peer)
         self._links.append(link)
         return link

@@ -23,7 +23,7 @@ _CORE = "native core"
 
 def slowness(*others: str) -> str:
     """Join the reasons why a path is slow: the pure-Python fallback, if in use, then ``others``. Empty if there are none."""
-    fallback = "" if native.DETAIL == _CORE else native.DETAIL
+    fallback = "" if native.DETAIL == _CORE else native.describe_implementation()
     return ", ".join(each for each in (fallback, *others) if each)
 
 

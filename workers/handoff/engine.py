@@ -86,7 +86,7 @@ class HandoffEngine:
         self.run(self._switch, link)
 
     def _switch(self, link: Link | None) -> None:
-        error = PeerUnavailableError("the engine lost its daemon", where=WHERE, hint="Retry when it is back.")
+        error = PeerUnavailableError("the engine lost its sidecar", where=WHERE, hint="Retry when it is back.")
         self.receiver.abort_all(error)
         self.sender.release_all(error)
         self._outbox.switch(link)

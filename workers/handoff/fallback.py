@@ -70,7 +70,7 @@ class LocalLink:
 
     def close(self) -> None:
         self._port.is_closed = True
-        self.exchange.close(PeerUnavailableError("the engine has no daemon attached", where=WHERE))
+        self.exchange.close(PeerUnavailableError("the engine has no sidecar attached", where=WHERE))
 
 
 class _Port:

@@ -151,7 +151,7 @@ class StagedMemory:
     def copy(self, cargo: Cargo, slots: Sequence[int], after: Event | None, *, to_host: bool) -> Copies:
         pool, host = self.pool, self._host
         if pool is None or after is None:
-            raise PeerUnavailableError("the engine lost its daemon", where=WHERE)
+            raise PeerUnavailableError("the engine lost its sidecar", where=WHERE)
         if not slots:
             return [self._copier.wait(after)]
         if self._check is not None and not to_host:

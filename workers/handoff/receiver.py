@@ -89,7 +89,7 @@ class Receiver:
             return
         self._loads[load] = None
         if self._outbox.link is None:
-            self.abort(load, PeerUnavailableError("the engine has no daemon attached", where=WHERE))
+            self.abort(load, PeerUnavailableError("the engine has no sidecar attached", where=WHERE))
         elif load.watched and load.error is None:
             load.watch, load.promised = new_key(), ()
             self._watches[load.watch] = load

@@ -104,7 +104,7 @@ class Sender:
 
     def offer(self, out: Outgoing) -> None:
         if self._outbox.link is None:
-            self._release(out, PeerUnavailableError("the engine has no daemon attached", where=WHERE))
+            self._release(out, PeerUnavailableError("the engine has no sidecar attached", where=WHERE))
         elif not out.is_closed:
             self._offers[out.terms.key], out.exposed = out, bytearray(sum(out.terms.lengths))
             self._outbox.post(out.terms)

@@ -338,7 +338,7 @@ class Engine:
                     raise InvalidRequestError(
                         f"the completion outgrows the pool of {layout.blocks} blocks of {layout.block_tokens} tokens",
                         where=Where(stage=sequence.stage),
-                        hint="Lower max_tokens, or increase the daemon's --pool-bytes.",
+                        hint="Lower max_tokens, or increase the sidecar's --pool-bytes.",
                         field="max_tokens",
                     ) from None
                 preempted = victim(self._sequences.values())
@@ -456,7 +456,7 @@ class Engine:
             _report_error(sequence, error)
 
     def _replace(self, cache: KvCache, blocks: BlockSource) -> None:
-        why = "the worker reattached to its daemon"
+        why = "the worker reattached to its sidecar"
         for sequence in list(self._sequences.values()):
             error = PeerUnavailableError("the KV pool was replaced", where=Where(stage=sequence.stage), why=why)
             self._end(sequence, error, has_pool=False)

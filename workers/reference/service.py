@@ -151,9 +151,9 @@ class WorkerService:
     def _require_attached(self, stage: Stage) -> tuple[Engine, Attachment]:
         if self._engine is None or self._attachment is None:
             raise PeerUnavailableError(
-                "the worker is not attached to a daemon",
+                "the worker is not attached to a sidecar",
                 where=Where(stage=stage),
-                why="the daemon connection is down",
+                why="the sidecar connection is down",
                 hint="Retry. The worker reattaches automatically.",
             )
         return self._engine, self._attachment
@@ -212,10 +212,10 @@ class _CallListener:
             self._push = None
             self.on_error(
                 OverloadedError(
-                    "the daemon is not consuming page notifications",
+                    "the sidecar is not consuming page notifications",
                     where=Where(stage=Stage.HANDOFF, peer=self._attachment.daemon),
                     why="its doorbell is full",
-                    hint="Retry on another worker. The daemon is stopped or starved of CPU.",
+                    hint="Retry on another worker. The sidecar is stopped or starved of CPU.",
                 )
             )
 

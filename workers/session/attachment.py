@@ -128,7 +128,7 @@ class Attachment:
 
     @property
     def daemon(self) -> str:
-        return f"daemon {self.attached.address}"
+        return f"sidecar {self.attached.address}"
 
     async def await_grant(self, grant: GrantId, epoch: Epoch, timeout: float) -> tuple[BlockId, ...]:
         """Wait for a grant to complete and adopt its blocks. Raises the grant's error if it fails."""
@@ -209,9 +209,9 @@ def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple
     except (OSError, ValueError) as error:
         memory.arena.close()
         if isinstance(error, OSError):
-            raise MemoryUnavailableError("the daemon's doorbell cannot be mapped", where=where, why=str(error)) from error
+            raise MemoryUnavailableError("the sidecar's doorbell cannot be mapped", where=where, why=str(error)) from error
         hint = "Check that both run the same kvferry version."
-        raise ProtocolError("the daemon's doorbell cannot be used", where=where, why=str(error), hint=hint) from error
+        raise ProtocolError("the sidecar's doorbell cannot be used", where=where, why=str(error), hint=hint) from error
     finally:
         os.close(memory.ring_fd)
         os.close(memory.event_fd)
@@ -223,7 +223,7 @@ async def request_pool(socket_dir: Path, method: rpc.Rpc[Any, R], request: objec
         _require_own(socket_dir)
     async with rpc.connect(f"unix:{socket_dir / 'control.sock'}") as channel:
         try:
-            return await rpc.call(channel, method, request, _OPEN_SECONDS, f"daemon at {socket_dir}")
+            return await rpc.call(channel, method, request, _OPEN_SECONDS, f"sidecar at {socket_dir}")
         except CancelledByCallerError as error:  # This caller would have got CancelledError.
             raise PeerUnavailableError(error.what, where=error.where, why="the sidecar is stopping") from error
 
@@ -286,7 +286,7 @@ def _require_own(directory: Path) -> None:
     except OSError as error:
         raise PeerUnavailableError(f"cannot use {directory}", why=str(error)) from error
     if owner != os.getuid():
-        raise ConfigError(f"{directory} belongs to user {owner}", hint="Set socket_dir, and the daemon's --socket-dir.")
+        raise ConfigError(f"{directory} belongs to user {owner}", hint="Set socket_dir, and the sidecar's --socket-dir.")
 
 
 async def keep_attached(
@@ -323,9 +323,9 @@ async def keep_attached(
                 raise
         except (CancelledByCallerError, PeerUnavailableError) as error:  # A sidecar that stops cancels its calls.
             taken_since = None
-            log.debug("the daemon is unavailable: %s", error)
+            log.debug("the sidecar is unavailable: %s", error)
             if (denied := explain_denied(socket_dir)) and denied != reported:
-                log.error("cannot attach to the daemon: %s", denied)
+                log.error("cannot attach to the sidecar: %s", denied)
             reported = denied
         else:
             taken_since = None
@@ -340,7 +340,7 @@ async def _attach_once(
     *,
     wants_framed: bool,
 ) -> None:
-    peer = f"daemon at {socket_dir}"
+    peer = f"sidecar at {socket_dir}"
     channel = rpc.connect(f"unix:{socket_dir / 'control.sock'}")
     responses = rpc.stream(channel, api.ATTACH, worker, None, peer)
     framed: FramedChannel | None = None
@@ -350,24 +350,24 @@ async def _attach_once(
         try:
             arena, doorbell = await asyncio.to_thread(attach_memory, socket_dir, first, _CALL_SECONDS)
         except MemoryUnavailableError as error:  # A local shortage of descriptors or address space may pass.
-            log.warning("cannot map the daemon's memory, retrying: %s", error)
+            log.warning("cannot map the sidecar's memory, retrying: %s", error)
             raise PeerUnavailableError(error.what, where=error.where, why=error.why) from error
         await attached(Attachment(first, arena, doorbell, channel, framed=framed))
         log.info("attached to %s: %d blocks of %d tokens", first.address, first.layout.blocks, first.layout.block_tokens)
-        why = "the daemon closed the stream"
+        why = "the sidecar closed the stream"
         try:
             async for _ in responses:
                 pass
         except KvferryError as error:  # Any error ends the session.
             why = error.why or str(error)
         lost = PeerUnavailableError(
-            "the worker lost its daemon", where=Where(stage=Stage.ATTACH, peer=str(first.address)), why=why, hint="Retry."
+            "the worker lost its sidecar", where=Where(stage=Stage.ATTACH, peer=str(first.address)), why=why, hint="Retry."
         )
         log.warning("%s", lost)
         await SidecarChannel(channel, framed, peer).close()
         await detached(lost)
     except StopAsyncIteration:
-        raise PeerUnavailableError("the daemon closed the Attach stream without a response", where=Where(peer=peer)) from None
+        raise PeerUnavailableError("the sidecar closed the Attach stream without a response", where=Where(peer=peer)) from None
     finally:
         await responses.aclose()
         await SidecarChannel(channel, framed, peer).close()

@@ -92,11 +92,11 @@ class SidecarConnection(Session):
     def current(self) -> Attachment:
         """Return the session that holds the KV cache. Raises PeerUnavailableError if there is none."""
         if self.attachment is None:
-            raise PeerUnavailableError("the engine has no daemon attached", where=Where(stage=Stage.HANDOFF))
+            raise PeerUnavailableError("the engine has no sidecar attached", where=Where(stage=Stage.HANDOFF))
         return self.attachment
 
     def on_refused(self, error: KvferryError) -> None:
-        log.error("hand-offs are disabled because the daemon refused this engine: %s", error)
+        log.error("hand-offs are disabled because the sidecar refused this engine: %s", error)
 
     async def on_attached(self, attachment: Attachment) -> None:
         link = self._connect(attachment)
@@ -191,7 +191,7 @@ class Runtime:
         await self.connection.detach()
         _ = self.connection.attach(self._settings.socket_dir, self._worker, self.endpoint.open_pools)
         if not await self.connection.wait(seconds):
-            log.error("hand-offs are disabled until a daemon serves %s; check its --socket-dir", self._settings.socket_dir)
+            log.error("hand-offs are disabled until a sidecar serves %s; check its --socket-dir", self._settings.socket_dir)
 
     async def _stop(self) -> None:
         await self.tasks.close()

@@ -127,7 +127,7 @@ def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
     if ranks > 1 and settings.store_dir is not None and _RANK not in str(settings.store_dir):
         raise ConfigError(
             f"kv_connector_extra_config names one store_dir for {ranks} ranks",
-            why="a separate store daemon serves one rank",
+            why="a separate store sidecar serves one rank",
             hint=f"Remove store_dir and start the sidecar with --store-bytes, or put {_RANK} in the path.",
         )
     return settings

@@ -338,7 +338,7 @@ class WorkerSide:
             memory.copy_(current[:size])
             for view in self._cache.list_tensors():
                 view.set_(memory.untyped_storage(), view.storage_offset(), view.shape, view.stride())
-        where = "the daemon's arena" if attachment else "the engine's private memory"
+        where = "the sidecar's arena" if attachment else "the engine's private memory"
         log.info("moved the KV cache to %s: %s", where, logs.shown(blocks=self._layout.blocks, bytes=size))
 
 

@@ -62,7 +62,7 @@ class BenchReuseConfig(UpConfig):
         metavar="{reference,vllm}",
         default_text="reference",
     )
-    prefill: int = option(2, "Number of prefill instances, each with its own daemon. At least 2.", group="cluster")
+    prefill: int = option(2, "Number of prefill instances, each with its own sidecar. At least 2.", group="cluster")
     port: int = option(0, "Port of the HTTP API. 0 selects a free port.", parse_port, group="HTTP server")
     tokens: tuple[int, ...] = _workload(
         (128, 512, 1024), "Prompt lengths of the first turn, in tokens.", list_of(parse_count), metavar="N", positive=True

@@ -11,6 +11,7 @@ from rich.table import Table
 from kvferry.bench.transfer.contenders.registry import Impl
 from kvferry.bench.transfer.cost import Cost
 from kvferry.bench.transfer.results import Ratio, Row
+from kvferry.transfer.native import describe_implementation
 
 __all__ = ["format_impl", "show", "show_costs", "show_recommended_streams", "show_sweep", "size_text"]
 
@@ -23,7 +24,7 @@ def show(console: Console, rows: Sequence[Row], found: Sequence[Ratio]) -> None:
         _show_rows(console, pattern, [row for row in rows if row.pattern == pattern])
     console.print("threads: per process, counting those that move data or busy-poll")
     for detail in dict.fromkeys(row.detail for row in rows if row.detail is not None):
-        console.print(f"kvferry: {detail}", markup=False)
+        console.print(f"kvferry: {describe_implementation(detail)}", markup=False)
     _show_many(console, rows)
     _show_layers(console, rows)
     if not found:

@@ -48,7 +48,7 @@ class NodesConfig(AdminClientOptions):
     router: str = option("http://127.0.0.1:8000", "Router that lists the nodes and tokenizes text.", parse_url, group=_NODES)
     daemon: tuple[str, ...] = option(
         (),
-        "Control addresses of the daemons to query, instead of those that the router lists. Append #store0 for only that pool.",
+        "Control addresses of the sidecars to query, instead of those that the router lists. Append #store0 for only that pool.",
         list_of(_parse_daemon),
         group=_NODES,
         metavar="HOST:PORT",

@@ -73,7 +73,7 @@ def _show_counts(pools: Sequence[pb.PoolUsage]) -> None:
     for pool in pools:
         if not pool.error:
             table.add_row(pool.node, *(str(getattr(pool.counts, name)) for name in _COUNTS))
-    new_console().print(table if pools else "No daemons are registered.")
+    new_console().print(table if pools else "No sidecars are registered.")
 
 
 def _show_holds(holds: Sequence[pb.Hold]) -> None:

@@ -83,7 +83,7 @@ def transparent_huge_pages(root: Path = _ROOT) -> Row:
         return Row(what, State.SLOW, "not supported for shared memory by this kernel")
     if mode in ("always", "within_size", "advise", "force"):
         return Row(what, State.OK, f"enabled for shared memory ({mode})")
-    return Row(what, State.SLOW, f"disabled for shared memory ({mode})", f"Before starting daemons, run: echo advise > {switch}")
+    return Row(what, State.SLOW, f"disabled for shared memory ({mode})", f"Before starting sidecars, run: echo advise > {switch}")
 
 
 def dev_shm(pool_bytes: int, needed: bool, root: Path = _ROOT) -> Row:

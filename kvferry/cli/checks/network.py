@@ -28,7 +28,7 @@ def descriptor_passing() -> Row:
         with tempfile.TemporaryDirectory(prefix="kvferry-doctor-") as folder, _listen(Path(folder) / "s") as listener:
             _pass_descriptor(listener)
     except OSError as error:
-        hint = "Daemons and workers need unix sockets to share memory. Allow them in the sandbox, or set TMPDIR to a local disk."
+        hint = "Sidecars and workers need unix sockets to share memory. Allow them in the sandbox, or set TMPDIR to a local disk."
         return Row(what, State.MISSING, f"cannot pass a file descriptor: {error}", hint, needed=True)
     return Row(what, State.OK, "file descriptor passing works", needed=True)
 
@@ -43,7 +43,7 @@ def loopback_tcp() -> Row:
                 listener.settimeout(_TIMEOUT_SECONDS)
                 listener.accept()[0].close()
     except OSError as error:
-        return Row(what, State.MISSING, str(error), "The router needs TCP to reach daemons and workers.", needed=True)
+        return Row(what, State.MISSING, str(error), "The router needs TCP to reach sidecars and workers.", needed=True)
     return Row(what, State.OK, "listening and connecting work", needed=True)
 
 

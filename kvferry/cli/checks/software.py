@@ -17,12 +17,12 @@ _ROOT = Path("/")
 
 def native_core() -> Row:
     """Check whether transfers use the native core or the pure-Python fallback."""
-    from kvferry.transfer.native import DETAIL
+    from kvferry.transfer.native import DETAIL, describe_implementation
 
     if DETAIL.startswith("native core"):
         return Row("native core", State.OK, "compiled and loaded")
     hint = "Install a C++17 compiler (g++ or clang++), reinstall kvferry, and leave KVFERRY_NATIVE unset."
-    return Row("native core", State.SLOW, f"transfers use the {DETAIL}", hint)
+    return Row("native core", State.SLOW, f"transfers use the {describe_implementation()}", hint)
 
 
 def packages(extra: str, purpose: str) -> Row:

@@ -106,7 +106,7 @@ class DoorbellReader:
 
     def close(self) -> None:
         """Fail all open pushes and signal the thread to exit."""
-        why = "its attachment to the daemon ended"
+        why = "its attachment to the sidecar ended"
         self._end(PeerUnavailableError("the worker detached", where=Where(stage=Stage.HANDOFF), why=why, hint="Retry."))
         if self.descriptors is not None:
             for fd in self.descriptors:

@@ -66,7 +66,7 @@ class SocketDir:
             self.path.mkdir(mode=_PRIVATE, parents=True, exist_ok=True)
             self._lock = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
-            hint = "Choose another --socket-dir that the daemon's user owns or can create."
+            hint = "Choose another --socket-dir that the sidecar's user owns or can create."
             raise ConfigError(f"--socket-dir {path} cannot be used", why=error.strerror or str(error), hint=hint) from error
         try:
             self._require_private()
@@ -96,7 +96,7 @@ class SocketDir:
             raise ConfigError(
                 f"--socket-dir {self.path} is accessible to other users",
                 why=f"its mode is {stat.S_IMODE(status.st_mode):04o} and its owner is user {status.st_uid}",
-                hint=f"Choose another --socket-dir, or make the daemon's user its owner and run: chmod 700 {self.path}",
+                hint=f"Choose another --socket-dir, or make the sidecar's user its owner and run: chmod 700 {self.path}",
             )
 
     def _take_lock(self) -> None:
@@ -104,7 +104,7 @@ class SocketDir:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             raise ConfigError(
-                f"another daemon is running in {self.path}", hint="Stop it, or choose another --socket-dir."
+                f"another sidecar is running in {self.path}", hint="Stop it, or choose another --socket-dir."
             ) from error
 
     def _remove_sockets(self) -> None:

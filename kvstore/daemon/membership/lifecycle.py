@@ -23,22 +23,24 @@ class Event(Enum):
 
     WORKER_ATTACHED = auto()
     WORKER_LEFT = auto()
-    DRAIN_ASKED = auto()
+    DRAIN_REQUESTED = auto()
     FINISHED = auto()
     """The drain completed or timed out."""
+
+    DRAIN_ASKED = DRAIN_REQUESTED  # The released name.
 
 
 _S = NodeState
 TRANSITIONS: dict[tuple[NodeState, Event], NodeState] = {
     (_S.STARTING, Event.WORKER_ATTACHED): _S.READY,
-    (_S.STARTING, Event.DRAIN_ASKED): _S.DRAINING,
+    (_S.STARTING, Event.DRAIN_REQUESTED): _S.DRAINING,
     (_S.READY, Event.WORKER_LEFT): _S.STARTING,
-    (_S.READY, Event.DRAIN_ASKED): _S.DRAINING,
+    (_S.READY, Event.DRAIN_REQUESTED): _S.DRAINING,
     (_S.DRAINING, Event.WORKER_LEFT): _S.DRAINING,
-    (_S.DRAINING, Event.DRAIN_ASKED): _S.DRAINING,
+    (_S.DRAINING, Event.DRAIN_REQUESTED): _S.DRAINING,
     (_S.DRAINING, Event.FINISHED): _S.STOPPED,
     (_S.STOPPED, Event.WORKER_LEFT): _S.STOPPED,
-    (_S.STOPPED, Event.DRAIN_ASKED): _S.STOPPED,
+    (_S.STOPPED, Event.DRAIN_REQUESTED): _S.STOPPED,
 }
 
 
@@ -67,7 +69,7 @@ class Lifecycle:
 
     def drain(self, deadline: float) -> None:
         """Start draining, and stop by ``deadline``. A later call replaces the deadline."""
-        self._transition(Event.DRAIN_ASKED)
+        self._transition(Event.DRAIN_REQUESTED)
         self._deadline = deadline
 
     def look(self, *, busy: bool, now: float) -> NodeState:

@@ -108,14 +108,14 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
             "the pool cannot hold the engine's blocks",
             where=Where(stage=Stage.ATTACH, peer=str(address)),
             why=f"it has {arena_bytes} bytes, and {layout.blocks} blocks need {layout.pool_bytes}",
-            hint="Give the daemon a larger --pool-bytes, or the engine a smaller KV cache.",
+            hint="Give the sidecar a larger --pool-bytes, or the engine a smaller KV cache.",
         )
     if layout.blocks == 0:
         raise MemoryUnavailableError(
             "the pool cannot hold a single block",
             where=Where(stage=Stage.ATTACH, peer=str(address)),
             why=f"it has {arena_bytes} bytes, a block of {layout.block_tokens} tokens needs {layout.block_bytes}",
-            hint="Give the daemon a larger --pool-bytes.",
+            hint="Give the sidecar a larger --pool-bytes.",
         )
     needed = layout.blocks_for(worker.context)
     if needed > layout.blocks and not worker.gives_blocks:  # A staging pool moves longer prompts in segments.
@@ -243,7 +243,7 @@ class BasePool:
                 f"{self.address} already has a worker",
                 where=Where(stage=Stage.ATTACH, peer=str(self.address)),
                 why=f"a {other.role.value} worker at {other.target}" if other.target else f"an engine that serves {other.model}",
-                hint="Run one daemon per engine, each with its own --socket-dir.",
+                hint="Run one sidecar per engine, each with its own --socket-dir.",
             )
 
     async def attach(self, worker: WorkerInfo) -> tuple[WorkerSession, Attached]:
@@ -285,7 +285,7 @@ class BasePool:
         self._close_reader(session)
         log.info("worker detached: %s", logs.shown(role=session.worker.role.value, target=session.worker.target))
         where = Where(stage=Stage.ATTACH, peer=str(self.address))
-        gone = PeerUnavailableError("the worker detached", where=where, why="its attachment to the daemon ended", hint="Retry.")
+        gone = PeerUnavailableError("the worker detached", where=where, why="its attachment to the sidecar ended", hint="Retry.")
         self.pushes.worker_left(gone)
         if self.generation_or_none is not None:
             self.generation_or_none.store.worker_left(gone)
@@ -294,7 +294,7 @@ class BasePool:
     def require_allocator(self, *, engine: bool) -> None:
         """Raise ProtocolError unless blocks are allocated by the engine (``engine=True``) or by the daemon (False)."""
         if self.session_or_none is not None and self.worker.gives_blocks is not engine:
-            other = "the daemon" if engine else "the engine"
+            other = "the sidecar" if engine else "the engine"
             raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
 
     async def sweep(self) -> None:

@@ -266,7 +266,7 @@ class Store:
             raise VersionMismatchError(
                 f"cannot open a grant for {request.request}",
                 where=Where(stage=Stage.GRANT),
-                why="this daemon runs with --verify=full, and the caller does not support checksums",
+                why="this sidecar runs with --verify=full, and the caller does not support checksums",
                 hint="Upgrade the router.",
             )
         with self._lock:

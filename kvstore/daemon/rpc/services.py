@@ -84,7 +84,7 @@ class PoolServices:
     async def leave(self) -> None:
         """End the worker's session and withdraw from the directory."""
         where = Where(stage=Stage.ATTACH, peer=str(self._node.address))
-        error = PeerUnavailableError("the daemon ended the session", where=where, why="it is stopping", hint="Attach again.")
+        error = PeerUnavailableError("the sidecar ended the session", where=where, why="it is stopping", hint="Attach again.")
         if (session := self._node.session_or_none) is not None:
             session.end(error)
         await self._announcer.withdraw()

@@ -40,7 +40,7 @@ async def explain_request(
         unreachable = ", ".join(each.instance for each in failures)
         raise NotFoundError(
             f"no node has a record of request {request_id!r}",
-            why="each daemon keeps its latest 1,024 lookups; prompts below one block and vLLM without a store make none"
+            why="each sidecar keeps its latest 1,024 lookups; prompts below one block and vLLM without a store make none"
             + (f"; {unreachable} did not respond" if unreachable else ""),
             hint="Use the `id` field of the response, or the `request=` value in the router's log.",
         )

@@ -42,7 +42,7 @@ def _select(monitor: LinkMonitor, request: pb.GetLinksRequest | pb.ProbeLinksReq
     if max(request.max_instances, len(named)) > _MAX_SIDECARS:
         raise InvalidRequestError(f"a matrix can have at most {_MAX_SIDECARS} sidecars")
     if unknown := [name for name in named if name not in tracker.sidecars]:
-        raise NotFoundError(f"there is no sidecar {unknown[0]!r}", hint="Use the name that its daemon has as --node.")
+        raise NotFoundError(f"there is no sidecar {unknown[0]!r}", hint="Use the name that its sidecar has as --node.")
     if len(named) > 1:
         return sorted(named)
     culprits = [end.sidecar for each in tracker.incidents.open for end in (each.sender, each.receiver) if end]

@@ -59,7 +59,7 @@ class NativeRelay:
         self._max_threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)))
         self._has_warned = False
         if native.Relay is None:
-            log.warning("streams take more CPU time without the native relay: %s", native.DETAIL)
+            log.warning("streams take more CPU time without the native relay: %s", native.describe_implementation())
         elif serves_tls and not can_lend_tls():
             self.warn_about_tls()
 

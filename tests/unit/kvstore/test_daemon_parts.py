@@ -241,14 +241,14 @@ def test_a_daemon_that_others_find_and_cannot_reach_says_so(
 ) -> None:
     config = DaemonConfig(node="n", socket_dir=Path("/s"), directory=directory, listen=listen, advertise=advertise)
     main._warn_if_hidden(config)
-    assert ("only this machine can reach the daemon" in caplog.text) == hidden
+    assert ("only this machine can reach the sidecar" in caplog.text) == hidden
     assert "secret" not in caplog.text
 
 
 def test_a_socket_directory_is_one_daemon_s_and_private(tmp_path: Path) -> None:
     place = SocketDir(tmp_path / "a" / "s")
     assert place.path.stat().st_mode & 0o777 == 0o700
-    with pytest.raises(ConfigError, match="another daemon is running"):
+    with pytest.raises(ConfigError, match="another sidecar is running"):
         SocketDir(tmp_path / "a" / "s")
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(place.data))

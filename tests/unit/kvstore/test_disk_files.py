@@ -194,7 +194,7 @@ def test_a_disk_that_is_too_small_is_not_filled(tmp_path: Path) -> None:
 
 def test_two_daemons_cannot_share_a_folder(tmp_path: Path) -> None:
     first = DiskFolder(tmp_path / "new" / "folder")
-    with pytest.raises(ConfigError, match=r"another daemon is using the directory\. Give each daemon a --disk-dir"):
+    with pytest.raises(ConfigError, match=r"another sidecar is using the directory\. Give each sidecar a --disk-dir"):
         DiskFolder(tmp_path / "new" / "folder")
     first.close()
     DiskFolder(tmp_path / "new" / "folder").close()

@@ -410,11 +410,11 @@ async def test_a_deleted_directory_is_created_and_locked_again(world: World, mon
     other = DiskFolder(world.folder)
     world.gate.error = OSError(5, "Input/output error")
     assert await world.tier.bring(KEYS[:2], 0) == 0
-    await wait_until(lambda: "another daemon" in world.tier.describe_failure())
+    await wait_until(lambda: "another sidecar" in world.tier.describe_failure())
     world.folder.rmdir()
     other.close()
     await wait_until(lambda: not world.tier.describe_failure())
-    with pytest.raises(ConfigError, match="another daemon"):
+    with pytest.raises(ConfigError, match="another sidecar"):
         DiskFolder(world.folder)
 
 

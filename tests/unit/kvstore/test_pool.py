@@ -248,7 +248,7 @@ def test_quarantine_keeps_blocks_without_deadline_until_it_is_lifted() -> None:
         pool.extend(A, 1)
     pool.release_quarantine(A)
     assert pool.counts().free == 3
-    with pytest.raises(InternalError, match="QUIET while it is ABSENT"):
+    with pytest.raises(InternalError, match="QUIESCED while it is ABSENT"):
         pool.release_quarantine(A)
 
 

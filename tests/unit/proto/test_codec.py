@@ -140,7 +140,7 @@ def test_what_people_are_told_of_blocks_survives_the_wire(prompts: StoredPrompts
         assert wire.read(wire.message.FromString(wire.write(value).SerializeToString())) == value  # type: ignore[arg-type]
 
 
-_REPORTS = st.builds(HandoffReport, detail=st.sampled_from(["", "python twin"]))
+_REPORTS = st.builds(HandoffReport, detail=st.sampled_from(["", "pure-Python fallback"]))
 
 
 @given(st.one_of(st.builds(Token, token_id=_UINT32), _REPORTS), _UINT32)

@@ -320,7 +320,7 @@ def test_of_a_writer_that_knows_no_checksums_none_more_are_waited_for(told: tupl
 @pytest.mark.parametrize("end", [Opened.revoke, lambda it: it.expire(1e6)])
 def test_quiet_is_for_closed_windows_only(end: Callable[[Opened], None]) -> None:
     it = Opened()
-    with pytest.raises(InternalError, match="QUIET in state GRANTED"):
+    with pytest.raises(InternalError, match="QUIESCED in state GRANTED"):
         it.quiet()
     with pytest.raises(StaleGrantError):
         it.table.quiet(it.grant.grant, Epoch(4))

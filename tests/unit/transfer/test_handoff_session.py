@@ -173,7 +173,7 @@ def test_a_late_session_says_what_is_missing() -> None:
 
 def test_a_report_says_what_slows_the_path() -> None:
     assert session_of().report().detail == ""
-    assert session_of(detail="python twin").report().detail == "python twin"
+    assert session_of(detail="pure-Python fallback").report().detail == "pure-Python fallback"
 
 
 def test_finishing_twice_is_a_defect_that_changes_nothing() -> None:

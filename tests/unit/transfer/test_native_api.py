@@ -70,6 +70,11 @@ def test_asking_for_the_fallback_goes_before_requiring_the_core() -> None:
     assert done.stdout == "python twin (KVFERRY_NATIVE=off)\n", done
 
 
+def test_reports_name_the_fallback_in_plain_words() -> None:
+    done = imported("from kvferry.transfer.transports.native_link import slowness; print(slowness('tcp'))", KVFERRY_NATIVE="off")
+    assert done.stdout == "pure-Python fallback (KVFERRY_NATIVE=off), tcp\n", done
+
+
 def test_a_core_without_checksums_takes_the_fallbacks() -> None:
     done = imported(_WITHOUT_CHECKSUM)
     assert done.stdout == "native core\n", done

@@ -50,8 +50,8 @@ class ConnectorEndpoint(RankEndpoint):
             pools = await self.register(socket_dir)
         except ProtocolError as error:
             if self._rank.local_rank:
-                hint = "Upgrade it, or run one daemon per rank and put {rank} in socket_dir."
-                raise ConfigError(f"the daemon at {socket_dir} serves only one rank", why=error.why, hint=hint) from error
+                hint = "Upgrade it, or run one sidecar per rank and put {rank} in socket_dir."
+                raise ConfigError(f"the sidecar at {socket_dir} serves only one rank", why=error.why, hint=hint) from error
             pools = RankPools("", "", "")
         self.is_store_shared = pools.is_store_shared
         self.store_dir = socket_dir / pools.store if pools.store else None
