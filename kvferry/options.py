@@ -68,6 +68,8 @@ C = TypeVar("C")
 E = TypeVar("E", bound=Enum)
 
 _GENERAL = "general"
+_GROUP_ORDER = {"arguments": -1, "security": 1, "RDMA": 2, _GENERAL: 3}
+_HELP_WIDTH = 78
 _SWITCH_VALUES = ("true", "false", "yes", "no", "on", "off", "1", "0")
 _PARSERS_BY_TYPE: dict[object, Callable[[str], Any]] = {
     bool: values.parse_bool,
@@ -194,14 +196,14 @@ class _FileOption:
 
 
 def grouped_options(cls: type) -> dict[str, list[Option]]:
-    """Return the options of a config class by group, in declaration order, with the RDMA and general groups last."""
+    """Return the options of a config class by group, in declaration order, with the security, RDMA and general groups last."""
     hints = typing.get_type_hints(cls)
     groups: dict[str, list[Option]] = {}
     for field in dataclasses.fields(cls):
         if field.init:
             group = "arguments" if field.metadata["operand"] else field.metadata["group"]
             groups.setdefault(group, []).append(_resolve(field, hints[field.name]))
-    return dict(sorted(groups.items(), key=lambda item: (item[0] != "arguments", item[0] == _GENERAL, item[0] == "RDMA")))
+    return dict(sorted(groups.items(), key=lambda item: _GROUP_ORDER.get(item[0], 0)))
 
 
 def description_of(cls: type) -> str:
@@ -209,10 +211,19 @@ def description_of(cls: type) -> str:
     return inspect.cleandoc(cls.__doc__ or "")
 
 
-def parse(cls: type[C], argv: Sequence[str], environ: Mapping[str, str] | None = None, *, prog: str, examples: str = "") -> C:
+def parse(
+    cls: type[C],
+    argv: Sequence[str],
+    environ: Mapping[str, str] | None = None,
+    *,
+    prog: str,
+    examples: str = "",
+    main_flags: Sequence[str] = (),
+) -> C:
     """Build the config class ``cls`` from flags, environment variables, the ``--config`` file and defaults.
 
     Prints a warning to standard error for each misspelled variable and each message from the config's ``warnings()`` method.
+    If there are ``main_flags``, ``--help`` describes those and only names the other flags, which ``--help-all`` describes.
 
     Raises:
         ConfigError: A value is invalid or a required option is missing.
@@ -223,7 +234,11 @@ def parse(cls: type[C], argv: Sequence[str], environ: Mapping[str, str] | None =
     options = [each for group in groups.values() for each in group]
     (file_option,) = grouped_options(_FileOption)[_GENERAL]
     groups.setdefault(_GENERAL, []).append(file_option)
-    given = _read_arguments(_build_parser(groups, prog, description_of(cls), examples), [*options, file_option], argv)
+    parser = _build_parser(groups, prog, description_of(cls), examples)
+    short = _build_short_help(groups, prog, description_of(cls), examples, main_flags) if main_flags else parser
+    parser.general.add_argument("-h", "--help", action=_ShowHelp, nargs=0, const=short, help="Show help and exit.")
+    parser.general.add_argument("--help-all", action="help", help="Describe every option and exit.")
+    given = _read_arguments(parser, [*options, file_option], argv)
     path = file_option.convert(*(_find_text(file_option, given, environ) or ("", "")))
     settings = _read_file(path, prog, options) if path else {}
     for each in options:
@@ -333,11 +348,21 @@ def _format_default(value: Any, metavar: str) -> str:
 
 
 class _Parser(argparse.ArgumentParser):
+    general: argparse._ArgumentGroup
+
     def error(self, message: str) -> NoReturn:
         """Exit with a one-line error. argparse quotes the arguments, so credentials are redacted."""
         if missing := re.fullmatch(r"argument (--[\w-]+)\S*: expected one argument", message):
             message += f" (write {missing[1]}=VALUE if the value starts with a dash)"
         self.exit(2, f"kvferry: {redact(message)}. See `{self.prog} --help`.\n")
+
+
+class _ShowHelp(argparse.Action):
+    """Prints the help of the parser in ``const``, and exits."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:  # type: ignore[override]
+        self.const.print_help()
+        parser.exit()
 
 
 class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
@@ -352,7 +377,7 @@ def _build_parser(groups: Mapping[str, Sequence[Option]], prog: str, description
     parser = _Parser(
         prog=prog,
         usage=" ".join([prog, *map(_usage_of, mandatory), "[options]"]),
-        description="\n\n".join(textwrap.fill(text, 78, break_on_hyphens=False) for text in paragraphs),
+        description="\n\n".join(textwrap.fill(text, _HELP_WIDTH, break_on_hyphens=False) for text in paragraphs),
         epilog=examples,
         formatter_class=_HelpFormatter,
         allow_abbrev=False,
@@ -368,8 +393,23 @@ def _build_parser(groups: Mapping[str, Sequence[Option]], prog: str, description
                 add(*each.flags, dest=each.name, nargs="?", const="true")
             else:
                 add(*each.flags, dest=each.name, action="append" if each.is_list else "store")
-    sections[_GENERAL].add_argument("-h", "--help", action="help", help="Show this help and exit.")
+    parser.general = sections[_GENERAL]
     return parser
+
+
+def _build_short_help(
+    groups: Mapping[str, Sequence[Option]], prog: str, description: str, examples: str, main_flags: Sequence[str]
+) -> _Parser:
+    """Return a parser whose help describes the arguments and ``main_flags``, and then names the other flags by group."""
+    by_flag = {flag: each for group in groups.values() for each in group for flag in each.flags}
+    main = [by_flag[flag] for flag in main_flags]
+    lines = [f"other options (see `{prog} --help-all`):"]
+    for title, options in groups.items():
+        if flags := [each.flags[0] for each in options if each.flags and each not in main]:
+            text = f"{title}: {', '.join(flags)}"
+            lines += textwrap.wrap(text, _HELP_WIDTH, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False)
+    shown = {"arguments": groups.get("arguments", ()), "main options": main}
+    return _build_parser(shown, prog, description, "\n\n".join(filter(None, [examples, "\n".join(lines)])))
 
 
 def _usage_of(each: Option) -> str:

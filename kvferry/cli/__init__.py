@@ -14,6 +14,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 from kvferry import __version__, tracing
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
@@ -27,6 +28,8 @@ from kvferry.redact import redact
 
 __all__ = ["main"]
 
+C = TypeVar("C")
+
 
 @dataclass(frozen=True, slots=True)
 class Command:
@@ -37,6 +40,9 @@ class Command:
     extras: str = ""
     config: type | None = None
     """The command's options, for the generated reference. None if it dispatches to further subcommands."""
+    examples: str = ""
+    main_flags: tuple[str, ...] = ()
+    """The flags that most people need, with which ``--help`` and the reference lead."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -105,15 +111,20 @@ def _usage() -> str:
     )
 
 
+def _parse(config: type[C], name: str, arguments: Sequence[str]) -> C:
+    command = _COMMANDS[name]
+    return parse(config, arguments, prog=f"kvferry {name}", examples=command.examples, main_flags=command.main_flags)
+
+
 def _up(arguments: Sequence[str]) -> int:
-    config = parse(UpCommandConfig, arguments, prog="kvferry up", examples=_UP_EXAMPLES)
+    config = _parse(UpCommandConfig, "up", arguments)
     from kvferry.cli.up import run
 
     return run(config)
 
 
 def _demo(arguments: Sequence[str]) -> int:
-    config = parse(DemoConfig, arguments, prog="kvferry demo", examples=_DEMO_EXAMPLES)
+    config = _parse(DemoConfig, "demo", arguments)
     from kvferry.cli.demo import run
 
     return run(config)
@@ -132,7 +143,7 @@ def _sim(arguments: Sequence[str]) -> int:
 
 
 def _doctor(arguments: Sequence[str]) -> int:
-    config = parse(DoctorConfig, arguments, prog="kvferry doctor", examples=_DOCTOR_EXAMPLES)
+    config = _parse(DoctorConfig, "doctor", arguments)
     config.set_up_tool("doctor")
     from kvferry.cli.doctor import run
 
@@ -140,7 +151,7 @@ def _doctor(arguments: Sequence[str]) -> int:
 
 
 def _drain(arguments: Sequence[str]) -> int:
-    config = parse(DrainConfig, arguments, prog="kvferry drain", examples=_DRAIN_EXAMPLES)
+    config = _parse(DrainConfig, "drain", arguments)
     config.set_up_tool("drain")
     from kvferry.cli.drain import run
 
@@ -148,7 +159,7 @@ def _drain(arguments: Sequence[str]) -> int:
 
 
 def _links(arguments: Sequence[str]) -> int:
-    config = parse(LinksConfig, arguments, prog="kvferry links", examples=_LINKS_EXAMPLES)
+    config = _parse(LinksConfig, "links", arguments)
     config.set_up_tool("links")
     from kvferry.cli.links import run
 
@@ -156,7 +167,7 @@ def _links(arguments: Sequence[str]) -> int:
 
 
 def _certs(arguments: Sequence[str]) -> int:
-    config = parse(CertsConfig, arguments, prog="kvferry certs", examples=_CERTS_EXAMPLES)
+    config = _parse(CertsConfig, "certs", arguments)
     config.set_up_tool("certs")
     from kvferry.cli.certs import run
 
@@ -170,21 +181,21 @@ def _blocks(arguments: Sequence[str]) -> int:
 
 
 def _router(arguments: Sequence[str]) -> int:
-    config = parse(RouterConfig, arguments, prog="kvferry router", examples=_ROUTER_EXAMPLES)
+    config = _parse(RouterConfig, "router", arguments)
     from kvferry.router.main import run
 
     return run(config)
 
 
 def _daemon(arguments: Sequence[str]) -> int:
-    config = parse(DaemonConfig, arguments, prog="kvferry daemon", examples=_DAEMON_EXAMPLES)
+    config = _parse(DaemonConfig, "daemon", arguments)
     from kvferry.kvstore.daemon import run
 
     return run(config)
 
 
 def _worker(arguments: Sequence[str]) -> int:
-    config = parse(WorkerConfig, arguments, prog="kvferry worker", examples=_WORKER_EXAMPLES)
+    config = _parse(WorkerConfig, "worker", arguments)
     # Importing torch creates many permanent objects, and collecting garbage meanwhile costs about a second of CPU time.
     gc.disable()
     try:
@@ -230,25 +241,94 @@ _ROUTER_EXAMPLES = """examples:
   kvferry router --host 0.0.0.0 --directory-listen 0.0.0.0:7000
   kvferry router --directory redis://redis:6379
   kvferry router --prefill http://127.0.0.1:8100 --decode http://127.0.0.1:8200"""
-_DAEMON_EXAMPLES = """example:
+_DAEMON_EXAMPLES = """examples:
+  kvferry daemon --role prefill --directory router:7000 --listen 10.0.0.7:7100 --data-listen 10.0.0.7:7200
   kvferry daemon --node decode-0 --socket-dir /run/kvferry/decode-0 --directory router:7000 \\
       --listen 0.0.0.0:7100 --advertise decode-0:7100 --data-listen 0.0.0.0:7200 --data-advertise decode-0:7200"""
 _WORKER_EXAMPLES = """example:
   kvferry worker --role decode --socket-dir /run/kvferry/decode-0 --listen 0.0.0.0:7300 --advertise decode-0:7300"""
 
 _COMMANDS = {
-    "up": Command("Run a complete cluster on this host.", _up, "router,worker", config=UpCommandConfig),
-    "demo": Command("Run two disaggregated requests and verify their tokens.", _demo, "router,worker", config=DemoConfig),
-    "doctor": Command("Check this host's memory, network, RDMA devices and packages.", _doctor, config=DoctorConfig),
+    "up": Command(
+        "Run a complete cluster on this host.",
+        _up,
+        "router,worker",
+        config=UpCommandConfig,
+        examples=_UP_EXAMPLES,
+        main_flags=("--engine", "--model", "--prefill", "--decode", "--port", "--pool-bytes", "--store-bytes", "--vllm-args"),
+    ),
+    "demo": Command(
+        "Run two disaggregated requests and verify their tokens.",
+        _demo,
+        "router,worker",
+        config=DemoConfig,
+        examples=_DEMO_EXAMPLES,
+        main_flags=("--engine", "--model", "--path"),
+    ),
+    "doctor": Command(
+        "Check this host's memory, network, RDMA devices and packages.",
+        _doctor,
+        config=DoctorConfig,
+        examples=_DOCTOR_EXAMPLES,
+        main_flags=("--gpu", "--require", "--pool-bytes", "--listen", "--peer", "--json"),
+    ),
     "blocks": Command("Inspect and manage cached KV blocks, and explain cache misses.", _blocks),
-    "links": Command("Show bandwidth, latency and incidents of the links between sidecars.", _links, config=LinksConfig),
+    "links": Command(
+        "Show bandwidth, latency and incidents of the links between sidecars.",
+        _links,
+        config=LinksConfig,
+        examples=_LINKS_EXAMPLES,
+        main_flags=("--router", "--node", "--probe", "--json"),
+    ),
     "bench": Command("Benchmark transfers, serving, storage and eviction.", _bench),
     "sim": Command("Plan capacity and compare placement policies by simulation.", _sim, "sim"),
-    "drain": Command("Take nodes out of service gracefully.", _drain, config=DrainConfig),
-    "certs": Command("Create or renew development certificates for mTLS.", _certs, "certs", config=CertsConfig),
-    "router": Command("Serve the OpenAI-compatible API and schedule requests.", _router, "router", config=RouterConfig),
-    "daemon": Command("Run the sidecar that stores and transfers an engine's KV blocks.", _daemon, config=DaemonConfig),
-    "worker": Command("Run the reference PyTorch engine.", _worker, "worker", config=WorkerConfig),
+    "drain": Command(
+        "Take nodes out of service gracefully.",
+        _drain,
+        config=DrainConfig,
+        examples=_DRAIN_EXAMPLES,
+        main_flags=("--router", "--timeout", "--admin-key-file"),
+    ),
+    "certs": Command(
+        "Create or renew development certificates for mTLS.",
+        _certs,
+        "certs",
+        config=CertsConfig,
+        examples=_CERTS_EXAMPLES,
+        main_flags=("--hosts", "--days"),
+    ),
+    "router": Command(
+        "Serve the OpenAI-compatible API and schedule requests.",
+        _router,
+        "router",
+        config=RouterConfig,
+        examples=_ROUTER_EXAMPLES,
+        main_flags=("--host", "--port", "--directory-listen", "--directory", "--prefill", "--decode", "--api-keys-file"),
+    ),
+    "daemon": Command(
+        "Run the sidecar that stores and transfers an engine's KV blocks.",
+        _daemon,
+        config=DaemonConfig,
+        examples=_DAEMON_EXAMPLES,
+        main_flags=(
+            "--role",
+            "--directory",
+            "--listen",
+            "--data-listen",
+            "--socket-dir",
+            "--engine-url",
+            "--store-bytes",
+            "--disk-dir",
+        ),
+    ),
+    "worker": Command(
+        "Run the reference PyTorch engine.",
+        _worker,
+        "worker",
+        config=WorkerConfig,
+        examples=_WORKER_EXAMPLES,
+        main_flags=("--role", "--socket-dir", "--model", "--listen"),
+    ),
 }
 
 if __name__ == "__main__":

@@ -33,11 +33,12 @@ __all__ = ["run"]
 
 @dataclass(frozen=True, slots=True)
 class _Benchmark:
-    """A benchmark's one-line summary, its config class, and example arguments for its help."""
+    """A benchmark's one-line summary, its config class, and the example arguments and main flags of its help."""
 
     summary: str
     config: type[Common]
     examples: tuple[str, ...]
+    main_flags: tuple[str, ...] = ()
 
 
 _BENCHES = {
@@ -45,16 +46,19 @@ _BENCHES = {
         "Page transfer throughput and latency (the default).",
         BenchConfig,
         ("--peer nixl,mooncake --baseline --plot throughput.svg", "--paths rdma --perftest --json"),
+        ("--paths", "--sizes", "--peer", "--sweep", "--plot", "--json"),
     ),
     "handoff": _Benchmark(
         "Whole hand-offs through both sidecars, and the software ceiling.",
         BenchHandoffConfig,
         ("--peer nixl,mooncake", "--paths noop"),
+        ("--models", "--paths", "--totals", "--ranks", "--staged", "--peer", "--json"),
     ),
     "reuse": _Benchmark(
         "TTFT with and without prefix reuse, and with vLLM's other KV stores.",
         BenchReuseConfig,
         ("--engine vllm --model ~/models/my-llama --plot reuse.svg", "--tokens 256,2048 --path tcp"),
+        ("--engine", "--model", "--against", "--plot", "--json"),
     ),
     "index": _Benchmark(
         "Sidecar CPU to store and hit a prompt, by tensor-parallel size.", BenchIndexConfig, ("--tp-sizes 1,2,8",)
@@ -69,6 +73,7 @@ _BENCHES = {
         "Collectives under torchrun, slow ranks, and interference from KV traffic.",
         BenchCollectiveConfig,
         ("--sizes 1K,1M,256M --plot collectives.svg", "--collectives moe-dispatch --with-kv-traffic --kv-rates off,100Gbit"),
+        ("--collectives", "--sizes", "--with-kv-traffic", "--plot", "--json"),
     ),
     "dashboard": _Benchmark(
         "First paint, update size and router CPU of the dashboard.", BenchDashboardConfig, ("--nodes 8 --blocks 100k",)
@@ -86,12 +91,16 @@ _BENCHES = {
     ),
     "security": _Benchmark("Cost of mTLS, HTTPS and API keys in TTFT and throughput.", BenchSecurityConfig, ("--path shm",)),
     "sglang": _Benchmark(
-        "Serving latency of SGLang with kvferry and with Mooncake.", BenchSglangConfig, ("--input-tokens 2048",)
+        "Serving latency of SGLang with kvferry and with Mooncake.",
+        BenchSglangConfig,
+        ("--input-tokens 2048",),
+        ("--model", "--against", "--input-tokens", "--output-tokens", "--concurrency", "--json"),
     ),
     "vllm": _Benchmark(
         "Serving latency of vLLM with different KV connectors.",
         BenchVllmConfig,
         ("--model ~/models/my-llama --pool-bytes 2GiB", "--against nixl,kvferry,kvferry-split --input-tokens 3000"),
+        ("--model", "--against", "--input-tokens", "--output-tokens", "--concurrency", "--json"),
     ),
 }
 """The benchmarks, keyed by the name of their subpackage in ``kvferry.bench``."""
@@ -110,7 +119,7 @@ def run(arguments: Sequence[str]) -> int:
             raise ConfigError(f"unknown benchmark {redact(arguments[0])!r}", why=str(error)) from None
     benchmark, prog = _BENCHES[name], f"kvferry bench {name}"
     examples = "\n".join(["examples:", *(f"  {prog} {example}" for example in benchmark.examples)])
-    config = parse(benchmark.config, arguments, prog=prog, examples=examples)
+    config = parse(benchmark.config, arguments, prog=prog, examples=examples, main_flags=benchmark.main_flags)
     config.set_up_tool("bench")
     # Some benchmarks need optional packages, so only the selected one is imported.
     status: int = importlib.import_module(f"kvferry.bench.{name}.command").run(config)

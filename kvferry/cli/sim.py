@@ -21,6 +21,7 @@ class _Action(NamedTuple):
     config: type[Common]
     module: str
     examples: tuple[str, ...]
+    main_flags: tuple[str, ...]
 
 
 ACTIONS = {
@@ -28,12 +29,19 @@ ACTIONS = {
         PlanConfig,
         "kvferry.sim.commands.plan",
         ("--rate 20 --ttft-objective 1s --plot plan.svg", "--trace trace.jsonl --model qwen3-32b --gpus-per-instance 2"),
+        ("--trace", "--rate", "--model", "--gpu", "--gpus-per-instance", "--ttft-objective", "--tpot-objective", "--plot"),
     ),
     "compare": _Action(
-        CompareConfig, "kvferry.sim.commands.compare", ("--trace trace.jsonl", "--scenarios racks --policies prefix,joint")
+        CompareConfig,
+        "kvferry.sim.commands.compare",
+        ("--trace trace.jsonl", "--scenarios racks --policies prefix,joint"),
+        ("--trace", "--policies", "--scenarios", "--plot", "--json"),
     ),
     "live": _Action(
-        LiveConfig, "kvferry.bench.router.live.command", ("--vllm-router vllm-router --sglang-router sglang-router",)
+        LiveConfig,
+        "kvferry.bench.router.live.command",
+        ("--vllm-router vllm-router --sglang-router sglang-router",),
+        ("--trace", "--requests", "--vllm-router", "--sglang-router"),
     ),
 }
 
@@ -48,7 +56,7 @@ def run(arguments: Sequence[str]) -> int:
             raise ConfigError(f"unknown sim command {redact(arguments[0])!r}", why=str(error)) from None
     action, prog = ACTIONS[name], f"kvferry sim {name}"
     examples = "\n".join(["examples:", *(f"  {prog} {example}" for example in action.examples)])
-    config = parse(action.config, arguments, prog=prog, examples=examples)
+    config = parse(action.config, arguments, prog=prog, examples=examples, main_flags=action.main_flags)
     config.set_up_tool("sim")
     status: int = importlib.import_module(action.module).run(config)
     return status

@@ -109,7 +109,7 @@ arena_dir_option = partial(
     metavar="DIR",
 )
 disk_bytes_option = partial(
-    storage_option, 16 << 30, "Size of a sidecar's disk tier. The space is reserved on first use.", parse_size
+    storage_option, 16 << 30, "Size of the disk tier for each rank. The space is reserved on first use.", parse_size
 )
 disk_write_option = partial(
     storage_option,

@@ -114,8 +114,7 @@ class UpCommandConfig(_EngineClusterConfig):
 
     store_bytes: int = memory_option(
         0,
-        "Size of the KV store (shared prefix cache) for each prefill rank. 0 disables it. Requires vLLM or SGLang. "
-        "Sliding-window models do not use the store.",
+        "Size of the KV store (shared prefix cache) for each prefill rank. 0 disables it. Requires vLLM or SGLang.",
         parse_size,
     )
     admin_key: str = option(

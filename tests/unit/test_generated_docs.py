@@ -22,16 +22,33 @@ def test_check_reports_stale_pages_without_writing(tmp_path):
     assert (tmp_path / "reference/metrics.md").read_text() == "stale"
 
 
-def test_every_flag_in_the_help_is_documented(tmp_path, capsys):
+def test_page_of_a_removed_command_fails_the_check_and_is_deleted(tmp_path, capsys):
     generate([], tmp_path)
-    common, *sections = (tmp_path / "reference/configuration.md").read_text().split("\n## kvferry ")
-    by_command = dict(section.split("\n", 1) for section in sections)
-    assert {"up", "daemon", "blocks", "blocks find", "bench vllm"} < set(by_command)
-    for command, section in by_command.items():
-        with pytest.raises(SystemExit):
-            main([*command.split(), "--help"])
-        flags = set(re.findall(r"^  (--[\w-]+)", capsys.readouterr().out, re.MULTILINE))
-        assert {"--log-level"} < flags <= set(re.findall(r"`(--[\w-]+)", common + section)), command
+    orphan = tmp_path / "reference/commands/removed.md"
+    orphan.write_text("# kvferry removed\n")
+    assert generate(["--check"], tmp_path) == 1
+    assert "commands/removed.md belongs to no command" in capsys.readouterr().err
+    assert orphan.exists()
+    assert generate([], tmp_path) == 0
+    assert not orphan.exists()
+
+
+def test_every_flag_is_named_by_the_help_and_documented_on_its_page(tmp_path, capsys):
+    def show(command, flag):
+        with pytest.raises(SystemExit, match="0"):
+            main([*command.split(), flag])
+        return capsys.readouterr().out
+
+    generate([], tmp_path)
+    common = (tmp_path / "reference/configuration.md").read_text()
+    pages = "".join("\n" + page.read_text() for page in (tmp_path / "reference/commands").iterdir())
+    by_command = dict(section.split("\n", 1) for section in re.split(r"\n##? kvferry ", pages)[1:])
+    assert {"up", "daemon", "blocks", "blocks find", "bench vllm", "sim plan"} < set(by_command)
+    for command in by_command.keys() - {"bench", "sim"}:
+        flags = set(re.findall(r"^  (--[\w-]+)", show(command, "--help-all"), re.MULTILINE))
+        assert {"--log-level"} < flags <= set(re.findall(r"`(--[\w-]+)", common + by_command[command])), command
+        assert flags <= set(re.findall(r"--[\w-]+", show(command, "--help"))), command
+    assert pages.count("| `--rdma-devices ") == 1
 
 
 def test_metric_names_and_types_match_the_exposition(tmp_path):

@@ -25,10 +25,15 @@ def test_help_lists_every_command(arguments, status, capsys):
 @pytest.mark.parametrize(
     ("arguments", "fragments"),
     [
-        ("up --help", ["usage: kvferry up [options]", "model: --model MODEL", "--request-timeout DURATION", "(default: 1GiB)"]),
+        (
+            "up --help-all",
+            ["usage: kvferry up [options]", "model: --model MODEL", "--request-timeout DURATION", "(default: 1GiB)"],
+        ),
+        ("daemon --help", ["main options: --role {prefill,decode,both} Role under", "RDMA: --rdma-devices, --rdma-gid-index"]),
+        ("drain --help", ["usage: kvferry drain NODE... [options]", "arguments: NODE Node name", "main options: --router URL"]),
         ("help demo", ["--engine {reference,vllm,sglang}", "(default: reference)"]),
         ("worker -h", ["usage: kvferry worker --role {prefill,decode,both} --socket-dir DIR", "(required)"]),
-        ("router --help", ["--split-prefill", "--share-prompts {idle,never}", "env: KVFERRY_PREFILL_URLS"]),
+        ("router --help-all", ["--split-prefill", "--share-prompts {idle,never}", "env: KVFERRY_PREFILL_URLS"]),
     ],
 )
 def test_command_help_shows_groups_metavars_choices_and_defaults(arguments, fragments, capsys):
@@ -69,7 +74,7 @@ def test_help_has_readable_sizes_and_no_markup(capsys: pytest.CaptureFixture[str
     benches = ("transfer", "reuse", "directory", "disk", "eviction")
     for command in ("up", "demo", "doctor", "blocks", "router", "daemon", "worker", *(f"bench {bench}" for bench in benches)):
         with pytest.raises(SystemExit):
-            main([*command.split(), "--help"])
+            main([*command.split(), "--help-all"])
         shown = capsys.readouterr().out
         assert "``" not in shown
         assert not re.search(r" SIZE\s(?:(?!\n  -)[\s\S])*default:\s+[0-9,]*[0-9]{5}", shown), command
