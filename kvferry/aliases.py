@@ -192,6 +192,7 @@ MOVED_MODULES: dict[str, str] = {
     # kvferry.workers
     "kvferry.workers.attachment": "kvferry.workers.session.attachment",
     "kvferry.workers.client.base": "kvferry.workers.client.api",
+    "kvferry.workers.client.embedded": "kvferry.workers.session.embedded",
     "kvferry.workers.client.handoff.cache": "kvferry.workers.client.paged_cache",
     "kvferry.workers.client.handoff.session": "kvferry.workers.client.paged_cache",
     "kvferry.workers.device.dmabuf": "kvferry.workers.device.accelerator",

@@ -51,7 +51,7 @@ def test_invalid_sidecar_option_is_named():
 
 
 def test_sidecar_becomes_ready_without_logging(caplog):
-    caplog.set_level("INFO", "kvferry.workers.client.embedded")
+    caplog.set_level("INFO", "kvferry.workers.session.embedded")
     with kvferry.Client(SPEC, sidecar={"log_level": "error"}) as client:
         assert client.lookup([1]) == 0
     assert not caplog.text

@@ -68,6 +68,11 @@ async def serving(
             await process.wait()
 
 
+def managed_config(role, **options):
+    """Return the ``--kv-transfer-config`` of a vLLM that starts its own sidecar."""
+    return {"kv_connector": "KvferryConnector", "kv_role": role, "kv_connector_extra_config": {"sidecar": options or True}}
+
+
 def get_pid(url):
     return _running[url][0].pid
 

@@ -25,7 +25,6 @@ from kvferry.types import DevicePath, Role
 from kvferry.values import parse_enum, parse_name, parse_size
 from kvferry.workers.client.arrays import Array, as_buffer, record_events, require_writable
 from kvferry.workers.client.direct_cache import open_paths
-from kvferry.workers.client.embedded import EmbeddedSidecar
 from kvferry.workers.client.forks import FORK_GUARD
 from kvferry.workers.client.jobs import Job, Jobs
 from kvferry.workers.client.manifest import Handle, check_state_dict
@@ -42,6 +41,7 @@ from kvferry.workers.client.weights import Weights, WeightsSession
 from kvferry.workers.device.adapters import find_pci_address
 from kvferry.workers.device.pages import Bytes, choose_pool_layout
 from kvferry.workers.device.slots import MIN_SLOTS
+from kvferry.workers.session.embedded import EmbeddedSidecar
 
 __all__ = ["BaseClient", "Engine", "Keys"]
 

@@ -17,10 +17,10 @@ from typing import Any, NoReturn
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.workers.client import Client, KVSpec
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.sglang.compat.runtime import get_socket_dir
 from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel
 from kvferry.workers.sglang.host_pool import view_host_pool
 from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.managed import ensure_sidecar
 
 __all__ = ["KvferryStorage"]
 
@@ -105,7 +105,7 @@ class KvferryStorage(HiCacheStorage):
         config, parallel = self._config, get_parallel()
         return Client(
             self._build_spec(config.tp_rank - config.tp_rank % num_sharing),
-            config.extra_config.get("socket_dir") or get_socket_dir(),
+            config.extra_config.get("socket_dir") or ensure_sidecar(),
             namespace=str(config.extra_config.get("namespace", "")),
             local_rank=((parallel.dp_rank or 0) * parallel.pp_size + parallel.pp_rank) * parallel.tp_size + parallel.tp_rank,
             replace=True,

@@ -11,8 +11,9 @@ import torch
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.workers.client import Client, Weights
-from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel, get_socket_dir
+from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel
 from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.managed import ensure_sidecar
 
 __all__ = ["fetch_weights"]
 
@@ -50,7 +51,7 @@ def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     """Hold the weights until SGLang drops the result, or at most until the next update."""
     state = context.state
     if BACKEND not in state:  # The client stays attached between updates, because mapping the pool is slow.
-        state[BACKEND] = Client(address=get_socket_dir(), local_rank=get_local_rank(), timeout=_DEFAULT_SECONDS), ExitStack()
+        state[BACKEND] = Client(address=ensure_sidecar(), local_rank=get_local_rank(), timeout=_DEFAULT_SECONDS), ExitStack()
     client, previous = state[BACKEND]
     previous.close()
     state[BACKEND] = client, (stack := ExitStack())

@@ -15,6 +15,7 @@ from kvferry import tracing
 from kvferry.errors import ConfigError
 from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.base import Device
+from kvferry.workers.session.managed import ManagedSidecar
 from kvferry.workers.vllm.cache.rank import read_groups
 from kvferry.workers.vllm.chunks import StagingPlanner
 from kvferry.workers.vllm.compat import api
@@ -40,6 +41,7 @@ from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
 from kvferry.workers.vllm.idle import IdleSteps
 from kvferry.workers.vllm.legacy.shards import assign_shards
+from kvferry.workers.vllm.managed import find_role, start_sidecar
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import Settings, settings_of
@@ -170,6 +172,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         transfer = vllm_config.kv_transfer_config
         parent = find_parent_config()
         self._has_siblings = parent is not None
+        self._instance_role = find_role(transfer, parent)
+        self._sidecar: ManagedSidecar | None = None
         self._topology = topology = read_topology(vllm_config)
         self._cache_config = kv_cache_config
         self._groups = groups = read_groups(kv_cache_config, topology.dcp_size)
@@ -345,6 +349,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         tp_rank, pp_rank, pcp_rank = (group.rank_in_group for group in get_process_groups())
         topology = replace(self._topology, tp_rank=tp_rank, pp_rank=pp_rank, pcp_rank=pcp_rank)
+        if self._settings.sidecar is not None:
+            self._sidecar, self._settings, topology = start_sidecar(
+                self._settings, self._vllm_config, topology, self._instance_role
+            )
         device = self.open_device(find_device_cache(kv_caches)) if self._is_staged else None
         self._worker = WorkerSide(
             self._settings,
@@ -425,5 +433,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def shutdown(self) -> None:
         if hasattr(self, "_worker"):
             self._worker.close()
+        if self._sidecar is not None:
+            self._sidecar.close()
         if hasattr(self, "_scheduler"):
             self._scheduler.store.close()

@@ -24,7 +24,7 @@ def find_direct_obstacle(
     """Return the option that rules out all direct paths, if there is one. ``sibling`` is another hand-off connector."""
     obstacles = {
         f"{sibling} performs the hand-offs": sibling is not None,
-        "store_dir without socket_dir disables hand-offs": settings.socket_dir is None,
+        "store_dir without socket_dir disables hand-offs": settings.socket_dir is None and settings.sidecar is None,
         "--enable-sleep-mode replaces the KV cache's memory": engine.model_config.enable_sleep_mode,
         "HiSparse rearranges the KV cache": is_rearranged(groups),
         "reshard packs hand-offs": settings.reshard,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from kvferry.values import (
     parse_name,
     parse_size,
 )
+from kvferry.workers.session.managed_options import parse_sidecar_setting
 
 __all__ = ["Settings", "parse_weight_version", "settings_of"]
 
@@ -49,7 +50,7 @@ class Settings:
     """The connector's settings.
 
     Attributes:
-        socket_dir: The socket directory of the sidecar for hand-offs; None disables them.
+        socket_dir: The sidecar's socket directory. None disables hand-offs, or with ``sidecar`` selects a temporary directory.
         listen: If set, the HOST:PORT at which the engine itself, instead of its sidecar, serves hand-off requests.
         attach_seconds: How long the engine waits for its sidecar before it starts without one.
         load_seconds: How long a decode instance waits for KV before it recomputes the prompt.
@@ -62,6 +63,7 @@ class Settings:
         gpudirect: Whether the sidecar's RDMA NIC should read KV directly from the device.
         reshard: Whether to hand KV off in a format that is the same for all parallel sizes.
         device_path: Whether hand-offs go from device to device, and how.
+        sidecar: The options of the sidecar that the engine starts, or None if it starts none.
     """
 
     socket_dir: Path | None
@@ -77,6 +79,7 @@ class Settings:
     gpudirect: bool = False
     reshard: bool = False
     device_path: DevicePath = DevicePath.STAGED
+    sidecar: Mapping[str, object] | None = field(default=None, repr=False)
 
     @property
     def is_direct(self) -> bool:
@@ -112,16 +115,21 @@ def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
         ConfigError: A setting is unknown or invalid, or several ranks would share a separate store daemon.
     """
     parsed: dict[str, Any] = {}
+    extra = dict(extra)
+    sidecar = _parse_sidecar(extra.pop("sidecar", None))
+    if sidecar and (nested := sidecar.pop("socket_dir", None)) and extra.setdefault("socket_dir", nested) != nested:
+        raise _invalid("socket_dir and the socket_dir in sidecar have different values")
     for name, value in extra.items():
-        field = _ALIASES.get(name, name)
-        if field not in _PARSERS:
-            raise _invalid(f"{name} is not a known setting", f"The settings are: {', '.join([*_PARSERS, *_ALIASES])}.")
+        key = _ALIASES.get(name, name)
+        if key not in _PARSERS:
+            raise _invalid(f"{name} is not a known setting", f"The settings are: {', '.join(['sidecar', *_PARSERS, *_ALIASES])}.")
         if value is None or value == "":
             continue
-        setting = _parse(name, value, _PARSERS[field])
-        if parsed.setdefault(field, setting) != setting:
-            raise _invalid(f"{field} and its alias have different values")
-    settings = Settings(**{"socket_dir": None if "store_dir" in parsed else DEFAULT_SOCKET_DIR, **parsed})
+        setting = _parse(name, value, _PARSERS[key])
+        if parsed.setdefault(key, setting) != setting:
+            raise _invalid(f"{key} and its alias have different values")
+    socket_dir = None if "store_dir" in parsed or sidecar is not None else DEFAULT_SOCKET_DIR
+    settings = Settings(**{"socket_dir": socket_dir, **parsed}, sidecar=sidecar)
     if settings.store_dir == settings.socket_dir:
         return replace(settings, store_dir=None)
     if ranks > 1 and settings.store_dir is not None and _RANK not in str(settings.store_dir):
@@ -136,6 +144,16 @@ def settings_of(extra: Mapping[str, Any], ranks: int = 1) -> Settings:
 def parse_weight_version(value: object) -> str:
     """Return an operator's weight version as text. Raises ValueError unless it is a non-empty string or a number."""
     return parse_name(_as_text(value))
+
+
+def _parse_sidecar(value: object) -> dict[str, object] | None:
+    try:
+        # vLLM's dotted flags and templates can turn a boolean into text.
+        return parse_sidecar_setting(
+            parse_bool(value) if value and isinstance(value, str) else False if value in (None, "") else value
+        )
+    except ValueError as error:
+        raise _invalid(f"sidecar: {error}") from None
 
 
 def _parse(name: str, value: object, parser: Callable[[str], object]) -> object:

@@ -36,8 +36,8 @@ from kvferry.node import WorkerInfo
 from kvferry.options import format_size
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, OwnerId, Role
-from kvferry.workers.client.embedded import EmbeddedSidecar
 from kvferry.workers.session.attachment import attach_memory
+from kvferry.workers.session.embedded import EmbeddedSidecar
 
 __all__ = ["DiskRow", "run"]
 

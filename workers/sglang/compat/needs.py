@@ -7,7 +7,18 @@ from importlib.metadata import PackageNotFoundError, version
 
 from kvferry.workers.engine_check import Need, check_engine
 
-__all__ = ["CHAT_IDS", "DIRECT_PATHS", "HANDOFFS", "PLUGIN", "RUNTIME", "STORAGE", "TESTED", "WEIGHT_FETCHES", "require"]
+__all__ = [
+    "CHAT_IDS",
+    "DIRECT_PATHS",
+    "HANDOFFS",
+    "MANAGED_SIDECAR",
+    "PLUGIN",
+    "RUNTIME",
+    "STORAGE",
+    "TESTED",
+    "WEIGHT_FETCHES",
+    "require",
+]
 
 TESTED = ("1.0",)
 
@@ -67,6 +78,15 @@ RUNTIME = (
             "LoRAAdapter.embedding_layers LoRAAdapter.added_tokens_embeddings",
         },
     ),
+)
+
+MANAGED_SIDECAR = _list_needs(
+    "to start a sidecar",
+    {
+        "utils.network:": "get_local_ip_auto(fallback)",
+        "arg_groups.fields.serving:Serving.": "ssl_certfile grpc_mode",
+        _PARALLEL: "node_rank",
+    },
 )
 
 HANDOFFS = (

@@ -16,6 +16,7 @@ from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.workers.engine_check import intercept
 
 __all__ = [
+    "get_host_address",
     "get_local_rank",
     "get_model",
     "get_parallel",
@@ -33,6 +34,13 @@ def read_model_dtype() -> Any:
 
 def get_socket_dir() -> str:
     return os.environ.get("KVFERRY_SOCKET_DIR") or str(DEFAULT_SOCKET_DIR)
+
+
+def get_host_address() -> str:
+    """Return the IP address by which SGLang knows this host."""
+    from sglang.srt.utils.network import get_local_ip_auto
+
+    return str(get_local_ip_auto("127.0.0.1"))
 
 
 def get_local_rank() -> int:

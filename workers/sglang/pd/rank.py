@@ -29,9 +29,10 @@ from kvferry.workers.sglang.compat.disaggregation import (
     observe_transfers,
     run_when_idle,
 )
-from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel, get_serving, get_socket_dir
+from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel, get_serving
 from kvferry.workers.sglang.identity import get_identity
 from kvferry.workers.sglang.inputs import Inputs, describe_inputs
+from kvferry.workers.sglang.managed import ensure_sidecar
 
 __all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"]
 
@@ -126,7 +127,7 @@ class Manager(BaseKVManager):
             scheduler.model_config.context_len,
             self._count_unfinished,
         )
-        socket_dir = get_socket_dir()
+        socket_dir = ensure_sidecar()
         staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES") or "1GiB"
         log.info("attaching to the kvferry sidecar at %s", socket_dir)
         client = Client(self.spec, socket_dir, local_rank=get_local_rank())

@@ -22,6 +22,7 @@ __all__ = [
     "find_handoff_sibling",
     "find_on_stack",
     "find_parent_config",
+    "gather_from_ranks",
     "get_host_address",
     "get_process_groups",
     "intercept",
@@ -49,6 +50,19 @@ def get_process_groups() -> ProcessGroups:
     from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
 
     return ProcessGroups(get_tp_group(), get_pp_group(), get_pcp_group())
+
+
+def gather_from_ranks(value: object) -> list[Any]:
+    """Return the values of all ranks of this engine, in the order of the ranks. Each of them must call this."""
+    from torch.distributed import all_gather_object
+
+    values, groups = [value], get_process_groups()
+    for group in (groups.tp, groups.pcp, groups.pp):
+        if group.world_size > 1:
+            gathered: list[Any] = [None] * group.world_size
+            all_gather_object(gathered, values, group=group.cpu_group)
+            values = [each for part in gathered for each in part]
+    return values
 
 
 def get_host_address() -> str:

@@ -1,0 +1,103 @@
+"""The ``sidecar`` setting, and the options that an engine derives for its sidecar."""
+
+from pathlib import Path
+
+import pytest
+
+from kvferry.config import DaemonConfig
+from kvferry.errors import ConfigError
+from kvferry.options import parse
+from kvferry.types import Role
+from kvferry.workers.session.embedded import format_flags
+from kvferry.workers.session.managed_options import ApiServer, EngineFacts, complete_options
+from kvferry.workers.vllm.compat.server import find_api_server
+from kvferry.workers.vllm.settings import settings_of
+
+ENGINE = EngineFacts("10.0.0.7", Role.PREFILL, ApiServer("", 8100))
+ROUTER = {"KVFERRY_DIRECTORY": "router:7000"}
+
+
+def configure(options, engine=ENGINE, environ=ROUTER, socket_dir="/run/a"):
+    """Return the configuration that the sidecar would run with."""
+    flags = format_flags(complete_options(options, Path(socket_dir), engine, environ))
+    return parse(DaemonConfig, list(flags), environ, prog="kvferry daemon")
+
+
+def test_defaults_follow_the_engine():
+    config = configure({})
+    assert (config.listen, config.data_listen) == ("10.0.0.7:0", "10.0.0.7:0")
+    assert (config.role, config.engine_url, config.directory) == (Role.PREFILL, "8100", "router:7000")
+    assert config.node != configure({}, socket_dir="/run/b").node
+
+
+def test_settings_override_variables_and_files_which_override_defaults(tmp_path):
+    (file := tmp_path / "kvferry.toml").write_text('[daemon]\nengine-url = "9000"\npool-bytes = "2MiB"\n')
+    environ = ROUTER | {"KVFERRY_ENGINE_ROLE": "decode", "KVFERRY_LISTEN": "127.0.0.1:0", "KVFERRY_NODE": "variable"}
+    config = configure({"node": "setting", "config": file}, environ=environ)
+    assert (config.node, config.role, config.engine_url) == ("setting", Role.DECODE, "9000")
+    assert (config.listen, config.data_listen) == ("127.0.0.1:0", "127.0.0.1:0")
+    assert (config.pool_bytes, config.grow_pool) == (2 << 20, False)
+
+
+def test_wildcard_is_advertised_as_the_engines_address():
+    config = configure({"listen": "0.0.0.0:7100"})
+    assert (config.advertise, config.data_listen, config.data_advertise) == ("10.0.0.7:0", "0.0.0.0:0", "10.0.0.7:0")
+
+
+@pytest.mark.parametrize(
+    ("server", "url"), [(ApiServer("127.0.0.1", 81), "http://127.0.0.1:81"), (ApiServer("::", 81, True), "https://[fd00::7]:81")]
+)
+def test_engine_url(server, url):
+    config = configure({}, EngineFacts("fd00::7", server=server))
+    assert (config.engine_url, config.listen) == (url, "[fd00::7]:0")
+
+
+def test_further_sidecar_of_an_engine_has_its_own_name_and_announces_nothing():
+    config = configure(
+        {"node": "big", "role": "decode"}, EngineFacts("10.0.0.8", suffix="r8"), ROUTER | {"KVFERRY_ENGINE_URL": "81"}
+    )
+    assert (config.node, config.role, config.engine_url) == ("big-r8", None, "")
+
+
+def test_password_in_a_setting_is_pointed_out_but_not_repeated(caplog):
+    options = settings_of({"sidecar": {"directory": "redis://:hunter2@redis:6379"}})
+    configure(options.sidecar)
+    assert "KVFERRY_DIRECTORY" in caplog.text
+    assert "hunter2" not in caplog.text + repr(options)
+
+
+@pytest.mark.parametrize(
+    ("value", "why"),
+    [(3, "expected true, false or an object"), ({"store_byte": 1}, "did you mean store_bytes"), ({"ready_fd": 3}, "ready_fd")],
+)
+def test_invalid_setting(value, why):
+    with pytest.raises(ConfigError, match=why):
+        settings_of({"sidecar": value})
+
+
+def test_socket_dir_is_temporary_unless_it_is_given():
+    assert settings_of({"sidecar": True}).socket_dir is None
+    assert settings_of({"sidecar": {"socket-dir": "/run/a"}}) == settings_of({"sidecar": "true", "socket_dir": "/run/a"})
+    assert settings_of({"sidecar": False}) == settings_of({})
+
+
+@pytest.mark.parametrize(
+    ("command", "server"),
+    [
+        ("vllm serve m", ("", 8000, False)),
+        ("vllm serve m -tp 8 --port=81 --host 10.0.0.7 --ssl_certfile c", ("10.0.0.7", 81, True)),
+        ("/lib/vllm/entrypoints/openai/api_server.py --model m --port 81", ("", 81, False)),
+        ("vllm serve m --port 81 -dpm -dpl 4", ("", 83, False)),
+        ("vllm serve m --port 81 -dpm -dpl 4 -dpr 5", ("", 82, False)),
+        ("vllm serve m --headless", None),
+        ("vllm serve m --uds /run/vllm.sock", None),
+        ("/lib/dynamo/vllm/__main__.py --model m", None),
+    ],
+)
+def test_api_server_is_read_from_the_command_line(command, server):
+    assert find_api_server(command.split(), dp_index=6) == server
+
+
+def test_flags_override_vllms_configuration_file(tmp_path):
+    (file := tmp_path / "vllm.yaml").write_text("host: 10.0.0.7\nport: 81\n")
+    assert find_api_server(["vllm", "serve", "--port", "82", "--config", str(file)]) == ("10.0.0.7", 82, False)

@@ -1,0 +1,78 @@
+"""Instances of ``vllm serve`` that start their own sidecars."""
+
+import contextlib
+import os
+import re
+import signal
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.integration.daemons import eventually
+from tests.process_table import find_processes, get_parent, list_descendants, read_command
+from tests.tiny_models import tiny_llama
+from tests.vllm.conftest import PYTHON
+from tests.vllm.deployment import Deployment, Instance
+from tests.vllm.fleet import expected_tokens, make_prompts
+from tests.vllm.servers import get_pid, managed_config, ready, serving
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+]
+
+
+async def start(deployment, name, model, transfer, *flags):
+    log, stack = deployment.folder / f"{name}.log", deployment.stack
+    url = await stack.enter_async_context(serving(model, log, transfer, *flags, forks=True))
+    return Instance(await stack.enter_async_context(httpx.AsyncClient(base_url=url, timeout=120, trust_env=False)), log)
+
+
+def find_sidecar(instance):
+    """Return the process and the socket directory of an instance's only sidecar."""
+    [directory] = re.findall(r"starting a sidecar in (\S+)", instance.log.read_text())
+    [pid] = find_processes(f"--socket-dir={directory}\0")
+    return pid, Path(directory)
+
+
+async def check_kill(instance, pid):
+    """Kill one process of an instance, after which all others must end. Its shared memory has no name, and goes with them."""
+    _, directory = find_sidecar(instance)
+    pids = list_descendants(get_pid(instance.url))
+    os.kill(pid, signal.SIGKILL)
+
+    async def is_clean():
+        return not (directory.exists() or find_processes(str(directory)) or any(map(read_command, pids)))
+
+    await eventually(is_clean, "nothing is left of the instance", 90)
+
+
+@pytest.mark.parametrize("parallelism", ["--tensor-parallel-size=2", "--data-parallel-size=2"])
+async def test_replicas_on_one_host_run_and_clean_up_their_own_sidecars(tmp_path, parallelism):
+    model = tiny_llama(tmp_path / "tiny", head_dim=32)
+    async with contextlib.AsyncExitStack() as stack:
+        deployment = Deployment(tmp_path, stack)
+        options, same = {"directory": deployment.target, "store_bytes": "16MiB"}, {"engine_id": "same"}
+        flags = parallelism, "--api-server-count=1"
+        prefill = await start(deployment, "prefill", model, managed_config("kv_producer", **options) | same, *flags)
+        decode = await start(deployment, "decode", model, managed_config("kv_consumer", **options) | same)
+        await ready([prefill.url, decode.url])
+        router = await deployment.start_router(decode)
+        instances = (await router.post("/admin/api/ListInstances")).json()["instances"]
+        assert {each["url"]: each["role"] for each in instances} == {prefill.url: "prefill", decode.url: "decode"}
+        prompts = make_prompts("managed")
+        async with decode.counts(received=len(prompts), lost=0):
+            assert await router.generate(prompts) == expected_tokens(model, prompts)
+
+        os.kill(find_sidecar(decode)[0], signal.SIGKILL)
+        before = await decode.read_counter("kvferry_received_prompts")
+
+        async def hands_off_again():
+            await router.complete(make_prompts(os.urandom(8), 1)[0])
+            return await decode.read_counter("kvferry_received_prompts") > before
+
+        await eventually(hands_off_again, "the restarted sidecar receives KV", 90)
+        await check_kill(prefill, get_parent(find_sidecar(prefill)[0]))
+        await check_kill(decode, get_pid(decode.url))

@@ -1,0 +1,210 @@
+"""Runs a sidecar as a child of a client or an engine rank, so that it does not share their GIL, and restarts it if it fails."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import secrets
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import IO
+
+from kvferry.errors import ConfigError, Stage, Where
+from kvferry.options import ENV_PREFIX, environment_of_children
+from kvferry.workers.session import guard
+
+__all__ = ["SECRET_OPTIONS", "EmbeddedSidecar", "SidecarProcess", "format_flags", "locate_scratch", "normalize_options"]
+
+log = logging.getLogger(__name__)
+
+SECRET_OPTIONS = ("directory", "object_url", "quota", "bandwidth")
+"""Options that can hold a password or a namespace. The sidecar gets them as variables, because flags are visible in ps."""
+
+# The store is allocated on first use, and the transfer pool when a cache is registered.
+_CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": True}
+_ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
+_MAX_PARENT_BYTES = 60  # leaves room for a pool's sockets within the length limit of a Unix socket path
+_STOP_SECONDS = 10.0
+_MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.5, 30.0
+_HEALTHY_SECONDS = 60.0  # A sidecar that has run this long is restarted after the shortest pause.
+
+
+class SidecarProcess:
+    """A supervised ``kvferry daemon``, whose output goes to this module's logger. It ends when this process does.
+
+    A sidecar that exits with status 0 has been drained or told to stop, and is not restarted.
+
+    Args:
+        options: The daemon's options by field name, including ``socket_dir``.
+        environment: The daemon's environment.
+        scratch: A directory that is created at the start, and removed at the end even if both processes are killed.
+        cpus: The CPUs on which the sidecar may run. By default, those of the thread that calls :meth:`launch`.
+    """
+
+    def __init__(
+        self, options: Mapping[str, object], environment: Mapping[str, str], scratch: Path | None, cpus: set[int] | None = None
+    ) -> None:
+        hidden = {name: options[name] for name in SECRET_OPTIONS if name in options}
+        self._flags = list(format_flags({name: value for name, value in options.items() if name not in hidden}))
+        self._environment = {**environment, **{ENV_PREFIX + name.upper(): _format(value) for name, value in hidden.items()}}
+        self._scratch = scratch
+        self._cpus = cpus
+        self._process: subprocess.Popen[str] | None = None
+        self._last_line = ""
+        self._ready: Future[None] = Future()
+        self._ready.set_running_or_notify_cancel()
+        self._stopping = threading.Event()
+        # The kernel signals the sidecar when the thread that started it exits, so this one lives as long as the sidecar.
+        self._thread = threading.Thread(target=self._supervise, name="kvferry-sidecar", daemon=True)
+
+    def launch(self) -> Future[None]:
+        """Start the sidecar. The result is set once it listens, or is a ConfigError if its first start fails."""
+        self._thread.start()
+        return self._ready
+
+    def close(self) -> None:
+        """End the sidecar, and wait until it is gone."""
+        for _ in self._end():
+            time.sleep(0.01)
+
+    def _end(self) -> Iterator[None]:
+        """Yield until the sidecar is gone. Callers poll, because no thread can start while the interpreter exits."""
+        self._stopping.set()
+        deadline, terminated = time.monotonic() + _STOP_SECONDS, None
+        while self._thread.is_alive():
+            if (process := self._process) is not None and time.monotonic() > deadline:
+                process.kill()
+            elif process is not None and process is not terminated:
+                (terminated := process).terminate()
+            yield
+
+    def _supervise(self) -> None:
+        why = "it was stopped"
+        try:
+            with ExitStack() as stack:
+                if self._cpus:
+                    with suppress(OSError):
+                        os.sched_setaffinity(0, self._cpus)
+                self._keep_running(() if self._scratch is None else (_create_scratch(self._scratch, stack),))
+            why = self._last_line.removeprefix("kvferry: ") or why
+        except (OSError, ValueError, subprocess.CalledProcessError) as error:
+            why = str(error)
+        finally:
+            if not self._ready.done():
+                error_where = Where(stage=Stage.START)
+                self._ready.set_exception(ConfigError("the embedded sidecar did not start", where=error_where, why=why))
+
+    def _keep_running(self, inherited: tuple[int, ...]) -> None:
+        pause = _MIN_PAUSE_SECONDS
+        while True:
+            started = time.monotonic()
+            try:
+                status = self._run(inherited)
+            except OSError as error:
+                if not self._ready.done():
+                    raise
+                outcome = f"could not be started ({error})"
+            else:
+                if self._stopping.is_set() or not self._ready.done():
+                    return
+                if status == 0:
+                    log.warning("the sidecar was drained or told to stop, so it is not restarted")
+                    return
+                outcome = f"exited with status {status}"
+            if time.monotonic() - started > _HEALTHY_SECONDS:
+                pause = _MIN_PAUSE_SECONDS
+            log.warning("the sidecar %s; restarting it in %g s", outcome, pause)
+            if self._stopping.wait(pause):
+                return
+            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+
+    def _run(self, inherited: tuple[int, ...]) -> int:
+        """Run one sidecar and return its exit status."""
+        ours, theirs = os.pipe()
+        with open(ours, "rb", buffering=0) as ready:  # noqa: PTH123
+            try:
+                command = [sys.executable, "-m", "kvferry.cli", "daemon", *self._flags, "--log-format=text"]
+                process = self._process = subprocess.Popen(
+                    guard.tie([*command, f"--ready-fd={theirs}"]),
+                    env=self._environment,
+                    pass_fds=[theirs, *inherited],
+                    stdin=subprocess.DEVNULL,
+                    stderr=subprocess.PIPE,
+                    errors="replace",
+                    start_new_session=True,  # Ctrl-C is for the caller to handle.
+                )
+            finally:
+                os.close(theirs)
+            reader = threading.Thread(target=self._forward, args=(process.stderr,), name="kvferry-sidecar-log", daemon=True)
+            reader.start()
+            if ready.read(1) and not self._ready.done():
+                self._ready.set_result(None)
+        status = process.wait()
+        reader.join(_STOP_SECONDS)  # The last line says why it has exited.
+        return status
+
+    def _forward(self, output: IO[str]) -> None:
+        with output:
+            for line in map(str.rstrip, output):
+                self._last_line = line
+                log.log(logging.INFO if _ROUTINE.search(line) else logging.WARNING, "%s", line)
+
+
+class EmbeddedSidecar(SidecarProcess):
+    """The private sidecar of a client that was given no address. It ignores the ``KVFERRY_*`` variables of options."""
+
+    def __init__(self, options: Mapping[str, object]) -> None:
+        given, scratch = normalize_options(options), locate_scratch(secrets.token_hex(4))
+        self.socket_dir = Path(str(given.get("socket_dir", scratch))).expanduser()
+        given["socket_dir"] = self.socket_dir
+        super().__init__(_CLIENT_DEFAULTS | given, environment_of_children(), scratch if self.socket_dir == scratch else None)
+
+    async def start(self) -> None:
+        """Start the process and wait until it listens. Raises ConfigError."""
+        await asyncio.wrap_future(self.launch())
+
+    async def stop(self) -> None:
+        """End the process and remove its sockets."""
+        for _ in self._end():
+            await asyncio.sleep(0.01)
+
+
+def locate_scratch(name: str) -> Path:
+    """Return the path of a temporary socket directory."""
+    parent = tempfile.gettempdir()
+    return Path(parent if len(os.fsencode(parent)) + len(name) - 8 <= _MAX_PARENT_BYTES else "/tmp", f"kvferry-{name}")  # noqa: S108
+
+
+def normalize_options(options: Mapping[str, object]) -> dict[str, object]:
+    """Return the options that have a value by field name, whether they are spelled ``--store-bytes`` or ``store_bytes``."""
+    return {name.lstrip("-").replace("-", "_"): value for name, value in options.items() if value is not None}
+
+
+def format_flags(options: Mapping[str, object]) -> Iterator[str]:
+    for name, value in options.items():
+        yield f"--{name.replace('_', '-')}={_format(value)}"
+
+
+def _format(value: object) -> str:
+    if isinstance(value, Mapping):
+        return ",".join(f"{name}={each}" for name, each in value.items())
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, value))
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _create_scratch(path: Path, stack: ExitStack) -> int:
+    """Create a directory that lasts until ``stack`` closes, or until all processes that have the returned descriptor are dead."""
+    path.mkdir(mode=0o700)
+    stack.callback(shutil.rmtree, path, ignore_errors=True)
+    return stack.enter_context(guard.remove_after_exit(path))

@@ -1,0 +1,84 @@
+"""The sidecar that an engine starts for itself. Its ranks on a host derive one socket directory, and the first starts it."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import multiprocessing
+import os
+import signal
+import threading
+from collections.abc import Mapping
+from pathlib import Path
+
+from kvferry.workers.session.embedded import SidecarProcess
+from kvferry.workers.session.managed_options import EngineFacts, complete_options
+
+__all__ = ["ManagedSidecar", "derive_token"]
+
+log = logging.getLogger(__name__)
+
+_POLL_SECONDS = 0.5
+
+
+def derive_token(*identity: object) -> str:
+    """Return a name that is the same in all processes that descend from one server through ``multiprocessing``.
+
+    They inherit its random authentication key, so replicas with equal settings get different names, which cannot be guessed.
+    """
+    key = bytes(multiprocessing.current_process().authkey)
+    return hashlib.blake2b(repr(identity).encode(), key=key[:64], digest_size=6).hexdigest()
+
+
+class ManagedSidecar:
+    """One rank's part in running its sidecar. Every rank ends with its server, so that none keeps the sidecar's memory mapped.
+
+    Args:
+        options: The operator's options of ``kvferry daemon``. ``KVFERRY_*`` variables supply others.
+        is_owner: Whether this rank starts the sidecar.
+        is_temporary: Whether to create and remove ``socket_dir``.
+
+    Raises:
+        ConfigError: An option is invalid, or the sidecar cannot start.
+    """
+
+    def __init__(
+        self, options: Mapping[str, object], socket_dir: Path, engine: EngineFacts, *, is_owner: bool, is_temporary: bool
+    ) -> None:
+        self._ancestors = _list_ancestors()
+        self._closed = threading.Event()
+        self._sidecar: SidecarProcess | None = None
+        if is_owner:
+            completed = complete_options(options, socket_dir, engine, os.environ)
+            # A rank may be bound to the cores of its GPU or of one OpenMP thread, but the sidecar serves all ranks.
+            cpus = os.sched_getaffinity(self._ancestors[-1] if self._ancestors else os.getpid())
+            log.info("starting a sidecar in %s", socket_dir)
+            self._sidecar = SidecarProcess(completed, os.environ, socket_dir if is_temporary else None, cpus)
+            self._sidecar.launch().result()
+        if self._ancestors:
+            threading.Thread(target=self._watch_server, name="kvferry-server-watch", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+        if self._sidecar is not None:
+            self._sidecar.close()
+
+    def _watch_server(self) -> None:
+        """End this rank once a process above it has died. vLLM's engine would otherwise outlive a killed API server."""
+        while not self._closed.wait(_POLL_SECONDS):
+            if _list_ancestors() not in (self._ancestors, []):
+                log.error("stopping, because the server's process has exited")
+                self.close()
+                os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _list_ancestors() -> list[int]:
+    """Return the IDs of the processes above this one, up to the one that first used ``multiprocessing``."""
+    ancestors, pid = [], os.getpid()
+    for _ in getattr(multiprocessing.current_process(), "_identity", ()):  # It has an entry for each generation.
+        try:
+            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]) if pid else 0
+        except OSError:  # A shortage of descriptors must not look like a death, and a real one shows in the next poll.
+            return []
+        ancestors.append(pid)
+    return ancestors

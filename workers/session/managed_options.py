@@ -1,0 +1,129 @@
+"""Checks the options of a sidecar that an engine starts, and derives from the engine those that the operator left out."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import hashlib
+import io
+import logging
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from kvferry.config import DaemonConfig
+from kvferry.options import Option, grouped_options, parse
+from kvferry.redact import redact
+from kvferry.types import Role
+from kvferry.workers.session.embedded import format_flags, normalize_options
+
+__all__ = ["ApiServer", "EngineFacts", "complete_options", "parse_sidecar_setting"]
+
+log = logging.getLogger(__name__)
+
+_WILDCARDS = ("", "0.0.0.0", "::")  # noqa: S104
+_RESERVED = ("ready_fd", "die_with_parent", "log_format")
+
+
+class ApiServer(NamedTuple):
+    """Where an engine serves HTTP."""
+
+    host: str
+    port: int
+    has_tls: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class EngineFacts:
+    """What an engine knows about itself.
+
+    Attributes:
+        host: The IP address at which other hosts reach this one.
+        role: Its role, unless the sidecar learns it when the engine attaches.
+        server: Its HTTP server, if it has one and knows where.
+        suffix: Tells this sidecar from the engine's others. It is empty for the one that announces the engine.
+    """
+
+    host: str
+    role: Role | None = None
+    server: ApiServer | None = None
+    suffix: str = ""
+
+
+def parse_sidecar_setting(value: object) -> dict[str, object] | None:
+    """Return the options in a ``sidecar`` setting, or None if it is false. Raises ValueError, without quoting any value."""
+    if isinstance(value, bool):
+        return {} if value else None
+    if not isinstance(value, Mapping):
+        raise ValueError("expected true, false or an object with options of `kvferry daemon`")
+    options, known = normalize_options(value), [*_list_options(), "config"]
+    for name in options:
+        if name in _RESERVED:
+            raise ValueError(f"the engine sets {name} itself")
+        if name not in known:
+            close = "".join(f" (did you mean {each}?)" for each in difflib.get_close_matches(name, known, n=1))
+            raise ValueError(f"{name} is not an option of `kvferry daemon`{close}")
+    return options
+
+
+def complete_options(
+    options: Mapping[str, object], socket_dir: Path, engine: EngineFacts, environ: Mapping[str, str]
+) -> dict[str, object]:
+    """Return ``options`` with defaults for what neither they, ``environ`` nor a configuration file set. Raises ConfigError."""
+    with contextlib.redirect_stderr(io.StringIO()):  # The sidecar prints the same warnings.
+        config = parse(DaemonConfig, list(format_flags(options)), environ, prog="kvferry daemon")
+    given = set(options) | {
+        name
+        for name, each in _list_options().items()
+        if getattr(config, name) != each.default or any(environ.get(variable) for variable in each.variables)
+    }
+    for name in ("directory", "object_url"):
+        if redact(text := str(options.get(name, ""))) != text:
+            log.warning("engines log their settings, so move %s and its credentials to KVFERRY_%s", name, name.upper())
+    defaults = _choose_addresses(config, engine.host, has_listen="listen" in given)
+    digest = hashlib.blake2b(bytes(socket_dir), digest_size=2).hexdigest()
+    defaults["node"] = "-".join([socket.gethostname(), *([str(engine.server.port)] if engine.server else []), digest])
+    if "pool_bytes" not in given and (config.store_bytes or not (config.disk_dir or config.object_url)):
+        defaults |= {"pool_bytes": "1MiB", "grow_pool": True}  # The ranks say how much they need.
+    if config.directory and engine.server:
+        defaults |= {"engine_url": _format_url(engine.server, engine.host), "role": engine.role.value if engine.role else ""}
+    completed = {name: value for name, value in defaults.items() if name not in given} | dict(options)
+    if engine.suffix:
+        completed |= {"node": f"{config.node or defaults['node']}-{engine.suffix}", "role": "", "engine_url": ""}
+    return completed | {"socket_dir": socket_dir}
+
+
+def _choose_addresses(config: DaemonConfig, host: str, *, has_listen: bool) -> dict[str, object]:
+    """Listen on free ports of ``host``. The data port follows ``listen``, and a wildcard is advertised as ``host``."""
+    host = "127.0.0.1" if host in _WILDCARDS else host
+    control = _get_host(config.listen) if has_listen and not config.listen.startswith("unix:") else host
+    addresses: dict[str, object] = {"listen": f"{_bracket(host)}:0", "data_listen": f"{_bracket(control)}:0"}
+    if control in _WILDCARDS:
+        addresses["advertise"] = _bracket(host)
+    if control in _WILDCARDS or _get_host(config.data_listen) in _WILDCARDS:
+        addresses["data_advertise"] = _bracket(_get_host(config.advertise) or host)
+    return addresses
+
+
+def _format_url(server: ApiServer, host: str) -> str:
+    if server.host in _WILDCARDS and not server.has_tls:
+        return str(server.port)  # The sidecar adds the host that it advertises.
+    host = host if server.host in _WILDCARDS else server.host
+    return f"{'https' if server.has_tls else 'http'}://{_bracket(host)}:{server.port}"
+
+
+def _get_host(address: str) -> str:
+    host, colon, port = address.rpartition(":")
+    return (host if colon and port.isdecimal() else address).strip("[]")
+
+
+def _bracket(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
+
+
+@cache
+def _list_options() -> dict[str, Option]:
+    return {each.name: each for group in grouped_options(DaemonConfig).values() for each in group}

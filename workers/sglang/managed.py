@@ -1,0 +1,45 @@
+"""Finds a scheduler's sidecar, and starts it if ``KVFERRY_SIDECAR`` says so."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from functools import cache
+from pathlib import Path
+
+from kvferry.errors import ConfigError
+from kvferry.values import parse_bool
+from kvferry.workers.session.embedded import locate_scratch
+from kvferry.workers.session.managed import ManagedSidecar, derive_token
+from kvferry.workers.session.managed_options import ApiServer, EngineFacts, parse_sidecar_setting
+from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.compat.runtime import get_host_address, get_local_rank, get_parallel, get_serving, get_socket_dir
+
+__all__ = ["ensure_sidecar"]
+
+
+@cache
+def ensure_sidecar() -> str:
+    """Return the socket directory of this rank's sidecar, which the host's first rank starts if asked. Raises ConfigError."""
+    if (options := _read_setting()) is None:
+        return get_socket_dir()
+    needs.require(needs.MANAGED_SIDECAR)
+    serving, node_rank = get_serving(), get_parallel().node_rank
+    given = options.get("socket_dir") or os.environ.get("KVFERRY_SOCKET_DIR")
+    socket_dir = Path(str(given)).expanduser() if given else locate_scratch(derive_token(serving.host, serving.port))
+    # A scheduler has its server's command line. Programs that embed the engine, such as Dynamo, leave the port unused.
+    has_http = ("serve" in sys.argv[1:2] or "launch_server" in sys.argv[0]) and not serving.grpc_mode
+    server = ApiServer(serving.host, serving.port, bool(serving.ssl_certfile)) if has_http else None
+    facts = EngineFacts(get_host_address(), server=server, suffix=f"n{node_rank}" if node_rank else "")
+    ManagedSidecar(options, socket_dir, facts, is_owner=get_local_rank() == 0, is_temporary=not given)
+    return str(socket_dir)
+
+
+def _read_setting() -> dict[str, object] | None:
+    text = os.environ.get("KVFERRY_SIDECAR", "").strip() or "false"
+    try:
+        return parse_sidecar_setting(json.loads(text) if text.startswith("{") else parse_bool(text))
+    except ValueError as error:
+        hint = 'Set it to true, or to options of `kvferry daemon` in JSON, such as {"store_bytes": "8GiB"}.'
+        raise ConfigError("KVFERRY_SIDECAR is invalid", why=str(error), hint=hint) from None

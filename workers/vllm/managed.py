@@ -1,0 +1,78 @@
+"""Implements the ``sidecar`` setting: decides which ranks share a sidecar, and which of them starts it."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+from kvferry.types import Role
+from kvferry.workers.session.embedded import locate_scratch
+from kvferry.workers.session.managed import ManagedSidecar, derive_token
+from kvferry.workers.session.managed_options import EngineFacts
+from kvferry.workers.vllm.compat.runtime import gather_from_ranks, get_host_address
+from kvferry.workers.vllm.compat.server import find_api_server
+from kvferry.workers.vllm.compat.types import VllmConfig
+from kvferry.workers.vllm.settings import Settings
+from kvferry.workers.vllm.topology import Topology
+
+__all__ = ["count_hosts", "find_role", "start_sidecar"]
+
+_ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE}
+
+
+def start_sidecar(
+    settings: Settings, engine: VllmConfig, topology: Topology, role: Role
+) -> tuple[ManagedSidecar, Settings, Topology]:
+    """Start this rank's sidecar if the rank is its first, and return what the rank needs to find it. All ranks must call this.
+
+    Raises:
+        ConfigError: The sidecar cannot start.
+    """
+    parallel, host = engine.parallel_config, get_host_address()
+    token, suffix = derive_token(engine.instance_id), ""
+    # Ranks that Ray or torchrun starts have no common parent, and vLLM does not tell on which hosts they are.
+    if parallel.distributed_executor_backend not in ("mp", "uni") and topology.num_ranks > 1:
+        tokens, places = zip(*gather_from_ranks((token, (socket.gethostname(), host, _identify_temp_dir()))), strict=True)
+        num_hosts = count_hosts(places)
+        token, suffix = tokens[0], "-{dp_rank}" if num_hosts else "-{rank}"
+        topology = replace(topology, num_hosts=num_hosts or topology.num_hosts)
+    elif parallel.data_parallel_backend != "mp":
+        suffix = "-{dp_rank}"
+    is_temporary = settings.socket_dir is None
+    if is_temporary:
+        settings = replace(settings, socket_dir=Path(f"{locate_scratch(token)}{suffix}"))
+    has_own_sidecar = settings.has_daemon_per_engine
+    is_owner = settings.has_daemon_per_rank or topology.get_local_rank(has_own_sidecar=has_own_sidecar) == 0
+    # With hybrid load balancing, each host has an API server for its engines.
+    is_first_engine = not (topology.local_dp_index if parallel.data_parallel_hybrid_lb else topology.dp_rank)
+    name = "" if is_first_engine and topology.rank == 0 else f"r{topology.server_rank}"
+    facts = EngineFacts(host, role, find_api_server(sys.argv, topology.dp_index), name)
+    socket_dir = settings.of_rank(topology.server_rank, topology.dp_index).socket_dir or Path()
+    sidecar = ManagedSidecar(settings.sidecar or {}, socket_dir, facts, is_owner=is_owner, is_temporary=is_temporary)
+    return sidecar, settings, topology
+
+
+def count_hosts(places: Sequence[object]) -> int:
+    """Return the number of hosts, given each rank's, if all have equally many consecutive ranks. Otherwise return 0."""
+    runs = [len(list(ranks)) for _, ranks in groupby(places)]
+    return len(runs) if len(runs) == len(set(places)) and len(set(runs)) == 1 else 0
+
+
+def find_role(transfer: Any, parent: Any) -> Role:
+    """Return the first one-sided ``kv_role`` of the connector, of its siblings in a MultiConnector, or of that itself."""
+    siblings = (
+        [*(child.get("kv_role") for child in parent.kv_connector_extra_config["connectors"]), parent.kv_role] if parent else []
+    )
+    return next((_ROLES[each] for each in (transfer.kv_role, *siblings) if each in _ROLES), Role.BOTH)
+
+
+def _identify_temp_dir() -> tuple[int, int]:
+    """Tell containers apart that share a host's name and network, but not their files."""
+    status = os.stat(locate_scratch("").parent)  # noqa: PTH116
+    return status.st_dev, status.st_ino
