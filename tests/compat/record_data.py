@@ -1,6 +1,6 @@
 """Records the block keys, disk tiers, object runs and Redis entries of the latest release.
 
-See docs/reference/compatibility.md.
+See snapshots.py.
 """
 
 import asyncio

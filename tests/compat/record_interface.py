@@ -1,4 +1,4 @@
-"""Records the interface of the latest release. docs/reference/compatibility.md shows how to run it on that release."""
+"""Records the interface of the latest release. snapshots.py shows how to run it on that release."""
 
 import importlib
 

@@ -1,6 +1,6 @@
 """Records the disk tiers and object runs of each tensor-parallel rank. The argument is the release.
 
-See docs/reference/compatibility.md.
+See snapshots.py.
 """
 
 import asyncio

@@ -1,4 +1,21 @@
-"""Reads, writes and compares the JSON snapshots in ``released/COMMIT/``."""
+"""Reads, writes and compares the JSON snapshots in ``released/COMMIT/``.
+
+The checks need ``redis-server``, but neither an engine nor git history. The HTTP check has no real workers, so it leaves the
+fields of completions and of per-node admin data to the router's tests. ``tests/unit/wire`` covers recorded messages.
+
+Fix a failure in the code, never in the snapshots. To record a new release, add its commit to ``RELEASES`` and a table to
+``dissolved.toml``. Then run the recorders in an export of that commit, as also after extending them::
+
+    checkout=$PWD
+    mkdir ../release && git archive 7078a28 | tar -x -C ../release && cd ../release
+    rm -r tests/compat && ln -s "$checkout/tests/compat" tests/compat
+    export PYTHONPATH=$PWD
+    "$checkout/.venv/bin/python" -m tests.compat.record_interface
+    "$checkout/.venv/bin/python" -m tests.compat.record_data
+    "$checkout/.venv/bin/python" -m tests.compat.record_shards 7078a28
+
+``record_shards`` also runs in an export of ``0a052db``, with that release's ``router`` extra installed.
+"""
 
 import json
 import tomllib

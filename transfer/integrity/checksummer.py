@@ -1,4 +1,9 @@
-"""Compute page checksums, on a background thread unless they are small, so that transfer and control threads stay responsive."""
+"""Compute page checksums, on a background thread unless they are small, so that transfer and control threads stay responsive.
+
+Sampled checksums advance with the layers, or with the blocks on a receiver that gets all layers at once, so little is left to
+hash at the end. They therefore miss a page that changes after it was hashed. ``--verify full`` and sliding windows hash
+everything at the end, and layers of unequal size advance only by blocks.
+"""
 
 from __future__ import annotations
 

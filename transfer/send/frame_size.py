@@ -2,6 +2,10 @@
 
 A frame costs each end the same Python time whatever its size, so frames of a fixed duration bound that overhead at any rate. An
 uncontended link ignores this size for hand-offs that announce all their pages at once.
+
+Frames in flight are the backlog that a new hand-off can wait behind. Priorities and cancellation act on slices, so the frame size
+does not delay them. If a link suddenly slows, that backlog can be two or three frames of the old size, and the first slow one
+shrinks those that follow. Background and rate-capped frames do not grow.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A probe times writes over one rail into the peer's scratch buffer, and measures what else the port carried meanwhile. That
 includes the traffic of other processes, such as NCCL. Measuring blocks, for a few seconds at most.
+
+Five small writes give the round-trip time. The writes then grow until one has 16 MiB or lasts 20 ms, or up to 100 ms if latency
+or CPU waits would distort that, and the median of three such writes is the bandwidth.
 """
 
 from __future__ import annotations
