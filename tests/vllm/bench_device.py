@@ -1,4 +1,8 @@
-"""Measures the time that the connector takes from vLLM's engine thread on the emulated device."""
+"""Measures the time that the connector takes from vLLM's engine thread on the emulated device.
+
+It sums all scheduler and worker hooks in each step, and reports medians over the prompts. CUDA's cost of recording an event is
+not included, nor is the sleep of steps that have nothing to compute.
+"""
 
 import argparse
 import asyncio
