@@ -9,7 +9,7 @@ from operator import attrgetter, itemgetter
 
 from kvferry.router.records import Record
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
-from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
+from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
 
 __all__ = ["Joint"]
 
@@ -51,6 +51,8 @@ class Joint(PlacementPolicy):
         miss_seconds: Cost of making another response miss the TPOT bound.
         prefills_on_decodes: Whether a decode-only instance may run a prefill although prefill instances are available.
         num_warmup_requests: The choice is left to the ``prefix`` rule for this many requests, and until some were timed.
+        claim_weight: Cost of a second's worth of new prefix on a prefill instance that has been fully busy. Later requests
+            follow the prefix there, so an empty queue alone would give every prefix to the instance that seems fastest.
     """
 
     tpot_objective: float = 0.0
@@ -64,6 +66,7 @@ class Joint(PlacementPolicy):
     miss_seconds: float = 4.0
     prefills_on_decodes: bool = True
     num_warmup_requests: int = 0
+    claim_weight: float = 6.0
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         if not self.is_warm(forecast):
@@ -93,19 +96,19 @@ class Joint(PlacementPolicy):
 
         def evaluate(plan: PrefillPlan, decodes: Iterable[Record]) -> list[_Option]:
             predictions = [forecast.predict(plan, each) for each in decodes if candidates.allows(plan.record, each)]
-            harm = price_copy(plan.record) + self._price_misses(plan, forecast)
+            harm = price_prefix(plan.record) + self._price_misses(plan, forecast)
             return [(self._compute_cost(each, forecast) + harm, each) for each in predictions]
 
         senders = _shortlist(candidates.prefills, get_queue, forecast.demand, health.senders, offset)
         receivers = _shortlist(candidates.decodes, get_batch, forecast.demand, health.receivers, offset)
-        price_copy = self._find_copy_prices(senders or receivers, forecast, now)
+        price_prefix = self._find_prefix_prices(senders or receivers, forecast, now)
         options: list[_Option] = []
         if candidates.allows_local and (not senders or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
             for each in receivers:
                 if self.prefills_on_decodes or not senders or each.instance.role.prefills:
                     options += evaluate(self._plan(each, forecast), [each])
         plans = [self._plan(each, forecast) for each in senders]
-        ranked = sorted([(self._rank_plan(plan) + price_copy(plan.record), plan) for plan in plans], key=itemgetter(0))
+        ranked = sorted([(self._rank_plan(plan) + price_prefix(plan.record), plan) for plan in plans], key=itemgetter(0))
         racks = {plan.record.instance.rack for plan in plans} - {""}
         nearby = sorted([each for each in candidates.decodes if each.instance.rack in racks], key=get_batch) if racks else []
         max_rank = math.inf
@@ -122,14 +125,28 @@ class Joint(PlacementPolicy):
                     max_rank = min(max_rank, rank + best.transfer + self.wire_weight * best.wire + self.jitter * best.ttft)
         return self._apply_bound(options) if self.tpot_objective else options
 
-    def _find_copy_prices(self, pool: Sequence[Record], forecast: Forecast, now: float) -> Callable[[Record], float]:
-        """Return a function for the cost of giving an instance the part of the prompt that only others in ``pool`` cache."""
-        holder, stored = max(pool, key=forecast.get_hit_ratio), forecast.demand.stored_ratios
+    def _find_prefix_prices(self, pool: Sequence[Record], forecast: Forecast, now: float) -> Callable[[Record], float]:
+        """Return a function for the cost of giving an instance a prefix that others in ``pool`` cache, or that none does."""
+        holder, stored, cold = (
+            max(pool, key=forecast.get_hit_ratio),
+            forecast.demand.stored_ratios,
+            forecast.predict_cold_seconds(),
+        )
         best, queue = forecast.get_hit_ratio(holder), max(0.0, min(each.backlog.busy_until for each in pool) - now)
         weight = self.copy_weight + self.congested_copy_weight * queue / (queue + _CONGESTED_SECONDS)
         # The ranks of an instance share its queue, so that each of them waits for only a part of it.
-        price = weight * holder.num_ranks * forecast.profile.prefill_reuse.value * forecast.predict_cold_seconds()
-        return lambda each: price * max(0.0, best - max(forecast.get_hit_ratio(each), stored.get(each.instance.name, 0.0)))
+        copy_price = weight * holder.num_ranks * forecast.profile.prefill_reuse.value * cold
+        degraded = forecast.network.health.senders
+        # An instance with a degraded link is idle because it is avoided, so it counts as the busiest.
+        rivals = [each for each in pool if each.instance.role.prefills] if best < MIN_HIT_RATIO else []
+        busy = {each: 1.0 if each.instance.label in degraded else each.backlog.get_utilization(now) for each in rivals}
+        claim_price, min_busy = self.claim_weight * cold, min(busy.values(), default=0.0)
+
+        def price(record: Record) -> float:
+            copied = best - max(forecast.get_hit_ratio(record), stored.get(record.instance.name, 0.0))
+            return copy_price * max(0.0, copied) + claim_price * (busy.get(record, min_busy) - min_busy)
+
+        return price
 
     def _price_misses(self, plan: PrefillPlan, forecast: Forecast) -> float:
         """Return the cost of the risk that a prefill stalls the responses on its instance beyond the TPOT bound."""

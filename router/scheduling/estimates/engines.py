@@ -78,6 +78,7 @@ class Backlog:
     _foreign_until: float = -math.inf
     _recent_seconds: float = 0.0
     _recent_at: float = -math.inf
+    _recent_window: float = 1.0
     _log_slowdown: float = 0.0
     _slowdown_at: float = -math.inf
     _sample_since: float = 0.0
@@ -92,6 +93,10 @@ class Backlog:
         """Return the prefill time that it received within about the last ``window`` seconds."""
         return self._recent_seconds * math.exp((self._recent_at - now) / window)
 
+    def get_utilization(self, now: float) -> float:
+        """Return the fraction of the time of about one response for which it has received prefills, at most 1."""
+        return min(1.0, self.get_recent_prefill_seconds(self._recent_window, now) / self._recent_window)
+
     def add_prefill(self, seconds: float, window: float, now: float) -> None:
         if not self.num_prefills:
             self._sample_since, self._queued_seconds = now, 0.0
@@ -100,11 +105,14 @@ class Backlog:
         self.total_prefill_seconds += seconds
         self.busy_until = max(self.busy_until, now) + seconds
         self._recent_seconds, self._recent_at = self.get_recent_prefill_seconds(window, now) + seconds, now
+        self._recent_window = window
 
     def remove_prefill(self, seconds: float, now: float, *, is_complete: bool) -> None:
         """Remove a prefill that was predicted to take ``seconds``. A completion shows that the next one starts now."""
         self.num_prefills -= 1
         self._queued_seconds -= seconds
+        if not is_complete:
+            self._recent_seconds = max(0.0, self._recent_seconds - seconds)
         restarted = max(now, self._foreign_until) + self._queued_seconds
         self.busy_until = restarted if is_complete else min(self.busy_until, restarted)
 

@@ -238,6 +238,20 @@ def test_stored_prefix_is_fetched_only_over_a_fast_link(bandwidth, num_uncached)
     assert fleet.choose(stored_ratios={"d": 0.75}, fetchers=(), needs_handoff=True).prediction.uncached_tokens == 8000
 
 
+def test_new_prefix_avoids_a_recently_busy_instance_whose_queue_is_empty():
+    fleet = Fleet("p1 p2 d1", Joint(prefills_on_decodes=False)).train()
+    for _ in range(3):
+        fleet.now += 100
+        flight = fleet.place(hit_ratios={"p1": 0.4})
+        fleet.now += flight.prediction.plan.compute
+        flight.prefill_done(fleet.now)
+        flight.finish(fleet.now)
+        assert (flight.pair.key, fleet.choose(num_tokens=500).pair.key) == (("p1", "d1"), ("p2", "d1"))
+        assert fleet.choose(num_tokens=500, hit_ratios={"p1": 0.4}).pair.key == ("p1", "d1")
+    fleet.scheduler.network.health = LinkHealth({"p2": 0.3}, {})
+    assert fleet.choose(num_tokens=500).pair.key == ("p1", "d1")
+
+
 def test_hits_that_never_materialize_are_discounted():
     hits = {"p": 0.9, "d": 0.9}
     prediction = Fleet("p d").train(hit_ratios=hits).choose(hit_ratios=hits, needs_handoff=True).prediction
