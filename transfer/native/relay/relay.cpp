@@ -4,6 +4,7 @@
 #include <sys/epoll.h>
 
 #include <algorithm>
+#include <chrono>
 #include <utility>
 
 namespace kvferry::relay {
@@ -11,6 +12,10 @@ namespace {
 
 constexpr int kMaxReady = 256;
 constexpr size_t kMaxReadBytes = 32 << 10;
+// An engine step writes one token to each of its streams in turn, and a wake-up costs about as much as relaying one.
+// Within such a burst, the thread pauses between small batches.
+constexpr std::chrono::microseconds kCoalesce{500};
+constexpr int kMinBatch = 32;
 
 void watch(int epoll, int fd) {
     epoll_event event{EPOLLIN, {}};
@@ -57,11 +62,14 @@ void Relay::run() {
     pthread_setname_np(pthread_self(), "kvferry-relay");
     epoll_event ready[kMaxReady];
     for (;;) {
+        auto idle_since = std::chrono::steady_clock::now();
         int num_ready = epoll_wait(epoll_.get(), ready, kMaxReady, -1);
+        bool is_in_burst = std::chrono::steady_clock::now() - idle_since < kCoalesce;
         for (int i = 0; i < num_ready; ++i) {
             if (ready[i].data.fd == stop_event_.get()) return;
             serve(ready[i].data.fd);
         }
+        if (is_in_burst && num_ready < kMinBatch) std::this_thread::sleep_for(kCoalesce);
     }
 }
 
