@@ -40,6 +40,8 @@ T = TypeVar("T")
 _MAX_BUFFERED = 64
 # A stream counts as lost after this much silence if its instance is also down. One that still flows is left to finish.
 _LOST_SECONDS = 2.0
+# Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
+_ENDED: Any = None
 
 
 class Run(Generic[T]):
@@ -157,8 +159,7 @@ class Run(Generic[T]):
 
         Raises CancelledError if the state machine has cancelled the calling task, possibly in response to this event.
         """
-        task = asyncio.current_task()
-        if task in self._tasks.values():
+        if self._is_in_step():
             self.permit.note_event(event)
             self.feedback.note_event(event, output, self.cached_tokens, self.report)
             if output is not None:
@@ -172,7 +173,7 @@ class Run(Generic[T]):
             else:
                 self._account(event)
             self._handle(event, output)
-        if task not in self._tasks.values():
+        if not self._is_in_step():
             await asyncio.sleep(0)  # Delivers the pending cancellation.
         elif self._rules.streams and len(self._outputs) >= _MAX_BUFFERED:
             self._drained.clear()
@@ -192,6 +193,10 @@ class Run(Generic[T]):
         """Count outputs that went straight to the client, the last of them ``seconds_ago``."""
         self.last_token_at = self._now() - seconds_ago
         self.feedback.num_outputs += num_outputs
+
+    def _is_in_step(self) -> bool:
+        """Return whether the calling task is a live step. Kept in a variable, a cancelled task would be a reference cycle."""
+        return asyncio.current_task() in self._tasks.values()
 
     def _handle(self, event: steps.Event, output: T | None = None) -> None:
         self.recall()
@@ -250,6 +255,7 @@ class Run(Generic[T]):
                     self._timer.cancel()
                     del self._cluster.stall_listeners[self]
                     self._readable.set()
+                    self._request = self._attempt = _ENDED
                 case _:
                     assert_never(command)
 
@@ -264,7 +270,7 @@ class Run(Generic[T]):
                 try:
                     await work()
                 except KvferryError as error:
-                    raise error if part is Part.CHOICE else await self._attempt.diagnose(part, error) from None
+                    raise error if part is Part.CHOICE or self._end else await self._attempt.diagnose(part, error) from None
         except KvferryError as error:
             done = steps.Failed(part, locate_error(error, part, self.pair))
         except Exception as error:
@@ -294,7 +300,8 @@ class Run(Generic[T]):
         await self.emit(steps.Chosen(pair.is_aggregated))
 
     def _expires_at(self) -> float:
-        progressed_at = max(self.last_token_at, self._attempt.progressed_at()) if self.pair else self.last_token_at
+        is_attempting = self.pair and not self._end
+        progressed_at = max(self.last_token_at, self._attempt.progressed_at()) if is_attempting else self.last_token_at
         return min(self._rules.deadline, progressed_at + self._idle_seconds)
 
     def _start_timer(self) -> None:

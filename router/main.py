@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import logging
 import signal
 import socket
@@ -102,6 +103,7 @@ async def _serve(config: RouterConfig) -> None:
         await _serve_admin(router, config.admin_listen, stack)
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)
+        gc.freeze()  # A full collection would otherwise stop all requests to traverse every module.
         await router.serve(listener)
 
 

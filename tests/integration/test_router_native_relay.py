@@ -5,8 +5,10 @@ Without the native core, the same tests run on the Python relay.
 
 import asyncio
 import contextlib
+import gc
 import http.client
 import json
+import weakref
 
 import pytest
 from aiohttp import web
@@ -110,6 +112,17 @@ async def start(*, is_native=True, **options):
         with contextlib.closing(stream.client):
             await stream.open()
             yield stream
+
+
+async def test_a_finished_request_is_freed_without_the_garbage_collector():
+    async with start() as stream:
+        [run] = [weakref.ref(each.run) for each in stream.cluster.router._admission.running]
+        gc.disable()
+        try:
+            await stream.finish()
+            await eventually(lambda: run() is None, "the run is freed")
+        finally:
+            gc.enable()
 
 
 async def test_tokens_flow_while_the_loop_is_blocked_and_the_connection_is_reused():

@@ -59,7 +59,7 @@ def outline(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def release(body: Mapping[str, Any], depth: int = _MAX_OPTIONS_DEPTH) -> None:
-    """Free the buffer of a request that has ended. Its objects form cycles, so they would keep it until a full collection."""
+    """Free the buffer of a request that has ended. If it failed, its objects form cycles that keep it until a full collection."""
     for value in body.values():
         if type(value) is Raw:
             with contextlib.suppress(BufferError):  # A thread is still scanning it.
