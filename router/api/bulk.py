@@ -48,7 +48,9 @@ class _SlicedPayload(Payload):
         return bytes(self._value).decode(encoding, errors)
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        for index, part in enumerate(self._value.slices(_SLICE_BYTES)):
-            if index:
+        num_bytes = 0
+        for part in self._value.slices(_SLICE_BYTES):
+            if (num_bytes := num_bytes + len(part)) > _SLICE_BYTES:
+                num_bytes = len(part)
                 await asyncio.sleep(0)  # Writing does not yield while the peer keeps up.
             await writer.write(part)

@@ -8,6 +8,8 @@ __all__ = ["Outgoing", "Piece", "Spliced"]
 
 Piece = bytes | bytearray | memoryview
 
+_MAX_COPIED_BYTES = 64 << 10  # Copying this much costs about as much as another system call.
+
 
 class Spliced:
     """A body that is the concatenation of ``pieces``, which it shares with other bodies instead of copying them."""
@@ -22,19 +24,28 @@ class Spliced:
     def __bytes__(self) -> bytes:
         return b"".join(self._pieces)
 
-    def slices(self, size: int) -> Iterator[bytes]:
-        """Yield the body in parts of ``size`` bytes, except for the last."""
-        parts: list[memoryview] = []
-        room = size
+    def join_prefix(self, size: int) -> bytes:
+        """Return the first ``size`` bytes."""
+        parts = []
+        for piece in self._pieces:
+            parts.append(memoryview(piece)[:size])
+            size -= len(parts[-1])
+        return b"".join(parts)
+
+    def slices(self, size: int) -> Iterator[bytes | memoryview]:
+        """Yield the body in parts of at most ``size`` bytes. Short pieces are joined, and long ones are not copied."""
+        short = bytearray()
         for piece in [memoryview(each) for each in self._pieces]:  # These views outlive a release of the pieces.
-            start = 0
-            while len(piece) - start >= room:
-                yield b"".join((*parts, piece[start : start + room]))
-                parts, start, room = [], start + room, size
-            parts.append(piece[start:])
-            room -= len(piece) - start
-        if room < size:
-            yield b"".join(parts)
+            is_long = len(piece) > min(size, _MAX_COPIED_BYTES)
+            if short and (is_long or len(short) + len(piece) > size):
+                yield bytes(short)
+                short.clear()
+            if is_long:
+                yield from (piece[start : start + size] for start in range(0, len(piece), size))
+            else:
+                short += piece
+        if short:
+            yield bytes(short)
 
 
 Outgoing = bytes | Spliced

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import msgspec
 from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
@@ -59,6 +60,14 @@ def write(value: object) -> bytes:
         return json.dumps(value, separators=(",", ":")).encode()
     except RecursionError:
         raise InvalidRequestError("the body is nested too deeply") from None
+
+
+def _write_prompt(parts: list[Any]) -> bytes:
+    """Serialize for measuring and hashing. This is faster than :func:`write`, but turns NaN into null."""
+    try:
+        return msgspec.json.encode(parts)
+    except (ValueError, RecursionError):
+        return write(parts)
 
 
 def splice(body: Mapping[str, Any]) -> Outgoing:
@@ -114,7 +123,7 @@ def measure_prompt(body: Mapping[str, Any]) -> tuple[int, int]:
         if type(tokens) is Raw and tokens.num_tokens:
             return tokens.num_tokens, 0
     parts = [body[name] for name in PROMPT_FIELDS if name in body]
-    text = write([each for each in parts if type(each) is not Raw])
+    text = _write_prompt([each for each in parts if type(each) is not Raw])
     size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
     return 0, size - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
 
@@ -151,6 +160,6 @@ def serialize_prompt(body: Mapping[str, Any]) -> bytes:
     """
     parts = [body[name] for name in PROMPT_FIELDS if name in body]
     if Raw not in map(type, parts):
-        return write(parts)
+        return _write_prompt(parts)
     pieces = [piece for each in parts for piece in (b",", *_list_pieces(each))]
-    return next(Spliced([b"[", *pieces[1:], b"]"]).slices(_MAX_COMPARED_BYTES))
+    return Spliced([b"[", *pieces[1:], b"]"]).join_prefix(_MAX_COMPARED_BYTES)

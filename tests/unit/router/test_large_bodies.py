@@ -136,9 +136,16 @@ def test_bad_large_body_is_refused(text, message):
 
 @pytest.mark.parametrize("size", [1, 3, 4, 9, 100])
 def test_slices_cover_a_spliced_body(size):
-    assert list(Spliced([b"abc", b"", memoryview(b"defghi")]).slices(size)) == [
-        b"abcdefghi"[start : start + size] for start in range(0, 9, size)
-    ]
+    body = Spliced([b"abc", b"", memoryview(b"defghi")])
+    assert b"".join(body.slices(size)) == b"abcdefghi"
+    assert all(0 < len(part) <= size for part in body.slices(size))
+    assert body.join_prefix(size) == b"abcdefghi"[:size]
+
+
+def test_long_pieces_are_sent_without_a_copy():
+    head, middle, tail = Spliced([b"{", b"a", buffer := bytearray(100_000), b"b", b"}"]).slices(1 << 20)
+    assert (head, tail) == (b"{a", b"b}")
+    assert middle.obj is buffer
 
 
 async def test_folded_responses_can_be_joined_and_merged_like_whole_ones():
