@@ -38,12 +38,16 @@ async def test_decode_without_prefill_fails_the_benchmark():
 
 
 def test_small_run(capsys):
-    flags = "--rounds=1 --chats=1 --streams=2 --output-tokens=3 --instances=6 --decisions=20 --json"
+    flags = "--rounds=1 --chats=1 --streams=2 --output-tokens=3 --instances=6 --decisions=20 --long-tokens=5000 --json"
     assert main(["bench", "router", *flags.split()]) == 0
     result = json.loads(capsys.readouterr().out)
     [row], [best] = result["rows"], result["best_hit_ratios"]
     assert 0 < row["hit_ratio"] == best < 1  # A lone chat stays on one prefill instance.
     assert (row["router"], row["busiest_share"], result["fleet"]["instances"]) == ("kvferry", 1, 6)
+    assert [(name, len(each)) for name, each in result["long_turn_cpu_ms"].items() if min(each) > 0] == [
+        ("kvferry", 1),
+        ("kvferry with exact routing", 1),
+    ]
     assert [each["instances"] for each in result["decisions"] if each["placement"] == "joint"] == [6, 6, 64, 64]
 
 

@@ -21,18 +21,21 @@ from kvferry.bench.router.config import BenchRouterConfig
 from kvferry.bench.router.decisions import DecisionResult, measure_decisions
 from kvferry.bench.router.engine import MockEngine
 from kvferry.bench.router.fleet import FleetResult
-from kvferry.bench.router.routers import build_commands, find_executable, spawn, start_router
+from kvferry.bench.router.long_prompts import PublishingEngine, generate_turns, time_turns
+from kvferry.bench.router.routers import build_commands, build_own_command, find_executable, spawn, start_router
 from kvferry.bench.router.serving import Round, measure_round
 from kvferry.bench.router.workload import Turn, compute_best_hit_ratio, generate_chats
 from kvferry.bench.validation import require_at_least
 from kvferry.config import Placement
-from kvferry.errors import PeerUnavailableError
+from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.launch.cluster import run_directory
 
 __all__ = ["run"]
 
 _NUM_PREFILLS, _NUM_DECODES = 4, 2
 _SMALL_FLEET = 64
+_MAX_LONG_TOKENS = 1_000_000
+_OWN_DIRECTORY = "--directory-listen=127.0.0.1:0"
 _METRICS = {
     "hit_ratio": ("prefix hit ratio", ".3f"),
     "busiest_share": ("share of busiest prefill", ".2f"),
@@ -49,6 +52,8 @@ def run(config: BenchRouterConfig) -> int:
         PeerUnavailableError: A router failed to start or to serve a request.
     """
     require_at_least(2, output_tokens=config.output_tokens, instances=config.instances or 2)
+    if config.long_tokens > _MAX_LONG_TOKENS:
+        raise ConfigError(f"--long-tokens must be at most {_MAX_LONG_TOKENS:,}")
     peer = find_executable("vllm-router", config.vllm_router)
     decisions = _time_decisions(config)
     if config.only_decisions:
@@ -62,6 +67,7 @@ def run(config: BenchRouterConfig) -> int:
     workloads = [list(islice(generate_chats(seed), config.chats)) for seed in range(config.rounds)]
     with run_directory(None) as run_dir:
         rounds = run_interruptibly(_compare_routers(config, peer, workloads, run_dir))
+        long_turns = run_interruptibly(_compare_long_turns(config, peer, run_dir)) if config.long_tokens else {}
         fleet = run_interruptibly(_measure_fleet(config, run_dir)) if config.instances else None
     best = [compute_best_hit_ratio(chats) for chats in workloads]
     if config.json:
@@ -71,6 +77,7 @@ def run(config: BenchRouterConfig) -> int:
                 {
                     "rows": rows,
                     "best_hit_ratios": best,
+                    "long_turn_cpu_ms": long_turns,
                     "fleet": fleet and asdict(fleet),
                     "decisions": list(map(asdict, decisions)),
                 }
@@ -78,6 +85,7 @@ def run(config: BenchRouterConfig) -> int:
         )
     else:
         _show(rounds, median(best), fleet)
+        _show_long_turns(long_turns, config.long_tokens)
         _show_decisions(decisions)
     return 0
 
@@ -91,13 +99,34 @@ async def _compare_routers(
         decodes = [await stack.enter_async_context(MockEngine(handoffs).serve()) for _ in range(_NUM_DECODES)]
         commands = build_commands(peer, [each.url for each in prefills], [each.url for each in decodes], run_dir)
         if config.without_failover:
-            commands["kvferry without failover"] = [*commands["kvferry"], "--max-failovers=0", "--directory-listen=127.0.0.1:0"]
+            commands["kvferry without failover"] = [*commands["kvferry"], "--max-failovers=0", _OWN_DIRECTORY]
         routers = [await stack.enter_async_context(start_router(name, command, run_dir)) for name, command in commands.items()]
         rounds: dict[str, list[Round]] = {name: [] for name in commands}
         for number, chats in enumerate(workloads, 1):
             for router in routers if number % 2 else reversed(routers):
                 print(f"round {number} of {config.rounds}: {router.name}", file=sys.stderr)
                 rounds[router.name].append(await measure_round(router, prefills, chats, config.streams, config.output_tokens))
+    return rounds
+
+
+async def _compare_long_turns(config: BenchRouterConfig, peer: str | None, run_dir: Path) -> dict[str, list[float]]:
+    """Return each router's CPU time per turn in milliseconds, for each round."""
+    async with AsyncExitStack() as stack:
+        handoffs: dict[str, int] = {}
+
+        async def start_pool(kind: type[MockEngine], size: int) -> list[str]:
+            return [(await stack.enter_async_context(kind(handoffs).serve())).url for _ in range(size)]
+
+        decodes, publishers = await start_pool(MockEngine, _NUM_DECODES), await start_pool(PublishingEngine, _NUM_PREFILLS)
+        commands = build_commands(peer, await start_pool(MockEngine, _NUM_PREFILLS), decodes, run_dir)
+        commands["kvferry with exact routing"] = [*build_own_command(publishers, decodes, run_dir), _OWN_DIRECTORY]
+        routers = [await stack.enter_async_context(start_router(name, command, run_dir)) for name, command in commands.items()]
+        rounds: dict[str, list[float]] = {name: [] for name in commands}
+        for seed in range(config.rounds):
+            print(f"round {seed + 1} of {config.rounds}: a long conversation", file=sys.stderr)
+            turns = generate_turns(seed, config.long_tokens)
+            for router in routers:
+                rounds[router.name].append(await time_turns(router, turns))
     return rounds
 
 
@@ -121,6 +150,14 @@ def _time_decisions(config: BenchRouterConfig) -> list[DecisionResult]:
         for placement, has_stores in ((Placement.PREFIX, False), *product((Placement.AUTO, Placement.JOINT), (False, True))):
             results.append(asyncio.run(measure_decisions(placement, size, config.decisions, has_stores=has_stores)))
     return results
+
+
+def _show_long_turns(rounds: dict[str, list[float]], num_tokens: int) -> None:
+    if rounds:
+        table = Table(f"{num_tokens:,}-token conversation", "CPU per turn in ms, median (range)", box=box.SIMPLE_HEAD)
+        for name, each in rounds.items():
+            table.add_row(name, f"{median(each):.1f} ({min(each):.1f}-{max(each):.1f})")
+        Console().print(table)
 
 
 def _show_decisions(results: list[DecisionResult]) -> None:

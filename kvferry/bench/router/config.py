@@ -25,6 +25,7 @@ class BenchRouterConfig(Common):
     chats: int = _workload(128, "Multi-turn chats per round.", positive=True)
     streams: int = _workload(64, "Concurrent streams for measuring the CPU time per token.", positive=True)
     output_tokens: int = _workload(128, "Tokens per stream. At least 2.")
+    long_tokens: int = _workload(128_000, "Tokens of the long conversation, at most 1,000,000, or 0 to skip that measurement.")
     instances: int = _workload(2000, "Size of the large fleet. At least 2, or 0 to skip that measurement.")
     decisions: int = _workload(
         5000, "Routing decisions to time per placement, with 64 instances and the large fleet.", positive=True

@@ -33,6 +33,7 @@ __all__ = [
     "get_health",
     "get_models",
     "listen",
+    "to_ids",
 ]
 
 log = logging.getLogger(__name__)
@@ -45,6 +46,7 @@ VOCAB_SIZE = 100_003
 
 _TOKEN_ID = 3492
 _MAX_MODEL_TOKENS = 1 << 20
+_MAX_BODY_BYTES = 64 << 20
 _CACHE_BLOCKS = 4096
 _PREFILL_TOKEN_SECONDS = 20e-6
 _STEP_SECONDS = 0.02
@@ -85,13 +87,17 @@ def encode_tokens(ids: list[int]) -> bytes:
     return to_json({"count": len(ids), "max_model_len": _MAX_MODEL_TOKENS, "tokens": ids})
 
 
+def to_ids(tokens: list[str]) -> list[int]:
+    return [hash(word) % VOCAB_SIZE for word in tokens]
+
+
 async def _post_tokenize(request: web.Request) -> web.Response:
     return web.json_response(body=_tokenize_body(await request.read()))
 
 
 @lru_cache(maxsize=64)  # vllm-router sends each prompt to every instance.
 def _tokenize_body(body: bytes) -> bytes:
-    return encode_tokens([hash(word) % VOCAB_SIZE for word in tokenize(from_json(body)["messages"])])
+    return encode_tokens(to_ids(tokenize(from_json(body)["messages"])))
 
 
 class MockEngine:
@@ -120,16 +126,19 @@ class MockEngine:
     @contextlib.asynccontextmanager
     async def serve(self) -> AsyncIterator[MockEngine]:
         """Listen on a free loopback port and set ``url``."""
-        application = web.Application()
-        application.router.add_post("/v1/chat/completions", self._complete)
-        application.router.add_post("/tokenize", _post_tokenize)
-        for prefix in ("", "/{instance}"):
-            application.router.add_get(f"{prefix}/health", get_health)
-            application.router.add_get(f"{prefix}/v1/models", get_models)
-            application.router.add_get(f"{prefix}/metrics", self._get_metrics)
+        application = web.Application(client_max_size=_MAX_BODY_BYTES)
+        self._add_routes(application.router)
         async with listen(application) as self._port:
             self.url = f"http://{HOST}:{self._port}"
             yield self
+
+    def _add_routes(self, routes: web.UrlDispatcher) -> None:
+        routes.add_post("/v1/chat/completions", self._complete)
+        routes.add_post("/tokenize", _post_tokenize)
+        for prefix in ("", "/{instance}"):
+            routes.add_get(f"{prefix}/health", get_health)
+            routes.add_get(f"{prefix}/v1/models", get_models)
+            routes.add_get(f"{prefix}/metrics", self._get_metrics)
 
     async def _get_metrics(self, _: web.Request) -> web.Response:
         name = "vllm:generation_tokens_total"

@@ -9,7 +9,16 @@ from dataclasses import dataclass
 from random import Random
 from string import ascii_lowercase
 
-__all__ = ["BLOCK_TOKENS", "MODEL", "PrefixCache", "Turn", "compute_best_hit_ratio", "generate_chats", "tokenize"]
+__all__ = [
+    "BLOCK_TOKENS",
+    "MODEL",
+    "PrefixCache",
+    "Turn",
+    "compute_best_hit_ratio",
+    "generate_chats",
+    "generate_vocabulary",
+    "tokenize",
+]
 
 MODEL = "mock"
 BLOCK_TOKENS = 16
@@ -32,10 +41,14 @@ class Turn:
         return {"model": MODEL, "messages": self.messages, "max_tokens": self.max_tokens}
 
 
+def generate_vocabulary(rng: Random) -> list[str]:
+    return ["".join(rng.choices(ascii_lowercase, k=rng.randint(*_WORD_LETTERS))) for _ in range(_VOCAB_SIZE)]
+
+
 def generate_chats(seed: int) -> Iterator[list[Turn]]:
     """Yield chats without end. Replies are scripted, so that every router receives identical requests."""
     rng = Random(seed)
-    vocab = ["".join(rng.choices(ascii_lowercase, k=rng.randint(*_WORD_LETTERS))) for _ in range(_VOCAB_SIZE)]
+    vocab = generate_vocabulary(rng)
 
     def write(role: str, num_tokens: int) -> dict[str, str]:
         return {"role": role, "content": " ".join(rng.choices(vocab, k=num_tokens))}
