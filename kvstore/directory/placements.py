@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, groupby
 
 from kvferry.errors import OverloadedError
 from kvferry.keys import BlockKey
@@ -84,13 +84,16 @@ def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
     """Return the length of the prefix that each inventory holds, given the set of inventory tags for each key of a chain."""
     found: dict[bytes, int] = {}
     remaining: frozenset[bytes] | None = None
-    count = 0
+    count, previous = 0, None
     for count, present in enumerate(holders):
         if remaining is None:
             remaining = present
+        elif present is previous:
+            continue
         elif not remaining <= present:
             found.update(dict.fromkeys(remaining - present, count))
             remaining &= present
+        previous = present
         if not remaining:
             return found
     found.update(dict.fromkeys(remaining or (), count + 1))
@@ -185,14 +188,10 @@ class Placements:
 
     def _iter_holders(self, keys: Sequence[BlockKey]) -> Iterator[frozenset[bytes]]:
         """Yield each key's inventory tags, stopping at the first key that no node stores."""
-        before, present = b"", frozenset[bytes]()
-        for key in keys:
-            tags = self._holders.get(key)
+        for tags, run in groupby(map(self._holders.get, keys)):  # Consecutive blocks are usually on the same nodes.
             if tags is None:
                 return
-            if tags != before:  # Consecutive blocks are usually on the same nodes.
-                before, present = tags, split(tags)
-            yield present
+            yield from [split(tags)] * len(list(run))
 
     def _add(self, inventory: _Inventory, key: BlockKey) -> None:
         others = self._holders.get(key)

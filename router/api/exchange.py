@@ -265,7 +265,8 @@ class Exchange:
         tracing.annotate(request=self.id, **fields, outcome=self.outcome)
         if self.outcome not in ("ok", Reason.CANCELLED.value) and not 400 <= self.response.status < 500:
             tracing.mark_failed(self.outcome)
-        access.info("%s", shown(request=self.id, endpoint=name, **fields, seconds=f"{seconds:.3f}", outcome=self.outcome))
+        if access.isEnabledFor(logging.INFO):
+            access.info("%s", shown(request=self.id, endpoint=name, **fields, seconds=f"{seconds:.3f}", outcome=self.outcome))
 
     async def _read_body(self) -> bytes:
         """Read the body into a bytearray, which the backends may keep and rewrite in place of a copy."""

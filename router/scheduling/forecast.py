@@ -70,6 +70,7 @@ class Forecast:
         self.num_tokens = demand.prompt_tokens or demand.num_tokens or max(1, round(estimate))
         self._source = source
         self._now = now
+        self._computes: dict[int, float] = {}
         self._decodes: dict[Record, tuple[int, float, float, float]] = {}
 
     def get_hit_ratio(self, record: Record) -> float:
@@ -149,7 +150,9 @@ class Forecast:
         return record.backlog.decode_tokens + record.backlog.num_foreign * self.profile.prompt_tokens.value
 
     def _predict_compute(self, record: Record, missing: int) -> float:
-        return self.profile.prefill.predict(*prefill_features(self.num_tokens, missing)) * record.backlog.get_slowdown(self._now)
+        if (seconds := self._computes.get(missing)) is None:
+            seconds = self._computes[missing] = self.profile.prefill.predict(*prefill_features(self.num_tokens, missing))
+        return seconds * record.backlog.get_slowdown(self._now)
 
     def _assess_decode(self, record: Record) -> tuple[int, float, float, float]:
         """Return the tokens to send there, the wait for its prefills and for KV blocks, the hand-off overhead, and the TPOT."""

@@ -65,7 +65,8 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
 
 def build_headers(exchange: Exchange, body_id: object = None) -> dict[str, str]:
     """Return the headers for the engines. ``body_id`` is a request ID in the body, which a header of ours would override."""
-    trace = f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"  # W3C Trace Context, so that both instances share a trace.
+    ids = secrets.token_hex(24)
+    trace = f"00-{ids[:32]}-{ids[32:]}-01"  # W3C Trace Context, so that both instances share a trace.
     headers = {"traceparent": trace, **filter_headers(exchange.headers), "accept-encoding": "identity"}
     if (given := exchange.headers.get("x-request-id")) and given.isascii():
         return headers | {"x-request-id": given}

@@ -114,20 +114,27 @@ class PrefixFinder:
         adapter = demand.model if demand.model in tokenizer.adapters else None
         salt, hits = body.get("cache_salt") or "", dict(demand.hit_ratios)
         chains = self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
-        demand = replace(demand, hit_ratios=hits, prompt_tokens=len(tokens), block_hashes=chains)
-        if adapter or self._cluster.directory_error:  # Only the engine can compute an adapter's keys.
-            return demand, None
-        longest = None
-        for space in [each for each in self._stores if each.model in tokenizer.instance.models]:
+        longest, stored_ratios, fetchers = None, demand.stored_ratios, demand.fetchers
+        # Only the engine can compute an adapter's keys.
+        spaces = () if adapter or self._cluster.directory_error else self._stores
+        for space in [each for each in spaces if each.model in tokenizer.instance.models]:
             keys, stored = await self._find_stored(space, Namespace(salt), tokens)
             for name, ratio in stored.items():
                 # A hand-off skips only what the decode engine itself caches. Without events, its store is the best evidence.
                 if name not in self._publishers or self._publishers[name].instance.role.prefills:
                     hits[name] = max(ratio, hits.get(name, 0.0))
-            if max(stored.values(), default=0) > max(demand.stored_ratios.values(), default=0):
-                demand = replace(demand, stored_ratios=stored, fetchers=self._find_fetchers(space))
+            if max(stored.values(), default=0) > max(stored_ratios.values(), default=0):
+                stored_ratios, fetchers = stored, self._find_fetchers(space)
                 longest = StoredPrefix(space, Namespace(salt), tuple(keys))
-        return demand, longest
+        refined = replace(
+            demand,
+            hit_ratios=hits,
+            prompt_tokens=len(tokens),
+            block_hashes=chains,
+            stored_ratios=stored_ratios,
+            fetchers=fetchers,
+        )
+        return refined, longest
 
     def _choose_tokenizer(self, model: str, *, needs_choice: bool) -> Monitor | None:
         """Return a lightly loaded tracked instance, preferring prefill ones. With ``needs_choice``, its role must have others."""
@@ -170,4 +177,6 @@ class PrefixFinder:
 
     def _find_fetchers(self, space: _KeySpace) -> Container[str]:
         """Include stores without a salt, because a store learns its engine's weights only from the first request."""
-        return ChainMap(self._stores.get(space, {}), self._stores.get(space._replace(salt=""), {}))
+        members = self._stores.get(space, {})
+        unsalted = space.salt and self._stores.get(space._replace(salt=""))
+        return ChainMap(members, unsalted) if unsalted else members
