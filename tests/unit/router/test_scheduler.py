@@ -116,6 +116,7 @@ def test_sharing_a_link_is_not_mistaken_for_slowness():
 
 def test_slow_uplinks_keep_transfers_within_a_rack():
     fleet = Fleet("p1 p2 d1 d2").train(lambda sender, receiver: BANDWIDTH / (1 if sender[1] == receiver[1] else 3))
+    fleet.now += 10
     assert set(fleet.count_choices(needs_handoff=True)) == {"p1-d1", "p2-d2"}
 
 
