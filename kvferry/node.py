@@ -78,7 +78,8 @@ class EngineInfo:
 
     Attributes:
         kind: The protocol that the engine speaks, such as "vllm".
-        url: Base URL of its HTTP API. The server may start listening some time after the announcement.
+        url: Base URL of its HTTP API. The server may start listening some time after the announcement. Empty if the
+            engine has no API that routers may call.
         tp_size: Number of tensor-parallel ranks.
         worker: Its role, its model, and the hand-off layout and fingerprint of rank 0, which form its compatibility class.
     """

@@ -254,8 +254,11 @@ class Registry:
         )
 
     def is_directory_only(self) -> bool:
-        """Return whether only KV stores are registered, whose engines are behind another router."""
-        return not self.records and {node.worker.role for node in self._nodes if node.worker} == {Role.STORE}
+        """Return whether only KV stores and engines without a URL are registered, so another router carries the traffic."""
+        if self.records:
+            return False
+        roles = {node.worker.role for node in self._nodes if node.worker}
+        return roles == {Role.STORE} or any(node.engine and not node.engine.url for node in self._nodes)
 
     def find_starting_nodes(self) -> list[NodeInfo]:
         """Return the daemons whose worker has yet to attach. Those of statically configured instances may never report one."""

@@ -33,6 +33,8 @@ from kvferry.config.rdma import RdmaOptions
 from kvferry.types import DiskWrite, Eviction, Role, Verify
 from kvferry.values import name_list, parse_duration, parse_size
 
+NO_ENGINE_URL = "none"
+
 
 def _parse_rack(text: str) -> str:
     if len(name := text.strip()) > 63 or not name.isprintable():
@@ -41,7 +43,8 @@ def _parse_rack(text: str) -> str:
 
 
 def _parse_engine_url(text: str) -> str:
-    port = text.strip().removeprefix(":")
+    if (port := text.strip().removeprefix(":")) == NO_ENGINE_URL:
+        return port
     return port if port.isdecimal() and values.parse_port(port) else values.parse_url(text)
 
 
@@ -83,7 +86,8 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     )
     engine_url: str = cluster_option(
         "",
-        "URL at which routers reach the engine, or its port on the sidecar's advertised host. With --role, the default is 8000.",
+        "URL at which routers reach the engine, or its port on the sidecar's advertised host. With --role, the default is 8000. "
+        "With none, routers show the engine but never call it.",
         _parse_engine_url,
     )
     rack: str = cluster_option(

@@ -25,6 +25,7 @@ from typing import Any, cast
 from kvferry import logs, open_files
 from kvferry.clock import SystemClock
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
+from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport
@@ -325,7 +326,9 @@ class Sidecar:
             # Another node announces this engine. Mark the pool as an additional one, or routers would wait for its worker.
             return replace(info, sidecar=config.node) if rank.rank or rank.dp_rank else info
         url = config.engine_url or _DEFAULT_ENGINE_PORT
-        if url.isdecimal():
+        if url == NO_ENGINE_URL:
+            url = ""
+        elif url.isdecimal():
             address = info.endpoint.tcp if info.control.startswith("unix:") else info.control
             url = f"http://{address.rpartition(':')[0]}:{url}"
         return replace(info, engine=EngineInfo(rank.kind, url, rank.tp_size, replace(worker, role=config.role or worker.role)))

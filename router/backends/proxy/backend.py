@@ -72,7 +72,7 @@ class ProxyBackend(ABC, Generic[M]):
             if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
         }
         for node in sorted((each for each in nodes if each.engine), key=lambda each: not each.draining):
-            if (engine := node.engine) and engine.kind == self.engine:
+            if (engine := node.engine) and engine.kind == self.engine and engine.url:
                 monitor = self._ensure_monitor(engine.url, engine.worker.role)
                 monitor.apply_announcement(node, engine.worker, self._static.get(monitor.client.name, engine.worker.role))
                 self._drained.discard(monitor.client.name)
