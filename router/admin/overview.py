@@ -31,7 +31,8 @@ def describe_instances(members: Sequence[Member], health: Mapping[str, Health], 
         if (observed := health.get(instance.name)) is None:
             continue
         known = observed.record.instance
-        instance.role, instance.engine, instance.num_requests = known.role.value, known.kv_format.engine, observed.record.load
+        instance.role, instance.engine = known.role.value, known.kv_format.engine
+        instance.num_requests = observed.record.load + observed.record.backlog.num_foreign
         instance.model, instance.url = instance.model or known.models[0], known.name if known.standalone else ""
         if instance.state in ("ready", observed.state):
             instance.state, instance.cause = observed.state, observed.cause

@@ -74,10 +74,12 @@ def _get_worker(node: NodeInfo) -> WorkerInfo | None:
 
 
 def _get_instance_name(node: NodeInfo) -> str:
-    return redact(node.engine.url) if node.engine else str(node.address)
+    return redact(node.engine.url) if node.engine and node.engine.url else str(node.address)
 
 
 def _is_ready(registry: Registry, node: NodeInfo) -> bool:
+    if node.engine and not node.engine.url:  # All that can be known is that it is attached.
+        return True
     record = registry.records.get(_get_instance_name(node))
     return record.is_ready if record else node.worker is not None and node.worker.role is Role.STORE
 

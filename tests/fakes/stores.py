@@ -54,6 +54,7 @@ class StoreFleet(VllmCluster):
             wanted = OpenRank("vllm", rank, rank, tp_size, 1, not obstacle, pp_size, 0, tp_size, first, obstacle)
             pools = await call(f"unix:{folder}/control.sock", api.OPEN_RANK, wanted)
             engine = replace(worker_info(layout=replace(LAYOUT, blocks=9), context=8), model="m", target="")
+            engine = replace(engine, model_dir=str(self.folder / "model"))
             await enter(Worker(folder / pools.transfer, engine))
             if pools.store:
                 info = replace(worker_info(Role.STORE, fingerprint=get_stage_fingerprint(stage)), model="m", engine_id=name)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvferry.config import DaemonConfig
+from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.options import Option, grouped_options, parse
 from kvferry.redact import redact
 from kvferry.types import Role
@@ -60,12 +61,14 @@ def parse_sidecar_setting(value: object) -> dict[str, object] | None:
     if not isinstance(value, Mapping):
         raise ValueError("expected true, false or an object with options of `kvferry daemon`")
     options, known = normalize_options(value), [*_list_options(), "config"]
-    for name in options:
+    for name, each in options.items():
         if name in _RESERVED:
             raise ValueError(f"the engine sets {name} itself")
         if name not in known:
-            close = "".join(f" (did you mean {each}?)" for each in difflib.get_close_matches(name, known, n=1))
+            close = "".join(f" (did you mean {match}?)" for match in difflib.get_close_matches(name, known, n=1))
             raise ValueError(f"{name} is not an option of `kvferry daemon`{close}")
+        if isinstance(each, bool) and not (name in _list_options() and _list_options()[name].is_switch):
+            raise ValueError(f"{name} takes a value, not true or false")
     return options
 
 
@@ -88,8 +91,11 @@ def complete_options(
     defaults["node"] = "-".join([socket.gethostname(), *([str(engine.server.port)] if engine.server else []), digest])
     if "pool_bytes" not in given and (config.store_bytes or not (config.disk_dir or config.object_url)):
         defaults |= {"pool_bytes": "1MiB", "grow_pool": True}  # The ranks say how much they need.
-    if config.directory and engine.server:
-        defaults |= {"engine_url": _format_url(engine.server, engine.host), "role": engine.role.value if engine.role else ""}
+    if config.directory:
+        url = _format_url(engine.server, engine.host) if engine.server else NO_ENGINE_URL
+        defaults |= {"engine_url": url, "role": engine.role.value if engine.role else ""}
+        if not (engine.server or engine.suffix or "engine_url" in given):
+            log.info("no API server was found, so kvferry's router will only show this engine; set engine_url to route to it")
     completed = {name: value for name, value in defaults.items() if name not in given} | dict(options)
     if engine.suffix:
         completed |= {"node": f"{config.node or defaults['node']}-{engine.suffix}", "role": "", "engine_url": ""}

@@ -18,6 +18,7 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
 from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
 from kvferry.router.admin.control.sglang_pages import name_pages
+from kvferry.router.admin.control.tokenizing import tokenize
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.engine_cache import hash_blocks
 from kvferry.stored import LocateBlocks, LocatedBlocks
@@ -99,8 +100,7 @@ async def find_replicas(nodes: Sequence[NodeInfo], key: str) -> tuple[Replica, .
 
 async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.PrefixQuery) -> tuple[list[Match], _Failures]:
     model, tenant = _select_model(query.model, members), Tenant.parse((), query.tenant, query.cache_salt or None)
-    prompt = {"messages": [{"role": "user", "content": query.text}]} if query.chat else {"prompt": query.text}
-    tokens = tuple(query.token_ids or await fleet.tokenize({"model": model, **prompt}))
+    tokens = tuple(query.token_ids or await tokenize(fleet, members, model, query))
 
     def get_namespace(*, as_salt: bool) -> Namespace:
         if is_derived(tenant.name) and not tenant.salt:  # It was copied from a listing.

@@ -42,6 +42,7 @@ def describe_member(member: Member) -> pb.Instance:
     return pb.Instance(
         name=member.name,
         role=member.worker.role.value if member.worker else "",
+        engine=engine.kind if engine else "",
         model=member.model,
         state=state,
         cause=cause,

@@ -52,6 +52,10 @@ def test_engine_url(server, url):
     assert (config.engine_url, config.listen) == (url, "[fd00::7]:0")
 
 
+def test_engine_without_a_server_is_not_announced_at_the_default_port():
+    assert configure({"role": "decode"}, EngineFacts("10.0.0.7")).engine_url == "none"
+
+
 def test_further_sidecar_of_an_engine_has_its_own_name_and_announces_nothing():
     config = configure(
         {"node": "big", "role": "decode"}, EngineFacts("10.0.0.8", suffix="r8"), ROUTER | {"KVFERRY_ENGINE_URL": "81"}
@@ -68,7 +72,12 @@ def test_password_in_a_setting_is_pointed_out_but_not_repeated(caplog):
 
 @pytest.mark.parametrize(
     ("value", "why"),
-    [(3, "expected true, false or an object"), ({"store_byte": 1}, "did you mean store_bytes"), ({"ready_fd": 3}, "ready_fd")],
+    [
+        (3, "expected true, false or an object"),
+        ({"store_byte": 1}, "did you mean store_bytes"),
+        ({"ready_fd": 3}, "ready_fd"),
+        ({"disk_dir": False}, "takes a value"),
+    ],
 )
 def test_invalid_setting(value, why):
     with pytest.raises(ConfigError, match=why):

@@ -3,7 +3,7 @@ import { Empty } from "../components/basics";
 export function NoInstances() {
   return (
     <Empty title="No instances yet">
-      Start <code>kvferry daemon</code> next to each engine, with this router's directory as its <code>--directory</code>.
+      Set the <code>directory</code> option of each engine's sidecar to this router's <code>--directory-listen</code> address.
       Instances appear here as they register.
     </Empty>
   );

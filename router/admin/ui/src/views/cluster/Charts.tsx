@@ -40,7 +40,8 @@ export function Charts() {
           samples.every((each) => each.requestsPerSecond === 0) ? (
             <div class="panel">
               <Empty title={`No requests finished in the last ${WINDOWS[seconds]}`}>
-                Hit ratio, latency and throughput appear here once there is traffic.
+                Hit ratio, latency and throughput appear here once there is traffic. Requests that another router carries are not
+                counted.
               </Empty>
             </div>
           ) : (

@@ -1,0 +1,60 @@
+"""The admin API and ``kvferry blocks`` on a router that gets no requests, over engines that have no API server."""
+
+import asyncio
+
+import pytest
+from tokenizers import Tokenizer, models, pre_tokenizers
+
+from kvferry.config import Common
+from kvferry.types import Role
+from tests.fakes.cluster import eventually
+from tests.fakes.stores import compute_keys, store_fleet
+from tests.integration.daemons import LAYOUT
+from tests.integration.test_admin_shared_store import run_blocks
+from tests.integration.test_sidecar import Cluster, hand_off
+
+TEXT = ("quickbrownfox" * 9)[: 3 * LAYOUT.block_tokens]
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch):
+    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
+
+
+async def test_instances_and_hand_offs_are_shown_without_faults(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        cluster, registry = Cluster(tmp_path, None, fleet.stack), fleet.cluster.router.cluster.registry
+        for name, role in (("p", Role.PREFILL), ("d", Role.DECODE)):
+            await cluster.sidecar(name, role=role, engine_url="none")
+        await hand_off(*await asyncio.gather(cluster.engine("p", 2), cluster.engine("d", 2)))
+        await eventually(lambda: (len(registry.nodes()), sum(bool(each.engine) for each in registry.nodes())) == (4, 2), "listed")
+
+        instances = (await fleet.admin("ListInstances"))["instances"]
+        assert [tuple(each[key] for key in ("name", "role", "engine", "state", "numRanks", "url")) for each in instances] == [
+            ("p", "prefill", "vllm", "ready", 2, ""),
+            ("d", "decode", "vllm", "ready", 2, ""),
+        ]
+        overview = await fleet.admin("GetCluster")
+        assert overview["warnings"] == []
+        assert [(each["prefill"], each["decode"], each["path"], each["numFailed"]) for each in overview["links"]] == [
+            ("p", "d", "shm", 0)
+        ]
+        assert (await fleet.admin("GetLinks"))["matrix"]["instances"] == ["d", "p"]
+        assert (await fleet.http.get("/ready")).json()["directory_only"]
+        assert 'kvferry_nodes{role="decode",state="ready"} 1' in await fleet.cluster.metrics()
+
+
+async def test_text_is_found_with_the_models_tokenizer(tmp_path, capsys):
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", is_announced=False, engine_url="none")
+        await fleet.store("p", TEXT)
+        assert "there is no model directory" in (await fleet.admin("LocatePrefix", prefix={"text": TEXT}))["message"]
+
+        (tmp_path / "model").mkdir()
+        tokenizer = Tokenizer(models.BPE({chr(byte): byte for byte in range(128)}, []))
+        tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+        tokenizer.save(str(tmp_path / "model/tokenizer.json"))
+        assert (await fleet.admin("LocatePrefix", prefix={"text": TEXT}))["key"] == compute_keys(TEXT)[-1].hex()
+        [pinned] = await run_blocks(capsys, "pin", TEXT, f"--router={fleet.cluster.url}")
+        assert pinned["blocks"] == 3
