@@ -65,8 +65,16 @@ def needs_staging(engine: VllmConfig, groups: Groups, settings: Settings) -> boo
     vLLM maps the extensible cache itself. And packing needs staging slots, which a model with several groups must have in case
     its peer has pipeline parallelism. A direct path registers the cache where it is.
     """
+    topology = read_topology(engine)
+    # With several steps in flight, vLLM may reuse blocks that are still being sent, unless the engine also consumes KV. Staged
+    # copies are ordered behind earlier steps, and the scheduler holds the blocks that they read.
+    frees_early = (
+        engine.scheduler_config.async_scheduling or topology.pp_size > 1
+    ) and not engine.kv_transfer_config.is_kv_consumer
     is_requested = settings.reshard or settings.is_direct
-    return bool(is_extensible(engine) or is_requested or len(groups.members) > 1 or read_topology(engine).has_context_parallelism)
+    return bool(
+        is_extensible(engine) or is_requested or frees_early or len(groups.members) > 1 or topology.has_context_parallelism
+    )
 
 
 def find_store_obstacle(engine: VllmConfig, groups: Groups) -> str:
@@ -82,16 +90,9 @@ def find_store_obstacle(engine: VllmConfig, groups: Groups) -> str:
     return ""
 
 
-def require_supported(engine: VllmConfig, groups: Sequence[CacheGroup], settings: Settings, *, is_staged: bool) -> None:
+def require_supported(engine: VllmConfig, groups: Sequence[CacheGroup], settings: Settings) -> None:
     """Raise ConfigError for a combination of settings under which hand-offs cannot work."""
-    transfer, topology = engine.kv_transfer_config, read_topology(engine)
-    # Staged copies are ordered behind earlier steps, and the scheduler holds the blocks that they read.
-    if (engine.scheduler_config.async_scheduling or topology.pp_size > 1) and not (transfer.is_kv_consumer or is_staged):
-        raise ConfigError(
-            f'"kv_role": "{transfer.kv_role}" cannot be used with asynchronous scheduling or pipeline parallelism on CPUs',
-            why="vLLM would reuse blocks that are still being transferred",
-            hint='Set "kv_role": "kv_both", also on prefill instances.',
-        )
+    topology = read_topology(engine)
     if settings.most_ranks and (topology.pp_size > 1 or topology.has_context_parallelism or settings.reshard):
         raise ConfigError(
             "the connector does not support this parallel configuration",
@@ -184,7 +185,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         )
         # Other connectors keep pointers into the KV cache, so beside them it cannot move into the arena.
         self._is_staged = self.is_on_gpu(vllm_config) or self._has_siblings or needs_staging(vllm_config, groups, self._settings)
-        require_supported(vllm_config, cache_groups, self._settings, is_staged=self._is_staged)
+        require_supported(vllm_config, cache_groups, self._settings)
         # vLLM keeps one handshake per stage and tensor-parallel rank, and MultiConnector gives one child's to all children.
         self._has_handshake = not self._has_siblings and topology.pcp_size == 1
         self._store_obstacle = why = find_store_obstacle(vllm_config, groups)
