@@ -124,10 +124,12 @@ class Servers(contextlib.ExitStack):
             environment["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(str(cores[rank % len(cores)]) for rank in range(tp_size))
         return self.start(name, command, port, CPU_ENVIRONMENT | environment)
 
-    def start_instance(self, name, mode, *arguments, backend="kvferry", router=None, has_store=False, **options):
+    def start_instance(
+        self, name, mode, *arguments, backend="kvferry", router=None, has_store=False, is_managed=False, **options
+    ):
         """Start a prefill or decode instance. With kvferry it has a ``sidecar``, which announces it to ``router``."""
         port, bootstrap_port, sidecar = next(ports), next(ports), None
-        if backend == "kvferry":
+        if backend == "kvferry" and not is_managed:
             announced = [f"--directory={router.directory}", f"--engine-url={port}"] if router else []
             store = ["--store-bytes=32MiB"] if has_store else []
             sidecar = self.start_sidecar(name, "--pool-bytes=1MiB", "--grow-pool", "--verify=full", *announced, *store)

@@ -166,8 +166,9 @@ class EmbeddedSidecar(SidecarProcess):
     def __init__(self, options: Mapping[str, object]) -> None:
         given, scratch = normalize_options(options), locate_scratch(secrets.token_hex(4))
         self.socket_dir = Path(str(given.get("socket_dir", scratch))).expanduser()
-        given["socket_dir"] = self.socket_dir
-        super().__init__(_CLIENT_DEFAULTS | given, environment_of_children(), scratch if self.socket_dir == scratch else None)
+        merged = _CLIENT_DEFAULTS | given | {"socket_dir": self.socket_dir}
+        wanted = {name: value for name, value in merged.items() if value is not False}
+        super().__init__(wanted, environment_of_children(), scratch if self.socket_dir == scratch else None)
 
     async def start(self) -> None:
         """Start the process and wait until it listens. Raises ConfigError."""

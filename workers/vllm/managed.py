@@ -37,7 +37,7 @@ def start_sidecar(
     parallel, host = engine.parallel_config, get_host_address()
     token, suffix = derive_token(engine.instance_id), ""
     # Ranks that Ray or torchrun starts have no common parent, and vLLM does not tell on which hosts they are.
-    if parallel.distributed_executor_backend not in ("mp", "uni") and topology.num_ranks > 1:
+    if parallel.distributed_executor_backend not in ("mp", "uni"):
         tokens, places = zip(*gather_from_ranks((token, (socket.gethostname(), host, _identify_temp_dir()))), strict=True)
         num_hosts = count_hosts(places)
         token, suffix = tokens[0], "-{dp_rank}" if num_hosts else "-{rank}"
@@ -54,7 +54,8 @@ def start_sidecar(
     name = "" if is_first_engine and topology.rank == 0 else f"r{topology.server_rank}"
     facts = EngineFacts(host, role, find_api_server(sys.argv, topology.dp_index), name)
     socket_dir = settings.of_rank(topology.server_rank, topology.dp_index).socket_dir or Path()
-    sidecar = ManagedSidecar(settings.sidecar or {}, socket_dir, facts, is_owner=is_owner, is_temporary=is_temporary)
+    options = {**({"mtls_dir": settings.mtls_dir} if settings.mtls_dir else {}), **(settings.sidecar or {})}
+    sidecar = ManagedSidecar(options, socket_dir, facts, is_owner=is_owner, is_temporary=is_temporary)
     return sidecar, settings, topology
 
 
