@@ -1,14 +1,17 @@
 INTEROP_VENV := .venv-interop
 
+PACKAGES.test-interop := iproute2
+
 .PHONY: test-interop
 
-test-interop: setup $(INTEROP_VENV)/.ready ## run the client against real LMCache and Paddle, on the CPU
-	$(INTEROP_VENV)/bin/python -m pytest -q --require-passed tests/interop $(ARGS)
+test-interop: setup $(INTEROP_VENV)/.ready ## run the client against real LMCache, Paddle and verl, on the CPU, in a private network namespace
+	tests/sglang/run $(INTEROP_VENV)/bin/python -m pytest -q --require-passed tests/interop $(ARGS)
 
-# The .pth file lends kvferry, torch, pytest and the other dependencies.
+# The .pth file lends kvferry, torch, pytest and the other dependencies. verl installs a package `tests`, which would hide ours.
 $(INTEROP_VENV)/.ready: tests/interop/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
 	@echo 'Creating $(INTEROP_VENV) (1 GB)'
 	$(BIN)/python -m venv --clear --without-pip $(INTEROP_VENV)
 	@printf '%s\n' '$(CURDIR)' "$(call site-packages,$(VENV))" >"$(call site-packages,$(INTEROP_VENV))/kvferry.pth"
 	$(call pip-install,$(INTEROP_VENV)) --no-compile --no-deps --ignore-installed --requirement $<
+	@site=$(call site-packages,$(INTEROP_VENV)); rm -rf "$${site:?}/tests"
 	@touch $@
