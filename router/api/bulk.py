@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.payload import Payload
 
 from kvferry.router.api.spliced import Outgoing, Spliced
 
-__all__ = ["MAX_INLINE_BYTES", "Outgoing", "offload", "to_payload"]
+__all__ = ["MAX_INLINE_BYTES", "Outgoing", "offload", "to_payload", "write_in_slices"]
 
 T = TypeVar("T")
 
@@ -37,6 +37,19 @@ def to_payload(body: Outgoing) -> bytes | Payload:
     return body if len(body) <= _SLICE_BYTES else _SlicedPayload(Spliced([body]))
 
 
+async def write_in_slices(write: Callable[[Any], Awaitable[None]], body: Outgoing) -> None:
+    """Write a body, and let other tasks run between the slices of a large one."""
+    if not isinstance(body, Spliced) and len(body) <= _SLICE_BYTES:
+        await write(body)
+        return
+    num_bytes = 0
+    for part in (body if isinstance(body, Spliced) else Spliced([body])).slices(_SLICE_BYTES):
+        if (num_bytes := num_bytes + len(part)) > _SLICE_BYTES:
+            num_bytes = len(part)
+            await asyncio.sleep(0)  # Writing does not yield while the peer keeps up.
+        await write(part)
+
+
 class _SlicedPayload(Payload):
     _autoclose = True
 
@@ -48,9 +61,4 @@ class _SlicedPayload(Payload):
         return bytes(self._value).decode(encoding, errors)
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        num_bytes = 0
-        for part in self._value.slices(_SLICE_BYTES):
-            if (num_bytes := num_bytes + len(part)) > _SLICE_BYTES:
-                num_bytes = len(part)
-                await asyncio.sleep(0)  # Writing does not yield while the peer keeps up.
-            await writer.write(part)
+        await write_in_slices(writer.write, self._value)

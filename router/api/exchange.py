@@ -29,7 +29,7 @@ from kvferry.errors import (
 )
 from kvferry.logs import shown
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
-from kvferry.router.api.bulk import to_payload
+from kvferry.router.api.bulk import to_payload, write_in_slices
 from kvferry.router.api.errors import error_response, frame_stream_error, plain_error_response
 from kvferry.router.api.folds import Folds
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
@@ -122,7 +122,7 @@ class Exchange:
         id: The request ID in the response, in logs and at the engines.
         headers: The request headers, with the credentials that the engines should see.
         last_events: The latest output of a stream whose events are numbered, which an error event continues.
-        folds: The parts that were cut from a large response, which :meth:`respond` puts back.
+        folds: The parts that were cut from a large response, which :meth:`respond` and :meth:`send` put back.
         outcome: The metric label: "ok", "refused" or an error reason.
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
     """
@@ -223,6 +223,10 @@ class Exchange:
     def get_chunk_transport(self) -> asyncio.Transport | None:
         """Return the client's connection if the started response is chunked, which it is not for HTTP/1.0."""
         return self.request.transport if self.response.headers.get("transfer-encoding") == "chunked" else None
+
+    async def send(self, events: bytes) -> None:
+        """Write events to a started stream, with the parts that were folded."""
+        await write_in_slices(self.response.write, self.folds.unfold(events))
 
     async def send_event(self, value: dict[str, Any]) -> None:
         await self.response.write(b"data: %b\n\n" % to_json(value))

@@ -1,8 +1,9 @@
-"""Sets the bulk of a large JSON response aside, so that the router inspects and edits only a few kilobytes of it."""
+"""Sets the bulk of a large JSON response or event aside, so that the router inspects and edits only a few kilobytes of it."""
 
 from __future__ import annotations
 
 import secrets
+from itertools import count
 
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.api.spliced import Outgoing, Piece, Spliced
@@ -10,6 +11,7 @@ from kvferry.transfer import native
 
 __all__ = ["Folds"]
 
+_DATA = b"data: "
 _MIN_FOLDED_BYTES = 512
 # The router reads or changes every item of these.
 _ENTERED, _SKIPPED = ("choices",), ("kv_transfer_params", "routed_experts")
@@ -23,25 +25,23 @@ class Folds:
     """
 
     def __init__(self) -> None:
-        self._parts: list[memoryview] = []
+        self._parts: dict[int, memoryview] = {}
+        self._passing: set[int] = set()  # The parts of events, which are sent only once.
+        self._numbers = count()
         self._nonce = b""  # Unpredictable, so that generated text cannot contain a placeholder.
 
     async def fold(self, response: bytes) -> bytes:
         """Return the folded response. It is unchanged if it is small or not JSON, or if the native core is missing."""
-        if len(response) <= MAX_INLINE_BYTES or native.prompts is None:
-            return response
-        try:
-            spans = await offload(len(response), native.prompts.find_bulk, response, _MIN_FOLDED_BYTES, _ENTERED, _SKIPPED)
-        except ValueError:
-            return response
-        self._nonce = self._nonce or secrets.token_hex(16).encode()
-        pieces: list[Piece] = []
-        view, kept = memoryview(response), 0
-        for start, end in spans:
-            pieces += view[kept:start], b'"%b%d"' % (self._nonce, len(self._parts))
-            self._parts.append(view[start:end])
-            kept = end
-        return b"".join((*pieces, view[kept:])) if spans else response
+        return self._cut(response, await _find_bulk(response, 0, len(response)))
+
+    async def fold_events(self, events: bytes) -> bytes:
+        """Fold each large event in a batch. :meth:`unfold` frees those parts, so that a stream does not collect them."""
+        spans, start = [], 0
+        while len(events) - start > MAX_INLINE_BYTES and (end := events.find(b"\n\n", start)) >= 0:
+            if (data := events.find(_DATA, start, end)) >= 0:
+                spans += await _find_bulk(events, data + len(_DATA), end)
+            start = end + 2
+        return self._cut(events, spans, is_passing=True)
 
     def clear(self) -> None:
         self._parts.clear()
@@ -52,6 +52,35 @@ class Folds:
             return body
         first, *others = body.split(b'"' + self._nonce)
         pieces: list[Piece] = [first]
-        for index, _, rest in (each.partition(b'"') for each in others):
-            pieces += self._parts[int(index)], rest
-        return Spliced(pieces)
+        found = [(int(number), rest) for number, _, rest in (each.partition(b'"') for each in others)]
+        for number, rest in found:
+            pieces += self._parts[number], rest
+        for number in self._passing.intersection(number for number, _ in found):
+            self._passing.remove(number)
+            del self._parts[number]
+        return Spliced(pieces) if found else body
+
+    def _cut(self, text: bytes, spans: list[tuple[int, int]], *, is_passing: bool = False) -> bytes:
+        if not spans:
+            return text
+        self._nonce = self._nonce or secrets.token_hex(16).encode()
+        pieces: list[Piece] = []
+        view, kept = memoryview(text), 0
+        for (start, end), number in zip(spans, self._numbers, strict=False):
+            pieces += view[kept:start], b'"%b%d"' % (self._nonce, number)
+            self._parts[number], kept = view[start:end], end
+            if is_passing:
+                self._passing.add(number)
+        return b"".join((*pieces, view[kept:]))
+
+
+async def _find_bulk(text: bytes, start: int, end: int) -> list[tuple[int, int]]:
+    """Return the spans of ``text`` to cut from the JSON value between ``start`` and ``end``."""
+    if end - start <= MAX_INLINE_BYTES or native.prompts is None:
+        return []
+    try:
+        value = memoryview(text)[start:end]
+        spans = await offload(len(value), native.prompts.find_bulk, value, _MIN_FOLDED_BYTES, _ENTERED, _SKIPPED)
+    except ValueError:
+        return []
+    return [(start + first, start + last) for first, last in spans]

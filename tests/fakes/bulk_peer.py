@@ -23,11 +23,13 @@ _LOGPROBS = b'{"content":[%b]}' % b",".join([_TOKEN] * 20_000)
 _RESPONSE = b'{"id":"a","choices":[{"index":0,"logprobs":%b,"finish_reason":"length"}],"usage":{"prompt_tokens":1}%b}'
 _HANDOFF = b',"kv_transfer_params":{"do_remote_prefill":true,"remote_request_id":"a"}'
 _EVENT = b'data: {"id":"a","choices":[{"index":0,"text":"a","finish_reason":%b,"prompt_token_ids":%b,"token_ids":[1]}]}\n\n'
+_COMPLETED = b'event: response.completed\ndata: {"response":{"output":[%b],"usage":{"input_tokens":1}}}\n\n' % _LOGPROBS
 # The route, the body, and what the response must contain.
 _EXAMPLES = {
     "messages": ("chat/completions", b'{"messages":[%b{}]}' % (b"{}," * 2_800_000), b'"kvferry":'),
     "logprobs": ("chat/completions", b'{"messages":[],"top_logprobs":20}', _LOGPROBS),
     "token_ids": ("completions", b'{"prompt":%b,"stream":true}' % _IDS, b"[DONE]"),
+    "last_event": ("responses", b'{"input":"a","stream":true,"top_logprobs":20}', _LOGPROBS),
 }
 
 
@@ -40,6 +42,8 @@ async def _answer(mode: str, request: web.BaseRequest) -> web.StreamResponse:
     body = await request.content.read()
     if mode == "prefill":
         response = _RESPONSE % (b"null", _HANDOFF)
+    elif request.path == "/v1/responses":
+        return web.Response(body=io.BytesIO(_COMPLETED), content_type="text/event-stream")
     elif b'"stream":true' in body:
         events = _EVENT % (b"null", _IDS) + _EVENT % (b'"length"', b"null") + b"data: [DONE]\n\n"
         return web.Response(body=io.BytesIO(events), content_type="text/event-stream")

@@ -43,7 +43,7 @@ async def test_oversized_bodies_pause_the_loop_for_at_most_50_ms(engine, tmp_pat
             # On a busy machine, threads without the GIL can add to a pause, but nothing can shorten one.
             pauses = {
                 example: min([await measure_pause(peer, cluster.url, example) for _ in range(3)])
-                for example in ("messages", "logprobs", "token_ids")
+                for example in ("messages", "logprobs", "token_ids", "last_event")
             }
     finally:
         gc.unfreeze()

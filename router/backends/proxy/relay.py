@@ -99,7 +99,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                 note_sent(output)
             if output.endswith(DONE) or (is_complete and request.call.path in _TYPED_EVENT_PATHS):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
-            await exchange.response.write(_annotate_events(output, request))
+            await exchange.send(_annotate_events(output, request))
     if request.is_stream and not is_complete:
         raise PeerUnavailableError("the engine ended the stream before the response was complete")
     exchange.outcome = "ok"

@@ -63,7 +63,7 @@ class Call:
         owner: The instance that must serve the request, because it stores the response that the request refers to.
         tenant: The namespace name, to which a stored response is bound.
         retention_seconds: How long the client wants the KV store to keep the prefix, if it says so.
-        folds: Takes the bulk of a large unstreamed response, until the exchange sends it.
+        folds: Takes the bulk of a large response or event, until the exchange sends it.
     """
 
     path: str
@@ -262,6 +262,8 @@ class ProxyAttempt(ABC, Generic[M]):
                     break
                 if self._journal:
                     events = self._journal.take_prompt(events)  # noqa: PLW2901
+                elif self._call.folds and not self._continuation:
+                    events = await self._call.folds.fold_events(events)  # noqa: PLW2901
                 if not self._has_output and (failure := self._find_failure(events)):
                     ending = b"" if events.endswith(_DONE) else _DONE
                     self._refusals[self._decode] = events + ending, response.status, filter_headers(response.headers)

@@ -110,7 +110,7 @@ class _Attempt(ProxyAttempt[Monitor]):
             with _attribute_to_pair():
                 try:
                     async with self._open(self._prefill, body) as response:
-                        answer = await read_body(response, None if is_set(self._body, "stream") else self._call.folds)
+                        answer = await read_body(response, self._call.folds)
                 finally:
                     self._prefilled.set_result(answer)
                     self.ranks.release(self._prefill)

@@ -148,6 +148,15 @@ def test_long_pieces_are_sent_without_a_copy():
     assert middle.obj is buffer
 
 
+async def test_large_events_are_folded_and_their_parts_freed_once_sent():
+    large = json.dumps({"items": list(range(100_000)), "text": "a" * 1000}).encode()
+    folds, events = Folds(), b"data: {}\n\nevent: done\ndata: %b\n\n: ping\n\ndata: %b\n\ndata: [DONE]\n\n" % (large, large)
+    folded = await folds.fold_events(events)
+    assert len(folded) < 1000
+    assert [bytes(folds.unfold(each)) for each in folded.split(b"\n\n")] == events.split(b"\n\n")
+    assert not folds._parts
+
+
 async def test_folded_responses_can_be_joined_and_merged_like_whole_ones():
     def build(seed):
         logprobs = {"tokens": [f"{seed}-{index}" for index in range(20_000)]}
