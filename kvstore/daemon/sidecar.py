@@ -236,9 +236,10 @@ class Sidecar:
             memory_socket = stack.enter_context(closing(MemorySocket(sockets.memory, memory.arena)))
 
             def grow(nbytes: int) -> int:
-                size = memory.grow(nbytes)
-                memory_socket.arena = memory.arena
-                return size
+                try:
+                    return memory.grow(nbytes)
+                finally:
+                    memory_socket.arena = memory.arena
 
             can_grow = config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES
             if config.disk_dir or config.object_url:  # A tier holds a view of the arena.

@@ -66,7 +66,7 @@ class LinkService:
 
     def list_ports(self) -> tuple[Port, ...]:
         """Return the RDMA ports that transfers prefer. A slower management port would look like a fault."""
-        ports = self.memories[0].adapters.ports
+        ports = self.memories[0].ports
         tiers = {port: min(rank_route(port, gid, None, ()) for gid in port.gids) for port in ports if port.gids}
         return tuple(port for port, tier in tiers.items() if tier == min(tiers.values()))
 
@@ -131,7 +131,7 @@ class LinkService:
             log.info("readmitting a rail: %s", logs.shown(rail=each.rail, peer=each.peer or None))
         self.tcp_rails.avoid(self._avoided)
         for peer in {each.peer for each in before | self._avoided}:
-            for adapters in (memory.adapters for memory in self.memories if memory.adapters):
+            for adapters in (memory.adapters for memory in self.memories if memory.ports):
                 adapters.avoid([each.rail for each in self._avoided if each.peer == peer], peer)
 
 

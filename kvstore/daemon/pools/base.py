@@ -166,6 +166,7 @@ class BasePool:
         self.generation_or_none: PoolGeneration | None = None  # None before the first worker and between generations
         self._is_engine_managed = False  # whether the engine allocates the current generation's blocks
         self._pending: asyncio.Future[None] | None = None  # a thread that is closing a generation or growing the arena
+        self._may_lack_arena = False  # Growing releases the old arena first, and has failed.
         self._num_sessions = 0
         self._closed_readers: list[DoorbellReader] = []  # their threads may still be exiting
         self._new_deadline = asyncio.Event()  # wakes the sweeper
@@ -356,10 +357,12 @@ class BasePool:
             self._pending = in_own_thread(previous.close)
             self.generation_or_none = None
         await self._finish_pending()
-        if (grow := self.grow) and layout.pool_bytes > self.arena_bytes:
+        if (grow := self.grow) and (layout.pool_bytes > self.arena_bytes or self._may_lack_arena):
 
             def grow_arena() -> None:
+                self._may_lack_arena = True
                 self.arena_bytes = grow(layout.pool_bytes)
+                self._may_lack_arena = False
 
             self._pending = in_own_thread(grow_arena)
             await self._finish_pending()

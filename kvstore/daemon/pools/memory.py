@@ -55,7 +55,11 @@ class DeviceMemory(NamedTuple):
 
 
 class PoolMemory:
-    """Owns one arena. Construction and :meth:`grow` zero and pin all of it, so call them off the event loop."""
+    """Owns one arena. Construction and :meth:`grow` zero and pin all of it, so call them off the event loop.
+
+    Attributes:
+        ports: The RDMA ports of the latest arena. Unlike ``adapters``, they stay listed while it is replaced.
+    """
 
     def __init__(self, config: DaemonConfig, nbytes: int, fabric: FabricMonitor, tcp_rails: TcpRails) -> None:
         self._config = config
@@ -64,17 +68,31 @@ class PoolMemory:
         self._steering = Steering()
         self._numbers = GrantNumbers(SystemRandom())
         self._num_devices = 0
-        self.arena, self._regions = self._allocate(nbytes)
+        self._allocate(nbytes)
 
     @property
     def adapters(self) -> Adapters:
         return self._regions.adapters
 
     def grow(self, nbytes: int) -> int:
-        """Replace the arena with an empty one of at least ``nbytes``, and return its size. No generation may be open."""
-        larger = self._allocate(nbytes)
+        """Make the arena at least ``nbytes`` large, and return its size. No generation may be open.
+
+        The old arena is released first, so that both need not fit at once. It is never resized or reused, because a frozen
+        process may still have it mapped. On failure, an arena of the old size is reserved again. If that fails too, call this
+        again before opening a generation.
+        """
+        old_bytes = self.arena.size
+        if self.arena.fd >= 0 and nbytes <= old_bytes:
+            return old_bytes
         self.close()
-        self.arena, self._regions = larger
+        try:
+            self._allocate(max(nbytes, old_bytes))
+        except KvferryError:
+            try:
+                self._allocate(old_bytes)
+            except KvferryError as error:
+                log.warning("the pool has no arena until the next engine attaches: %s", error)
+            raise
         return self.arena.size
 
     def open_generation(
@@ -164,13 +182,15 @@ class PoolMemory:
             limiter=self._fabric.limiter,
         )
 
-    def _allocate(self, nbytes: int) -> tuple[Arena, Regions]:
+    def _allocate(self, nbytes: int) -> None:
         with contextlib.ExitStack() as stack:
             arena = stack.enter_context(contextlib.closing(create_arena(nbytes, self._config.arena_dir)))
             regions = _register_with_fallback(self._config.path, arena, self._config.rdma)
             regions.adapters.steering = self._steering
             stack.pop_all()
-        return arena, regions
+        self.arena: Arena = arena
+        self._regions: Regions = regions
+        self.ports: tuple[RdmaPort, ...] = regions.adapters.ports
 
 
 def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSettings) -> Regions:
