@@ -39,6 +39,8 @@ class Signal(Enum):
     BUSY_MICROSECONDS = "busy_microseconds"
     RECEIVER_LIMITED_MICROSECONDS = "receiver_limited_microseconds"
     THROTTLED_MICROSECONDS = "throttled_microseconds"
+    PORTS_WITHOUT_COUNTERS = "ports_without_counters"
+    """RDMA ports whose counters cannot be read, so that a lack of evidence means nothing."""
 
 
 Counts = Mapping[Signal, int]
@@ -94,6 +96,9 @@ _RULES = (
     _Rule(None, Signal.OUT_OF_BUFFER, "packets without a receive buffer", per=Signal.RECEIVED_PACKETS),
 )
 
+# mlx5 counts no packets in a pod that shares the device. Thresholds then assume 30 ms of traffic at 100 Gb/s.
+_ASSUMED_PACKETS = 100_000
+
 
 def classify(counts: Counts) -> Diagnosis:
     """Diagnose the counter increases of one interval. The counts of both ends of a link may be added up."""
@@ -101,7 +106,7 @@ def classify(counts: Counts) -> Diagnosis:
     for rule in _RULES:
         # A TCP sender learns of ECN marks from ACKs, and counts no received packets.
         count, num_packets = counts.get(rule.signal, 0), counts.get(rule.per) or counts.get(Signal.SENT_PACKETS, 0)
-        if count >= max(rule.min_count, rule.min_ratio * num_packets):
+        if count >= max(rule.min_count, rule.min_ratio * (num_packets or _ASSUMED_PACKETS)):
             causes.append(rule.cause)
             evidence.append(f"{rule.text}: {count:,}" + (f" in {num_packets:,} packets" if rule.min_ratio * num_packets else ""))
     busy, limited = counts.get(Signal.BUSY_MICROSECONDS, 0), counts.get(Signal.RECEIVER_LIMITED_MICROSECONDS, 0)
@@ -109,4 +114,6 @@ def classify(counts: Counts) -> Diagnosis:
         evidence.append(f"the receiver's TCP window was full for {limited / busy:.0%} of the sending time")
     if throttled := counts.get(Signal.THROTTLED_MICROSECONDS, 0):
         evidence.append(f"--max-send-rate delayed the sender for {throttled / 1e6:.3g} s")
+    if counts.get(Signal.PORTS_WITHOUT_COUNTERS):
+        evidence.append("an RDMA port has no readable counters, so congestion and loss may go unseen; run kvferry doctor")
     return Diagnosis(causes[0] if causes else None, tuple(evidence), is_capped=throttled > 0)

@@ -1,4 +1,4 @@
-"""Unprivileged, read-only rtnetlink queries. Unlike sysfs, they always describe the caller's network namespace."""
+"""Unprivileged, read-only rtnetlink and RDMA netlink queries. Unlike sysfs, they describe the caller's network namespace."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-__all__ = ["Dcb", "list_addresses", "parse_dcb", "read_carrier_changes", "read_dcb"]
+__all__ = ["Dcb", "list_addresses", "parse_dcb", "read_carrier_changes", "read_dcb", "read_rdma_counters"]
 
 # From linux/netlink.h, rtnetlink.h, if_addr.h, if_link.h and dcbnl.h.
 _HEADER = struct.Struct("=IHHII")
@@ -28,6 +28,12 @@ _DCB_CMD_IEEE_GET = 21
 _DCB_ATTR_IFNAME, _DCB_ATTR_IEEE = 1, 13
 _DCB_ATTR_IEEE_PFC, _DCB_ATTR_IEEE_APP_TABLE = 2, 3
 _IEEE_8021QAZ_APP_SEL_DSCP = 5
+
+# From rdma/rdma_netlink.h. A message type is the client, RDMA_NL_NLDEV, followed by 10 bits of command.
+_NETLINK_RDMA = 20
+_NLDEV_GET, _NLDEV_STAT_GET = 5 << 10 | 1, 5 << 10 | 17
+_NLDEV_DEV_INDEX, _NLDEV_DEV_NAME, _NLDEV_PORT_INDEX = 1, 2, 3
+_NLDEV_HWCOUNTERS, _NLDEV_HWCOUNTER_NAME, _NLDEV_HWCOUNTER_VALUE = 80, 82, 83
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +83,24 @@ def parse_dcb(message: bytes) -> Dcb:
     )
 
 
-def _request(kind: int, body: bytes, flags: int = 0) -> list[bytes]:
+def read_rdma_counters(device: str, port: int) -> dict[str, int]:
+    """Return an RDMA port's ``hw_counters`` by name, like ``rdma statistic show``, or none if the kernel reports none."""
+    with contextlib.suppress(OSError, LookupError):
+        devices = (dict(_parse_attributes(each)) for each in _request(_NLDEV_GET, b"", _NLM_F_DUMP, _NETLINK_RDMA))
+        index = {_unpack_name(each[_NLDEV_DEV_NAME]): each[_NLDEV_DEV_INDEX] for each in devices}[device]
+        body = _pack(_NLDEV_DEV_INDEX, index) + _pack(_NLDEV_PORT_INDEX, port.to_bytes(4, sys.byteorder))
+        table = dict(_parse_attributes(_request(_NLDEV_STAT_GET, body, 0, _NETLINK_RDMA)[0]))[_NLDEV_HWCOUNTERS]
+        entries = (dict(_parse_attributes(entry)) for _, entry in _parse_attributes(table))
+        return {
+            _unpack_name(each[_NLDEV_HWCOUNTER_NAME]): int.from_bytes(each[_NLDEV_HWCOUNTER_VALUE], sys.byteorder)
+            for each in entries
+        }
+    return {}
+
+
+def _request(kind: int, body: bytes, flags: int = 0, protocol: int = socket.NETLINK_ROUTE) -> list[bytes]:
     messages: list[bytes] = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as sock:
         sock.settimeout(1.0)
         sock.send(_HEADER.pack(_HEADER.size + len(body), kind, _NLM_F_REQUEST | flags, 1, 0) + body)
         while flags & _NLM_F_DUMP or not messages:
@@ -104,7 +125,14 @@ def _parse_attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _pack_name(kind: int, name: str) -> bytes:
-    value = os.fsencode(name) + b"\0"
+    return _pack(kind, os.fsencode(name) + b"\0")
+
+
+def _unpack_name(value: bytes) -> str:
+    return os.fsdecode(value.rstrip(b"\0"))
+
+
+def _pack(kind: int, value: bytes) -> bytes:
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value.ljust(_align(len(value)), b"\0")
 
 

@@ -1,20 +1,40 @@
-"""Reads an RDMA port's ``counters`` and ``hw_counters`` from sysfs. A read can block on a firmware command."""
+"""Reads an RDMA port's counters from sysfs, or else over netlink. A read can block on a firmware command."""
 
 from __future__ import annotations
 
 import contextlib
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
+from kvferry.transfer.fabric import netlink
 from kvferry.transfer.fabric.diagnosis import Signal
 
-__all__ = ["PortCounters"]
+__all__ = ["PortCounters", "open_counters", "shows_counters"]
+
+Reader = Callable[[str], int | None]
+
+_GROUPS = ("hw_counters", "counters")
 
 # Alternative names from Linux's drivers/infiniband. The first that a port has is used, because some drivers count an event in
 # both folders. Names that are joined by "+" are added up.
 _NAMES = {
-    Signal.SENT_PACKETS: ("port_xmit_packets", "tx_pkts", "ip4OutPkts+ip6OutPkts", "tx_packets_cnt", "sent_pkts"),
-    Signal.RECEIVED_PACKETS: ("port_rcv_packets", "rx_pkts", "ip4InPkts+ip6InPkts", "rx_packets_cnt", "rcvd_pkts"),
+    Signal.SENT_PACKETS: (
+        "port_xmit_packets",
+        "rdma_tx_packets",
+        "tx_pkts",
+        "ip4OutPkts+ip6OutPkts",
+        "tx_packets_cnt",
+        "sent_pkts",
+    ),
+    Signal.RECEIVED_PACKETS: (
+        "port_rcv_packets",
+        "rdma_rx_packets",
+        "rx_pkts",
+        "ip4InPkts+ip6InPkts",
+        "rx_packets_cnt",
+        "rcvd_pkts",
+    ),
     Signal.CNP_RECEIVED: ("rp_cnp_handled", "rx_cnp_pkts", "cnpHandled", "rx_cnp_pkt"),
     Signal.CNP_SENT: ("np_cnp_sent", "tx_cnp_pkts", "cnpSent", "tx_cnp_pkt"),
     Signal.CNP_IGNORED: ("rp_cnp_ignored", "cnpIgnored"),
@@ -35,36 +55,50 @@ _NAMES = {
 
 
 class PortCounters:
-    """The counters under ``folder``, such as /sys/class/infiniband/mlx5_0/ports/1."""
+    """The counters of the port whose ``folder`` is, for example, /sys/class/infiniband/mlx5_0/ports/1."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._signals: dict[Path, Signal] = {}
-        self._last: dict[Path, int] = {}
+        self._signals: dict[str, Signal] = {}
+        self._last: dict[str, int] = {}
 
     def read_deltas(self) -> Counter[Signal]:
         """Return the increases since the previous call, or zeros on the first. Unsupported counters are absent."""
-        self._signals = self._signals or self._find_files()
+        read = open_counters(self._folder)
+        self._signals = self._signals or _find_counters(read)
         deltas: Counter[Signal] = Counter()
-        for file, signal in self._signals.items():
-            if (value := _read_number(file)) is not None:
-                last = self._last.get(file, value)
+        for name, signal in self._signals.items():
+            if (value := read(name)) is not None:
+                last = self._last.get(name, value)
                 deltas[signal] += value - last if value >= last else value  # It was reset, or wrapped around.
-                self._last[file] = value
+                self._last[name] = value
         return deltas
 
-    def _find_files(self) -> dict[Path, Signal]:
-        signals: dict[Path, Signal] = {}
-        for signal, alternatives in _NAMES.items():
-            for names in alternatives:
-                if files := [file for name in names.split("+") if (file := self._find_file(name))]:
-                    signals |= dict.fromkeys(files, signal)
-                    break
-        return signals
 
-    def _find_file(self, name: str) -> Path | None:
-        files = (self._folder / group / name for group in ("hw_counters", "counters"))
-        return next((file for file in files if _read_number(file) is not None), None)
+def open_counters(folder: Path) -> Reader:
+    """Return a reader for one sample of a port. It takes a name such as ``hw_counters/tx_bytes``, and returns None if absent."""
+    if shows_counters(folder):
+        return lambda name: _read_number(folder / name)
+    values = netlink.read_rdma_counters(folder.parent.parent.name, int(folder.name)) if folder.name.isdecimal() else {}
+    return {f"hw_counters/{name}": value for name, value in values.items()}.get
+
+
+def shows_counters(folder: Path) -> bool:
+    """Return whether sysfs has a port's counters. It has none in the other network namespaces that share a device."""
+    return any((folder / group).is_dir() for group in _GROUPS)
+
+
+def _find_counters(read: Reader) -> dict[str, Signal]:
+    def find(name: str) -> str | None:
+        return next((each for group in _GROUPS if read(each := f"{group}/{name}") is not None), None)
+
+    signals: dict[str, Signal] = {}
+    for signal, alternatives in _NAMES.items():
+        for names in alternatives:
+            if found := [each for name in names.split("+") if (each := find(name))]:
+                signals |= dict.fromkeys(found, signal)
+                break
+    return signals
 
 
 def _read_number(file: Path) -> int | None:

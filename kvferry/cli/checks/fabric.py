@@ -1,4 +1,4 @@
-"""Checks the host's side of an RDMA fabric: PCIe for every port, and MTU, PFC and ECN for RoCE."""
+"""Checks the host's side of an RDMA fabric: PCIe and counters for every port, and MTU, PFC and ECN for RoCE."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from shlex import quote
 
 from kvferry.cli.checks.pcie import check_pcie, read_attribute
 from kvferry.cli.checks.row import Row, State
+from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.fabric.netlink import Dcb, read_dcb
+from kvferry.transfer.fabric.port_counters import PortCounters, shows_counters
 from kvferry.transfer.verbs.device import LinkLayer, Port
 
 __all__ = ["examine"]
@@ -24,10 +26,25 @@ def examine(ports: Iterable[Port], root: Path = _ROOT) -> list[Row]:
     """Return the rows of the active ports, for the traffic class, service level and MTU in their settings."""
     rows = []
     for port in (port for port in ports if port.active):
-        rows.append(check_pcie(port, root))
+        rows += [check_pcie(port, root), _check_counters(port, root)]
         if port.link_layer is LinkLayer.ETHERNET and not port.iwarp:
             rows += _check_roce(port, root)
     return rows
+
+
+def _check_counters(port: Port, root: Path) -> Row:
+    what, folder = f"counters {port}", root / f"sys/class/infiniband/{port.device}/ports/{port.number}"
+    signals, source = PortCounters(folder).read_deltas(), "sysfs" if shows_counters(folder) else "RDMA netlink"
+    if not signals:
+        why = f"cannot tell why a link is slow: {source} has no counters that kvferry knows for this port"
+        return Row(what, State.UNKNOWN, why, f"Compare `rdma statistic show link {quote(str(port))}` here and on the host.")
+    why = f"{len(signals)} kinds of event from {source}"
+    if Signal.SENT_PACKETS in signals:
+        return Row(what, State.OK, why)
+    command = f"rdma statistic set link {quote(str(port))} optional-counters "
+    command += ",".join(f"rdma_{way}_{unit}" for way in ("tx", "rx") for unit in ("packets", "bytes"))
+    hint = f"On the host, run `{command}`, if its kernel has them." if "mlx5" in port.driver else ""
+    return Row(what, State.UNKNOWN, f"{why}; cannot tell how much traffic the port carries, so diagnosis is less exact", hint)
 
 
 def _check_roce(port: Port, root: Path) -> list[Row]:

@@ -44,6 +44,7 @@ from kvferry.proto.codec import links, rpc
 from kvferry.refusals import Refusals
 from kvferry.transfer.fabric import netlink
 from kvferry.transfer.fabric.diagnosis import Signal
+from kvferry.transfer.fabric.port_counters import open_counters
 from kvferry.transfer.fabric.tcp_info import TcpConnections
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.protocol.wire import Identity
@@ -99,6 +100,7 @@ RECENT_SECONDS = 10.0
 # Files with sent and received data, and their unit in bytes. InfiniBand's counters count 32-bit words.
 _RDMA_COUNTERS = (
     ("counters/port_xmit_data", "counters/port_rcv_data", 4),
+    ("hw_counters/rdma_tx_bytes", "hw_counters/rdma_rx_bytes", 1),
     ("hw_counters/tx_bytes", "hw_counters/rx_bytes", 1),
     ("hw_counters/ip4OutOctets", "hw_counters/ip4InOctets", 1),
     ("hw_counters/hw_tx_bytes_cnt", "hw_counters/hw_rx_bytes_cnt", 1),
@@ -213,11 +215,11 @@ def read_byte_counts(rdma_ports: Iterable[Port], root: FilePath = FilePath("/"))
             name, _, numbers = line.rpartition(":")
             counts[name.strip()] = int(numbers.split()[8]), int(numbers.split()[0])
     for port in rdma_ports:
-        folder = root / f"sys/class/infiniband/{port.device}/ports/{port.number}"
+        read = open_counters(root / f"sys/class/infiniband/{port.device}/ports/{port.number}")
         counts[str(port)] = next((counts[gid.netdev] for gid in port.gids if gid.netdev in counts), (0, 0))
         for sent, received, unit in _RDMA_COUNTERS:
-            with contextlib.suppress(OSError, ValueError):
-                counts[str(port)] = unit * int((folder / sent).read_bytes()), unit * int((folder / received).read_bytes())
+            if (num_sent := read(sent)) is not None and (num_received := read(received)) is not None:
+                counts[str(port)] = unit * num_sent, unit * num_received
                 break
     return ByteCounts(time.monotonic(), counts)
 

@@ -118,6 +118,10 @@ class FabricMonitor:
                     total.update(usage.deltas)
                 total[Signal.CARRIER_CHANGES] += sum(sample.carrier_changes.get(name, 0) for name in netdevs)
                 total[Signal.THROTTLED_MICROSECONDS] += round(sample.throttled_seconds * 1e6)
+        if self._samples:
+            latest = self._samples[-1].ports
+            selected = [usage for name, usage in latest.items() if name == port or not (peer or port)]
+            total[Signal.PORTS_WITHOUT_COUNTERS] = sum(not usage.deltas for usage in selected)
         return +total
 
     def diagnose(self, seconds: float, peer: str = "", port: str = "") -> Diagnosis:

@@ -33,6 +33,7 @@ def examine(tmp_path, monkeypatch):
     write(tmp_path / SLOT, {"0000:03:00.2/current_link_speed": "Unknown", "0000:03:00.2/current_link_width": "0"})
     (tmp_path / SLOT / "0000:03:00.2/physfn").symlink_to(tmp_path / NIC)
     (tmp_path / "sys/class/infiniband/mlx5_0/device").symlink_to(tmp_path / SLOT / "0000:03:00.2")
+    write(tmp_path / PORT, {"counters/port_xmit_packets": "0"})
     write(tmp_path / ETH, {"mtu": "4200"} | {f"ecn/roce_{end}/enable/{each}": "1" for end in ("np", "rp") for each in range(8)})
 
     def examine(files, dcb=LOSSLESS, traffic_class=106):
@@ -98,6 +99,20 @@ def test_pfc_must_cover_the_priority_of_kv_traffic(examine, dcb, traffic_class, 
 def test_pod_cannot_tell(examine, tmp_path, hidden, num_rows):
     shutil.rmtree(tmp_path / hidden)
     assert [row[:20] for row in examine({}, dcb=None)] == ["unknown: cannot tell"] * num_rows
+
+
+@pytest.mark.parametrize(
+    ("counters", "text"),
+    [
+        ({}, "cannot tell why a link is slow: RDMA netlink has no counters"),
+        ({"rp_cnp_handled": 0}, "optional-counters rdma_tx_packets,"),
+        ({"rp_cnp_handled": 0, "rdma_tx_packets": 0}, None),
+    ],
+)
+def test_pod_that_shares_a_device_reports_what_counters_it_lacks(examine, tmp_path, monkeypatch, counters, text):
+    shutil.rmtree(tmp_path / PORT / "counters")
+    monkeypatch.setattr("kvferry.transfer.fabric.netlink.read_rdma_counters", lambda *_: counters)
+    assert [row.startswith("unknown") and text in row for row in examine({})] == ([True] if text else [])
 
 
 def test_doctor_prints_the_checks_for_its_flags(examine, tmp_path, monkeypatch, capsys):

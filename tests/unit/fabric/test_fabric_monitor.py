@@ -63,6 +63,29 @@ async def test_driver_counters_reach_metrics_and_diagnosis(tmp_path, packets, co
     assert monitor.get_deltas(600, port="other/1") == monitor.get_deltas(0) == {}
 
 
+@pytest.mark.parametrize(
+    ("increases", "cause", "evidence"),
+    [
+        ({"rp_cnp_handled": 5000}, Cause.CONGESTION, "CNPs received: 5,000"),
+        ({"rp_cnp_handled": 5, "packet_seq_err": 90}, Cause.LOSS, "sequence error NAKs: 90"),
+        ({"rp_cnp_handled": 0}, None, None),
+        ({}, None, "an RDMA port has no readable counters"),
+    ],
+)
+async def test_pod_that_shares_a_device_is_diagnosed_over_netlink(tmp_path, monkeypatch, increases, cause, evidence):
+    add_device(tmp_path, "nic", {})
+    monitor, totals = FabricMonitor("127.0.0.1", root=tmp_path), Counter()
+    monkeypatch.setattr("kvferry.transfer.fabric.netlink.read_rdma_counters", lambda *port: {("nic", 1): totals}[port])
+    monitor.watch_ports(discover(tmp_path))
+    for _ in range(2):
+        totals.update(increases)
+        await monitor.refresh()
+    found = monitor.diagnose(600, port="nic/1")
+    assert found.cause is cause
+    assert [line.startswith(evidence) for line in found.evidence] == ([True] if evidence else [])
+    assert not monitor.diagnose(600, peer="over TCP").evidence
+
+
 def test_port_counters_survive_resets_and_failed_reads(tmp_path):
     counters, deltas = PortCounters(tmp_path), []
     for value in ("100", "N/A (no PMA)", "130", "4"):
