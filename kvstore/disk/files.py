@@ -10,6 +10,7 @@ import contextlib
 import errno
 import fcntl
 import logging
+import mmap
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
@@ -33,7 +34,7 @@ from kvferry.kvstore.disk.records import (
     read_records,
 )
 
-__all__ = ["Bytes", "DiskFiles", "DiskFolder", "lock_folders", "measure_slot", "open_direct", "read_verified"]
+__all__ = ["Bytes", "DiskFiles", "DiskFolder", "measure_slot", "open_direct", "read_verified"]
 
 log = logging.getLogger(__name__)
 
@@ -119,6 +120,15 @@ class DiskFiles:
             _reserve(self._index, DESCRIPTION_BYTES + slots * RECORD_BYTES, DESCRIPTION_BYTES + self.slots * RECORD_BYTES)
             self.slots = slots
 
+    def check(self) -> None:
+        """Read the start of the first slot and write it back, through to the drive. No other thread may be writing."""
+        if self.slots:
+            page = memoryview(mmap.mmap(-1, _ALIGNMENT))
+            _read(self._content, page, 0)
+            _write(self._content, page, 0)
+        os.fdatasync(self._content)
+        os.fdatasync(self._index)
+
     def records(self) -> Iterator[Record]:
         """Return the valid records in the index file."""
         size = self.slots * RECORD_BYTES
@@ -182,14 +192,6 @@ class DiskFiles:
         os.ftruncate(self._content, size)
         _reserve(self._index, index_size)
         _write(self._index, header, 0)
-
-
-def lock_folders(paths: Sequence[Path]) -> list[DiskFolder]:
-    """Lock all of ``paths``, or none if ``DiskFolder`` raises for one."""
-    with contextlib.ExitStack() as stack:
-        folders = [stack.enter_context(contextlib.closing(DiskFolder(path))) for path in paths]
-        stack.pop_all()
-    return folders
 
 
 def measure_slot(block_bytes: int) -> int:

@@ -14,22 +14,31 @@ from kvferry.kvstore.disk.files import Bytes, DiskFiles, measure_slot
 from kvferry.kvstore.disk.formats import FormatSpace
 from kvferry.kvstore.disk.records import RECORD_BYTES, Record
 
-__all__ = ["StripedFiles"]
+__all__ = ["DirectoryError", "StripedFiles"]
 
 # Each step takes this fraction of a directory's space from its inactive formats, up to the limit.
 _GROWTH_FRACTION = 1 / 64
 _MAX_GROWTH_BYTES = 256 << 20
 
 
+class DirectoryError(OSError):
+    """A failure of one ``directory``. It reads like its ``cause``."""
+
+    def __init__(self, directory: Path, cause: Exception) -> None:
+        super().__init__(*((cause.errno, cause.strerror) if isinstance(cause, OSError) and cause.errno else (str(cause),)))
+        self.directory = directory
+
+
 class StripedFiles:
-    """Has the methods of ``DiskFiles``, for ``nbytes`` in each of the locked ``directories``.
+    """Has the methods of ``DiskFiles``, for ``nbytes`` in each of the locked ``directories``. They raise DirectoryError.
 
     Attributes:
         slots: Number of slots once no inactive format is left. Until then, only :meth:`list_allocated` ones may be used.
-        path: The format's directory within the first of ``directories``.
+        paths: The format's directory within each of ``directories``.
     """
 
     def __init__(self, directories: Sequence[Path], description: bytes, block_bytes: int, nbytes: int, stripe_slots: int) -> None:
+        self.directories = tuple(directories)
         self.slot_bytes = measure_slot(block_bytes)
         self._slots_each = nbytes // (self.slot_bytes + RECORD_BYTES)
         self.slots = self._slots_each * len(directories)
@@ -37,13 +46,14 @@ class StripedFiles:
         self._spaces: list[FormatSpace] = []
         self._files: list[DiskFiles] = []
         try:
-            for directory in directories:
-                self._spaces.append(space := FormatSpace(directory, description, nbytes))
-                self._files.append(DiskFiles(space.path, description, block_bytes, space.free_bytes))
+            for number, directory in enumerate(directories):
+                with self._blaming(number):
+                    self._spaces.append(space := FormatSpace(directory, description, nbytes))
+                    self._files.append(DiskFiles(space.path, description, block_bytes, space.free_bytes))
         except OSError:
             self.close()
             raise
-        self.path = self._spaces[0].path
+        self.paths = tuple(space.path for space in self._spaces)
         self.direct = all(files.direct for files in self._files)
         self.checksum = self._files[0].checksum
 
@@ -51,7 +61,13 @@ class StripedFiles:
         for space, files in zip(self._spaces, self._files, strict=False):
             with contextlib.suppress(OSError):
                 space.touch()
-            files.close()
+            with contextlib.suppress(OSError):
+                files.close()
+
+    def check(self) -> None:
+        for number, files in enumerate(self._files):
+            with self._blaming(number):
+                files.check()
 
     @property
     def can_grow(self) -> bool:
@@ -68,40 +84,57 @@ class StripedFiles:
         added: list[int] = []
         for number, (space, files) in enumerate(zip(self._spaces, self._files, strict=True)):
             before = files.slots
-            space.reclaim(min(before + step, self._slots_each) * (self.slot_bytes + RECORD_BYTES))
-            files.grow(space.free_bytes)
+            with self._blaming(number):
+                space.reclaim(min(before + step, self._slots_each) * (self.slot_bytes + RECORD_BYTES))
+                files.grow(space.free_bytes)
             added += (self._join(number, slot) for slot in range(before, files.slots))
         return added
 
     def records(self) -> Iterator[Record]:
         for number, files in enumerate(self._files):
-            for record in files.records():
+            with self._blaming(number):
+                records = files.records()
+            for record in records:
                 yield _move(record, self._join(number, record.slot))
 
     def forget(self, records: Sequence[Record]) -> None:
-        for files, blocks in self._split(list(enumerate(records))):
-            files.forget([record for _, record in blocks])
+        for number, blocks in self._split(list(enumerate(records))).items():
+            with self._blaming(number):
+                self._files[number].forget([record for _, record in blocks])
 
     def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
-        for files, own in self._split(blocks):
-            files.write_contents(memory, own)
+        for number, own in self._split(blocks).items():
+            with self._blaming(number):
+                self._files[number].write_contents(memory, own)
 
     def write_records(self, records: Sequence[Record]) -> None:
-        for files, blocks in self._split(list(enumerate(records))):
-            files.write_records([record for _, record in blocks])
+        for number, blocks in self._split(list(enumerate(records))).items():
+            with self._blaming(number):
+                self._files[number].write_records([record for _, record in blocks])
 
     def read_into(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> list[int]:
-        return [place for files, own in self._split(blocks) for place in files.read_into(memory, own)]
+        failed = []
+        for number, own in self._split(blocks).items():
+            with self._blaming(number):
+                failed += self._files[number].read_into(memory, own)
+        return failed
 
-    def _split(self, blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[DiskFiles, list[tuple[int, Record]]]]:
-        """Group blocks by directory, with the slot numbers of that directory."""
+    @contextlib.contextmanager
+    def _blaming(self, number: int) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise DirectoryError(self.directories[number], error) from error
+
+    def _split(self, blocks: Sequence[tuple[int, Record]]) -> dict[int, list[tuple[int, Record]]]:
+        """Group blocks by the index of their directory, with the slot numbers of that directory."""
         groups: dict[int, list[tuple[int, Record]]] = {}
         for place, record in blocks:
             row, within = divmod(record.slot, self._stripe_slots * len(self._files))
             first = row * self._stripe_slots
             number, offset = divmod(within, self._measure_stripe(first))
             groups.setdefault(number, []).append((place, _move(record, first + offset)))
-        return ((self._files[number], own) for number, own in groups.items())
+        return groups
 
     def _join(self, number: int, slot: int) -> int:
         """Return the overall number of a slot in the directory with this index."""

@@ -104,7 +104,7 @@ class BlocksService:
     async def evict_prompt(self, key: str, call: rpc.Call) -> int:
         pool = self._view_pool()[0]
         if self._disk and self._index() is None:
-            await self._disk.find_format_dir()  # It may still be opening.
+            await self._disk.find_format_dirs()  # It may still be opening.
         first = await Catalog(pool, self._index()).find_evictable(key)
         blocks = await self._node.delete([first] if first else []) if isinstance(self._node, CachePool) else 0
         if self._keeper:

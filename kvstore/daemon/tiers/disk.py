@@ -1,31 +1,34 @@
 """Schedules the disk tier's writes, restores and evictions.
 
 Restores run concurrently, and no write starts during one. An eviction waits for the restores before it and runs alone. A failed
-or full disk causes cache misses but never fails a request, and is reopened with backoff.
+or full disk causes cache misses but never fails a request, and is reopened with backoff. The other directories serve meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import NamedTuple
 
 from kvferry import logs
-from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, Where
+from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
+from kvferry.kvstore.daemon.tiers.drives import Drives
 from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, count_batch_slots, ignore_progress
-from kvferry.kvstore.disk.files import DiskFolder, lock_folders, measure_slot
+from kvferry.kvstore.disk.files import DiskFolder, measure_slot
 from kvferry.kvstore.disk.index import DiskIndex, Keep
 from kvferry.kvstore.disk.records import describe, tenant_of
-from kvferry.kvstore.disk.stripes import StripedFiles
+from kvferry.kvstore.disk.stripes import DirectoryError, StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import prompts
 from kvferry.node import DiskUse
@@ -56,7 +59,8 @@ class _Operation(NamedTuple):
 class DiskTier:
     """The disk tier of one pool, and a source for ``Restorer``. Event loop only.
 
-    It takes ownership of ``folder`` and ``more_folders``, whose paths are ``directories``, and uses ``nbytes`` in each.
+    It takes ownership of ``folder`` and ``more_folders``, and uses ``nbytes`` in each. ``directories`` lists their paths
+    and those of ``failed``, which gives the cause for each directory that could not be locked.
     """
 
     def __init__(
@@ -67,15 +71,16 @@ class DiskTier:
         nbytes: int,
         write: DiskWrite = DiskWrite.THROUGH,
         more_folders: Sequence[DiskFolder] = (),
+        failed: Mapping[Path, str] = MappingProxyType({}),
     ) -> None:
         self._node = node
         self._arena = arena
-        self._folders = [folder, *more_folders]
-        self.directories = tuple(each.path for each in self._folders)
+        self._drives = Drives([folder, *more_folders], failed)
+        self.directories = self._drives.directories
         self._shown = ",".join(map(str, self.directories))
         self._nbytes = nbytes
         self._write = write
-        self._num_threads = min(THREADS * len(self._folders), _MAX_THREADS)
+        self._num_threads = min(THREADS * len(self.directories), _MAX_THREADS)
         self._threads = DiskThreads(self._num_threads)
         self._store: Store | None = None
         self._files: StripedFiles | None = None
@@ -90,10 +95,15 @@ class DiskTier:
         self._failure = ""  # kept after reopening, until the first pending blocks are written
 
     def describe_failure(self) -> str:
-        """Return why the tier is out of service, or "" if it works."""
+        """Return why the tier or a part of it is out of service, or "" if it works."""
         if self._files is not None and not self._files.slots:
             return "it cannot hold a single block. Increase --disk-bytes."
-        return self._failure or ("the disk is not responding" if self._is_stalled else "")
+        return self._failure or ("the disk is not responding" if self._is_stalled else self._drives.describe_failure())
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether :meth:`index` covers every directory."""
+        return self.index() is not None and self._files is not None and self._files.directories == self.directories
 
     def use(self) -> DiskUse | None:
         """Return the usage, or None before the first worker and during a disk failure."""
@@ -108,14 +118,14 @@ class DiskTier:
         """Return the disk index, or None before the first worker and during a disk failure."""
         return None if self._is_disabled or self._blocks is None else self._blocks.index
 
-    async def find_format_dir(self) -> Path | None:
-        """Wait until the current generation's files are open, and return their directory. None if the disk is out of service."""
+    async def find_format_dirs(self) -> tuple[Path, ...]:
+        """Wait until the current generation's files are open, and return those of their directories that are in service."""
 
         async def do_nothing(_: DiskBlocks) -> int:
             return 0
 
         is_open = not self._is_disabled and not self._is_stalled and await self._submit(do_nothing) is not None
-        return self._files.path if is_open and self._files is not None else None
+        return self._files.paths if is_open and self._files is not None else ()
 
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
         """Set the level of the prefixes that end at ``keys``, until the pool generation changes."""
@@ -130,10 +140,13 @@ class DiskTier:
                 self._blocks.keep(key, level)
 
     async def delete(self, keys: Collection[BlockKey]) -> int | None:
-        """Remove ``keys`` and their descendants from disk unless they are in memory. Returns the count, or None on failure."""
+        """Remove ``keys`` and their descendants from disk unless they are in memory.
+
+        Returns the count, or None if a directory is out of service and may therefore still have them.
+        """
         if self._is_disabled or self._is_stalled:
             return None
-        return await self._submit(lambda blocks: blocks.delete(keys), is_exclusive=True)
+        return await self._remove(lambda blocks: blocks.delete(keys))
 
     async def evict(self, digits: str) -> int:
         """Evict a prefix from memory and disk, and return the number of blocks.
@@ -145,7 +158,7 @@ class DiskTier:
         """
         if self._is_disabled or self._is_stalled:
             self._node.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
-        elif (num_evicted := await self._submit(lambda blocks: blocks.evict(digits), is_exclusive=True)) is not None:
+        elif (num_evicted := await self._remove(lambda blocks: blocks.evict(digits))) is not None:
             return num_evicted
         why, where = self.describe_failure() or "the sidecar is stopping", Where(peer=str(self._node.address))
         raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
@@ -187,16 +200,26 @@ class DiskTier:
 
     async def run(self) -> None:
         """Process operations until cancelled."""
+        readmitting = asyncio.create_task(self._drives.readmit(self._check, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS))
+        try:
+            await self._keep_serving()
+        finally:
+            readmitting.cancel()
+
+    async def _keep_serving(self) -> None:
         loop, pause = asyncio.get_running_loop(), 0.0
         while True:
             started = loop.time()
             try:
                 while True:
                     await self._serve(await self._open_current())
-            except (OSError, ConfigError) as error:
+            except OSError as error:
+                why = error.strerror or str(error)
+                if isinstance(error, DirectoryError) and self._drives.exclude(error.directory, why):
+                    continue
                 if not self._failure:
                     log.error("disk tier disabled after an I/O error: %s", logs.shown(folder=self._shown, why=error))
-                self._failure = f"{getattr(error, 'strerror', None) or error}. It resumes once the disk is freed or repaired."
+                self._failure = f"{why}. It resumes once the disk is freed or repaired."
             finally:
                 self._is_disabled = True
                 self._drop_queue()
@@ -212,7 +235,7 @@ class DiskTier:
         self._threads.shutdown(wait=False)
         if await asyncio.to_thread(self._threads.is_quiet, _STALL_SECONDS):
             self._close_files()
-            self._unlock_folders()
+            self._drives.unlock()
         else:
             log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._shown))
 
@@ -227,12 +250,24 @@ class DiskTier:
         self._wakeup.set()
         return await operation.done
 
+    async def _remove(self, run: Callable[[DiskBlocks], Awaitable[int]]) -> int | None:
+        """Run an eviction alone. Return its result if it has reached every directory, and otherwise None."""
+        is_complete = False
+
+        async def remove(blocks: DiskBlocks) -> int:
+            nonlocal is_complete
+            is_complete = self.is_whole
+            return await run(blocks)
+
+        num_removed = await self._submit(remove, is_exclusive=True)
+        return num_removed if is_complete else None
+
     def _drop_queue(self) -> None:
         while self._queue:
             _resolve(self._queue.popleft().done, None)
 
     async def _serve(self, blocks: DiskBlocks) -> None:
-        """Start operations and writers until the pool has another generation. Raises the first error of any."""
+        """Start operations and writers until the generation changes or a directory returns. Raises the first error."""
         running: dict[asyncio.Task[None], _Operation] = {}
         writers: set[asyncio.Task[None]] = set()
         try:
@@ -244,7 +279,12 @@ class DiskTier:
                     running.pop(task, None)
                     writers.discard(task)
                 self._is_stalled &= self._threads.measure_longest_wait() >= _STALL_SECONDS
-                while self._queue and not (running and any(each.is_exclusive for each in (self._queue[0], *running.values()))):
+                must_reopen = self._files is not None and self._files.directories != self._drives.usable
+                if must_reopen and not running:
+                    return
+                while self._queue and not must_reopen:
+                    if running and any(each.is_exclusive for each in (self._queue[0], *running.values())):
+                        break
                     operation = self._queue.popleft()
                     running[self._start(_run_operation(operation, blocks), operation.done)] = operation
                 num_writes = min(blocks.count_writes(), self._num_threads)
@@ -289,22 +329,19 @@ class DiskTier:
                 await wait_for_event(self._wakeup, _POLL_SECONDS)
                 continue
             await in_own_thread(lambda: self._threads.is_quiet(None))  # Pending I/O uses descriptors that are about to be closed.
-            blocks = await asyncio.get_running_loop().run_in_executor(self._threads, self._open, store)
+            blocks = await asyncio.get_running_loop().run_in_executor(self._threads, self._open, store, self._drives.usable)
             if store is self._node.store_or_none:
                 self._blocks, self._store, self._is_disabled = blocks, store, False
                 for key, level in self._kept.items() if self._kept_in is store else ():
                     blocks.keep(key, level)
                 return blocks
 
-    def _open(self, store: Store) -> DiskBlocks:
+    def _open(self, store: Store, directories: Sequence[Path]) -> DiskBlocks:
         """Open the files for the layout and fingerprint of ``store``."""
         self._close_files()
-        if self._is_disabled:  # A repair may have removed or replaced a directory.
-            self._unlock_folders()
-            self._folders = lock_folders(self.directories)
-        layout, description = store.layout, describe(store.layout, store.fingerprint)
-        stripe_slots = count_batch_slots(measure_slot(layout.block_bytes))
-        files = self._files = StripedFiles(self.directories, description, layout.block_bytes, self._nbytes, stripe_slots)
+        self._drives.lock(directories, afresh=self._is_disabled)  # A repair may have removed or replaced a directory.
+        layout = store.layout
+        files = self._files = self._open_files(store, directories)
         limits = store.ask(lambda pool, _: pool.quotas.most)  # A namespace gets the same fraction of the disk as of memory.
         quotas = {tenant_of(namespace): blocks * files.slots // layout.blocks for namespace, blocks in limits.items()}
         records = list(files.records())
@@ -322,14 +359,20 @@ class DiskTier:
 
         return DiskBlocks(store, self._arena, files, index, self._threads, has_arena, self._write, self._num_threads)
 
+    def _open_files(self, store: Store, directories: Sequence[Path]) -> StripedFiles:
+        description, block_bytes = describe(store.layout, store.fingerprint), store.layout.block_bytes
+        return StripedFiles(directories, description, block_bytes, self._nbytes, count_batch_slots(measure_slot(block_bytes)))
+
+    def _check(self, directory: Path) -> None:
+        """Raise OSError unless a locked directory that is out of service could be used again."""
+        if (store := self._node.store_or_none) is not None:
+            with contextlib.closing(self._open_files(store, [directory])) as files:
+                files.check()
+
     def _close_files(self) -> None:
         files, self._files = self._files, None
         if files is not None:
             files.close()
-
-    def _unlock_folders(self) -> None:
-        while self._folders:
-            self._folders.pop().close()
 
 
 async def _run_operation(operation: _Operation, blocks: DiskBlocks) -> None:

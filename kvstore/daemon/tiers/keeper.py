@@ -1,7 +1,7 @@
 """Keeps pinned and retained prefixes on disk, and brings the pins back after a restart.
 
 A saved pin lasts until it is unpinned or its last block is in neither tier. So a soft pin that was evicted from memory applies
-again once a request has restored its prefix.
+again once a request has restored its prefix. Each directory of the tier has a copy of the file, so that it outlives a drive.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class Keeper:
         self._store: Store | None = None  # The generation whose file has been read.
         self._pins: dict[BlockKey, SavedPin] = {}
         self._written: dict[BlockKey, SavedPin] | None = None  # None if the file's contents are unknown.
+        self._index: DiskIndex | None = None  # The tier has a new one whenever its directories change.
         self._unrestored: list[BlockKey] = []
         self._retained = RetainedPrefixes()
         self._levels: dict[BlockKey, Keep] = {}
@@ -100,25 +101,31 @@ class Keeper:
         if store is not self._store or store is not self._node.store_or_none or (index := self._disk.index()) is None:
             self._written = None
             return
+        if index is not self._index:
+            self._index, self._written = index, None
         store.ask(lambda pool, _: self._follow(pool, index))
         self._set_levels(store, index)
-        if self._pins != self._written and (path := await self._find_file(store)):
+        if self._pins != self._written and (paths := await self._find_files(store)):
             pins = dict(self._pins)
-            await in_own_thread(partial(_replace, path, format_pins(pins)))
+            await in_own_thread(partial(_replace_all, paths, format_pins(pins)))
             self._written = pins
 
-    async def _find_file(self, store: Store) -> Path | None:
-        folder = await self._disk.find_format_dir()
-        return folder / _FILE if folder is not None and store is self._node.store_or_none else None
+    async def _find_files(self, store: Store) -> list[Path]:
+        folders = await self._disk.find_format_dirs()
+        return [folder / _FILE for folder in folders] if store is self._node.store_or_none else []
 
     async def _load(self, store: Store) -> None:
         self._pins, self._levels, self._unrestored = {}, {}, []
-        if (path := await self._find_file(store)) is None:
+        if not (paths := await self._find_files(store)):
             return
-        pins, corrupt = parse_pins(await in_own_thread(partial(_read, path)))
-        if corrupt:
-            log.warning("ignoring corrupt lines of the pin file: %s", logs.shown(path=path, lines=len(corrupt), first=corrupt[0]))
-        self._store, self._pins, self._written = store, pins, dict(pins)
+        pins: dict[BlockKey, SavedPin] = {}
+        for path in paths:
+            found, corrupt = parse_pins(await in_own_thread(partial(_read, path)))
+            if corrupt:
+                fields = logs.shown(path=path, lines=len(corrupt), first=corrupt[0])
+                log.warning("ignoring corrupt lines of the pin file: %s", fields)
+            pins = found | pins
+        self._store, self._pins = store, pins
         self._unrestored = sorted(pins, key=lambda key: pins[key].pin is not Pin.HARD)
 
     def _follow(self, pool: BlockPool, index: DiskIndex) -> None:
@@ -126,7 +133,7 @@ class Keeper:
         for key in self._pins.keys() - pool.pinned:
             if key in pool.stored():
                 self._pin(pool, key)
-            elif key not in index:
+            elif key not in index and self._disk.is_whole:
                 del self._pins[key]
         for key in pool.pinned:
             saved = self._pins.get(key, SavedPin(Pin.SOFT))
@@ -195,6 +202,13 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except FileNotFoundError:
         return b""
+
+
+def _replace_all(paths: Sequence[Path], data: bytes) -> None:
+    """Replace every file that can be replaced, and then raise an error if one could not."""
+    with contextlib.ExitStack() as stack:
+        for path in paths:
+            stack.callback(_replace, path, data)
 
 
 def _replace(path: Path, data: bytes) -> None:

@@ -11,7 +11,7 @@ from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
-from kvferry.kvstore.disk.files import lock_folders
+from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.transfer.regions import Bytes
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ def open_tiers(
     """
     disk = objects = None
     if config.disk_dir is not None:
-        first, *others = lock_folders(disk_dirs or [config.disk_dir])
-        disk = DiskTier(node, arena, first, config.disk_bytes, config.disk_write, others)
+        (first, *others), failed = lock_working_folders(disk_dirs or [config.disk_dir])
+        disk = DiskTier(node, arena, first, config.disk_bytes, config.disk_write, others, failed)
         stack.push_async_callback(disk.close)
     if config.object_url:
         try:

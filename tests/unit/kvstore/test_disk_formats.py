@@ -13,8 +13,9 @@ import pytest
 
 from kvferry.errors import ConfigError
 from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
-from kvferry.kvstore.disk.files import Bytes, DiskFolder, lock_folders
+from kvferry.kvstore.disk.files import Bytes, DiskFolder
 from kvferry.kvstore.disk.inactive import InactiveFormat
 from kvferry.kvstore.disk.records import Record, describe, read_records
 from kvferry.kvstore.disk.stripes import StripedFiles
@@ -86,7 +87,7 @@ def test_formats_share_the_space_and_the_least_recently_used_one_shrinks_first(t
     for revision, count in (("a", 3), ("b", 3), ("a", 0), ("c", 2)):
         with open_format([tmp_path], revision) as files:
             write_blocks(files, range(count))
-            paths[revision] = files.path
+            paths[revision] = files.paths[0]
             assert count_slots(tmp_path) == 8
     assert paths["a"] == tmp_path
     (paths["b"] / "pins").touch()
@@ -126,8 +127,8 @@ def test_a_corrupt_inactive_format_is_removed_and_a_newer_one_is_refused(tmp_pat
         index.write(b"torn")
     with open_format([tmp_path], "b") as files:
         assert len(files.list_allocated()) == 8
-    index_path = files.path / "index"
+    index_path = files.paths[0] / "index"
     index_path.write_bytes(index_path.read_bytes().replace(b'"version": 1', b'"version": 2'))
     with pytest.raises(ConfigError, match="format version 2"):
-        lock_folders([tmp_path / "first", tmp_path])
+        lock_working_folders([tmp_path / "first", tmp_path])
     DiskFolder(tmp_path / "first").close()

@@ -426,7 +426,7 @@ async def switch_model(world: World, revision: str, monkeypatch: pytest.MonkeyPa
 
 async def store_chain(world: World, name: bytes, count: int) -> list[BlockKey]:
     """Store a new prefix and wait until it is on disk."""
-    await world.tier.find_format_dir()
+    await world.tier.find_format_dirs()
     keys, before = [BlockKey((name + bytes([number])).ljust(16)) for number in range(count)], count_written(world)
     world.store.seal(W, world.store.acquire(W, (), count).blocks, keys)
     world.store.release(W)

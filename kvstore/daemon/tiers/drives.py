@@ -1,0 +1,108 @@
+"""Tracks which of a disk tier's directories work, so that a failed drive costs only its own blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+from kvferry import logs
+from kvferry.errors import ConfigError
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.disk.files import DiskFolder
+from kvferry.kvstore.disk.stripes import DirectoryError
+
+__all__ = ["Drives", "lock_working_folders"]
+
+log = logging.getLogger(__name__)
+
+# What a dead, detached, full or corrupt file system returns. Other errors at start-up are the operator's to fix.
+_DRIVE_ERRORS = (errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE, errno.ENOSPC, errno.EUCLEAN)
+
+
+def lock_working_folders(paths: Sequence[Path]) -> tuple[list[DiskFolder], dict[Path, str]]:
+    """Lock ``paths``, except on failed drives, for which it returns the causes. Raises ConfigError otherwise, or if all fail."""
+    folders, failed = [], {}
+    with contextlib.ExitStack() as stack:
+        for path in paths:
+            try:
+                folders.append(stack.enter_context(contextlib.closing(DiskFolder(path))))
+            except ConfigError as error:
+                failed[path] = error.why
+                if getattr(error.__cause__, "errno", None) not in _DRIVE_ERRORS or len(failed) == len(paths):
+                    raise
+        stack.pop_all()
+    return folders, failed
+
+
+class Drives:
+    """Owns the locks of ``folders``. ``failed`` gives the cause for each further directory that is out of service.
+
+    At least one directory is always ``usable``. If that one fails too, the whole tier has failed.
+    """
+
+    def __init__(self, folders: Sequence[DiskFolder], failed: Mapping[Path, str]) -> None:
+        self.directories = (*(each.path for each in folders), *failed)
+        self._folders = list(folders)
+        self._failed: dict[Path, str] = {}
+        self._has_failed = asyncio.Event()
+        for path, why in failed.items():
+            self.exclude(path, why)
+
+    @property
+    def usable(self) -> tuple[Path, ...]:
+        return tuple(path for path in self.directories if path not in self._failed)
+
+    def describe_failure(self) -> str:
+        """Name the directories that are out of service, or return ""."""
+        causes = ", ".join(f"{path} ({why})" for path, why in self._failed.items())
+        return causes and f"only in {causes}. Its other directories keep serving."
+
+    def exclude(self, path: Path, why: str) -> bool:
+        """Take a directory out of service, and return whether that was possible because another one remains."""
+        if self.usable == (path,):
+            return False
+        log.error("disk directory disabled after an I/O error: %s", logs.shown(folder=path, why=why))
+        self._failed[path] = why
+        self._has_failed.set()
+        return True
+
+    async def readmit(self, check: Callable[[Path], None], min_seconds: float, max_seconds: float) -> None:
+        """Until cancelled, return each failed directory to service once ``check``, which runs on a thread, raises no OSError."""
+        loop, pause, checked_at = asyncio.get_running_loop(), 0.0, -math.inf
+        while await self._has_failed.wait():
+            has_recurred = loop.time() - checked_at < max_seconds
+            pause = min(max(2 * pause * has_recurred, min_seconds), max_seconds)
+            await asyncio.sleep(pause)
+            for path in list(self._failed):
+                with contextlib.suppress(OSError, ConfigError):
+                    await in_own_thread(partial(_check_locked, check, path))
+                    del self._failed[path]
+                    log.info("disk directory is back in service: %s", logs.shown(folder=path))
+            checked_at = loop.time()
+            if not self._failed:
+                self._has_failed.clear()
+
+    def lock(self, paths: Sequence[Path], *, afresh: bool) -> None:
+        """Hold the locks of exactly ``paths``. It blocks on the disk, and raises DirectoryError."""
+        if afresh or [each.path for each in self._folders] != list(paths):
+            self.unlock()
+            for path in paths:
+                try:
+                    self._folders.append(DiskFolder(path))
+                except (OSError, ConfigError) as error:
+                    raise DirectoryError(path, error) from error
+
+    def unlock(self) -> None:
+        while self._folders:
+            self._folders.pop().close()
+
+
+def _check_locked(check: Callable[[Path], None], path: Path) -> None:
+    with contextlib.closing(DiskFolder(path)):
+        check(path)
