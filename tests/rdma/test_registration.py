@@ -1,0 +1,94 @@
+"""Other threads run while the kernel registers or releases memory, and no registration outlives its owner."""
+
+import contextlib
+import errno
+import mmap
+import re
+import sys
+import threading
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from kvferry.errors import KvferryError
+from kvferry.transfer.verbs import registration
+from kvferry.transfer.verbs.connection import Adapter
+from tests.rdma.hosts import resources
+
+NBYTES = 256 << 20
+
+
+@pytest.fixture
+def adapter(port):
+    with contextlib.closing(Adapter(port)) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def memory():
+    return np.frombuffer(mmap.mmap(-1, NBYTES), np.uint8)
+
+
+def count_pinned_bytes():
+    return int(re.search(r"VmPin:\s*(\d+) kB", Path("/proc/self/status").read_text())[1]) << 10
+
+
+def lets_others_run(call):
+    """Return whether another thread runs Python code during ``call``. It is never given the GIL by preemption."""
+    state, is_done = {"in_call": False, "ran": False}, threading.Event()
+
+    def watch():
+        while not is_done.is_set():
+            state["ran"] |= state["in_call"]
+            time.sleep(0.0005)
+
+    interval, watcher = sys.getswitchinterval(), threading.Thread(target=watch)
+    sys.setswitchinterval(1000)
+    watcher.start()
+    try:
+        state["in_call"] = True
+        call()
+    finally:
+        state["in_call"] = False
+        is_done.set()
+        watcher.join()
+        sys.setswitchinterval(interval)
+    return state["ran"]
+
+
+@pytest.mark.parametrize("closed", ["region", "adapter"])
+def test_other_threads_run_meanwhile(adapter, memory, closed):
+    from pyverbs.mr import MR
+
+    regions, before = [], count_pinned_bytes()
+    assert not lets_others_run(lambda: MR(adapter.pd, NBYTES // 8, 1, address=memory.ctypes.data).close()), "pyverbs alone"
+    assert lets_others_run(lambda: regions.append(adapter.register(memory.ctypes.data, NBYTES, readable=False)))
+    assert regions[0].length == count_pinned_bytes() - before == NBYTES
+    assert lets_others_run((regions[0] if closed == "region" else adapter).close)
+    assert count_pinned_bytes() == before
+
+
+def test_a_dropped_or_refused_registration_leaves_nothing(adapter):
+    memory, before = np.frombuffer(mmap.mmap(-1, mmap.PAGESIZE), np.uint8), resources()
+    adapter.register(memory.ctypes.data, len(memory), readable=False)
+    with pytest.raises(KvferryError) as raised:
+        adapter.register(memory.ctypes.data, 1 << 46, readable=False)
+    assert raised.value.__cause__.error_code in (errno.EFAULT, errno.ENOMEM, errno.EINVAL)
+    assert resources() == before
+
+
+def test_a_dma_buf_gets_the_keys_of_its_own_registration(adapter, monkeypatch):
+    """Soft-RoCE has no dma-bufs, so host memory is registered at the requested IOVA in their place."""
+    library, memory, calls = registration._load_library(), np.zeros(mmap.PAGESIZE, np.uint8), []
+
+    def register(pd, offset, nbytes, iova, fd, access):
+        calls.append((offset, nbytes, iova, fd))
+        return library.ibv_reg_mr_iova2(pd, memory.ctypes.data, nbytes, iova, access)
+
+    monkeypatch.setattr(library, "ibv_reg_dmabuf_mr", register)
+    before, offset = resources(), (5 << 32) + memory.ctypes.data % mmap.PAGESIZE
+    with contextlib.closing(adapter.register_dma_buf(7, offset, len(memory), writable=True)) as region:
+        assert (calls, region.length) == ([(offset, len(memory), offset, 7)], len(memory))
+    assert resources() == before

@@ -1,0 +1,107 @@
+"""Registers and deregisters memory without holding the GIL.
+
+pyverbs holds it while the kernel pins or releases every page, which takes seconds for a large pool. No other thread would run,
+and the sidecar's directory entry would expire. So pyverbs registers a single byte, and its ``ibv_mr`` is then replaced with one
+that ctypes has registered. The result is still a pyverbs MR, which memory windows bind to and which closes with its domain.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import threading
+from collections.abc import Callable
+from ctypes import POINTER, c_int, c_size_t, c_uint, c_uint32, c_uint64, c_void_p
+from typing import Any
+
+from kvferry.transfer.verbs.constants import IBV_ACCESS_LOCAL_WRITE
+
+__all__ = ["register_dma_buf", "register_memory"]
+
+_FIELDS = range(5, 8)
+"""The words of a pyverbs MR that may hold its ``ibv_mr``. Only other pointers precede it, as the native core also assumes."""
+_SCRATCH = ctypes.create_string_buffer(1)
+
+
+class _IbvMr(ctypes.Structure):
+    _fields_ = (
+        *((name, c_void_p) for name in ("context", "pd", "addr")),
+        ("length", c_size_t),
+        *((name, c_uint32) for name in ("handle", "lkey", "rkey")),
+    )
+
+
+def register_memory(pd: Any, address: int, nbytes: int, access: int) -> Any:
+    """Like ``pyverbs.mr.MR(pd, nbytes, access, address=address)``."""
+    register = _load_library().ibv_reg_mr_iova2
+    return _define_region()(pd, address, lambda domain: register(domain, address, nbytes, address, access))
+
+
+def register_dma_buf(pd: Any, fd: int, offset: int, nbytes: int, access: int) -> Any:
+    """Like ``pyverbs.mr.DmaBufMR(pd, nbytes, access, fd, offset)``, but the CPU cannot read or write the result."""
+    register = _load_library().ibv_reg_dmabuf_mr
+    return _define_region()(pd, ctypes.addressof(_SCRATCH), lambda domain: register(domain, offset, nbytes, offset, fd, access))
+
+
+@functools.cache
+def _load_library() -> ctypes.CDLL:
+    library = ctypes.CDLL("libibverbs.so.1", use_errno=True)
+    for function, arguments, result in (
+        (library.ibv_reg_mr_iova2, (c_void_p, c_void_p, c_size_t, c_uint64, c_uint), c_void_p),
+        (library.ibv_reg_dmabuf_mr, (c_void_p, c_uint64, c_size_t, c_uint64, c_int, c_int), c_void_p),
+        (library.ibv_dereg_mr, (c_void_p,), c_int),
+    ):
+        function.argtypes, function.restype = arguments, result
+    return library
+
+
+@functools.cache
+def _define_region() -> Any:
+    from pyverbs.mr import MR
+    from pyverbs.pyverbs_error import PyverbsRDMAError
+
+    deregister = _load_library().ibv_dereg_mr
+
+    class Region(MR):  # type: ignore[misc]
+        # pyverbs calls close() once more after the instance's attributes are gone.
+        _lock = threading.RLock()
+        _field: c_void_p | None = None
+
+        def __init__(self, pd: Any, address: int, register: Callable[[int], int | None]) -> None:
+            self._lock = threading.RLock()  # A domain that closes meanwhile waits for the kernel call.
+            with self._lock:
+                super().__init__(pd, 1, IBV_ACCESS_LOCAL_WRITE, address=address)
+                try:
+                    field = _find_field(self)
+                    placeholder = field.value
+                    if not (registered := register(_read_mr(field).pd)):
+                        raise PyverbsRDMAError("Failed to register an MR", ctypes.get_errno())
+                except BaseException:
+                    super().close()
+                    raise
+                field.value, self._field = registered, field
+                deregister(placeholder)
+
+        def close(self) -> None:
+            with self._lock:
+                if self._field is not None and self._field.value:
+                    if error := deregister(self._field):
+                        raise PyverbsRDMAError("Failed to deregister an MR", error)
+                    self._field.value = None
+
+        __del__ = close
+
+    return Region
+
+
+def _find_field(mr: Any) -> c_void_p:
+    """Return a writable view of the ``ibv_mr`` pointer in a pyverbs MR."""
+    for index in _FIELDS:
+        field = c_void_p.from_address(id(mr) + index * ctypes.sizeof(c_void_p))
+        if field.value and (_read_mr(field).lkey, _read_mr(field).rkey, _read_mr(field).length) == (mr.lkey, mr.rkey, 1):
+            return field
+    raise TypeError("unsupported pyverbs version: cannot locate the libibverbs pointer in its objects")
+
+
+def _read_mr(field: c_void_p) -> _IbvMr:
+    return ctypes.cast(field, POINTER(_IbvMr)).contents
