@@ -75,7 +75,10 @@ class RdmaOptions(Common):
     )
     rdma_retries: int = _integer_option(DEFAULT_RDMA.retries, 0, 7, "Retransmissions after which a queue pair fails.")
     rdma_queue_depth: int = _integer_option(
-        DEFAULT_RDMA.queue_depth, 2048, 32768, "Send queue entries per queue pair. Each allows 2 KiB in flight."
+        DEFAULT_RDMA.queue_depth,
+        2048,
+        32768,
+        "Send queue entries per queue pair, up to the device's limit (6,553 on mlx5). Each allows 2 KiB in flight.",
     )
     rdma_chain_length: int = _integer_option(0, 0, 1024, "Work requests per doorbell. 0 posts each slice of 1 to 4 MiB at once.")
     rdma_protection: Protection = _option(

@@ -12,7 +12,7 @@ from kvferry.options import parse
 def test_sweep_recommends_sidecar_flags_for_clear_gains_only():
     config = parse(BenchConfig, ["--sweep", "--paths=rdma,tcp", "--streams=3", "--rdma-queue-depth=3000"], {}, prog="bench")
     gains = {
-        "--rdma-queue-depth=8192": 1.03,
+        "--rdma-queue-depth=6144": 1.03,
         "--rdma-chain-length=16": 1.1,
         "--rdma-chain-length=64": 1.2,
         "--rdma-mtu=2048": 1.1,

@@ -9,6 +9,7 @@ import os
 import struct
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -131,6 +132,20 @@ def test_a_device_that_takes_less_inline(adapter: Adapter, monkeypatch: pytest.M
     monkeypatch.setattr(connection, "INLINE_BYTES", 1 << 20)
     with contextlib.closing(Queue(adapter, 16, 16)) as queue:
         assert queue.capacity.inline < 1 << 20
+
+
+def test_a_depth_that_the_device_refuses_is_reduced(adapter: Adapter, gid: Gid, monkeypatch: pytest.MonkeyPatch) -> None:
+    from pyverbs.qp import QP, QPCap
+
+    def create_up_to_3000(pd: Any, init: Any, start: Any) -> Any:
+        if init.cap.max_send_wr > 3000:
+            init.cap = QPCap(max_send_wr=adapter.limits.wr + 1)
+        return QP(pd, init, start)
+
+    monkeypatch.setattr("pyverbs.qp.QP", create_up_to_3000)
+    before = resources()
+    write_and_read(adapter, gid)
+    assert (adapter.max_sends, resources()) == (3000, before)
 
 
 def test_memory_that_is_not_mapped(adapter: Adapter) -> None:

@@ -8,24 +8,31 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
+import logging
 import secrets
 import socket
 import time
+from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
 from kvferry.config.rdma_settings import DEFAULT_RDMA
 from kvferry.errors import ConfigError, OverloadedError, PeerUnavailableError, Stage, Where
-from kvferry.transfer.verbs import constants
+from kvferry.logs import shown
+from kvferry.transfer.verbs import constants, registration
 from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.binding import load
 from kvferry.transfer.verbs.budget import most_rails
 from kvferry.transfer.verbs.device import Gid, Limits, LinkLayer, Port
 from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
+from kvferry.transfer.verbs.providers import require_provider
 from kvferry.types import Path
 
 __all__ = ["SEND_DEPTH", "Adapter", "Capacity", "Queue", "QueueAddress", "count_rails", "sending_queue"]
+
+log = logging.getLogger(__name__)
 
 _MAX_SGE = 4
 """Scatter/gather entries per work request. With 16, a NIC's send queue would take four times the memory."""
@@ -79,6 +86,7 @@ class Adapter:
         pd: The pyverbs protection domain.
         queues: The open queue pairs.
         mtu: The smaller of the active and the configured MTU in bytes, 256 to 4096.
+        max_sends: The limit on send depths. It starts at the advertised one, and drops if the device refuses a queue pair.
 
     Raises:
         KvferryError: pyverbs is unavailable or the device cannot be opened.
@@ -92,10 +100,15 @@ class Adapter:
             from pyverbs.device import Context
             from pyverbs.pd import PD
 
-            self.context: Any = Context(name=port.device)
+            try:
+                self.context: Any = Context(name=port.device)
+            except Exception:
+                require_provider(port)
+                raise
             cleanup.callback(self.context.close)
             self.pd: Any = PD(self.context)
             self.limits = _read_limits(self.context.query_device())
+            self.max_sends = min(self.limits.wr, self.limits.cqe)
             attributes = self.context.query_port(port.number)
             self.lid: int = attributes.lid
             self.mtu = min(128 << int(attributes.active_mtu), port.settings.mtu)
@@ -151,9 +164,7 @@ class Adapter:
         if readable:
             access |= constants.IBV_ACCESS_REMOTE_READ
         with translate_errors(f"{self.port} cannot register {nbytes} bytes of memory"):
-            from pyverbs.mr import MR
-
-            return MR(self.pd, nbytes, access, address=address)
+            return registration.register_memory(self.pd, address, nbytes, access)
 
     def register_dma_buf(self, fd: int, offset: int, nbytes: int, *, writable: bool = False) -> Any:
         """Register ``nbytes`` of accelerator memory at ``offset`` in the dma-buf ``fd``, and return its pyverbs MR.
@@ -162,13 +173,11 @@ class Adapter:
         dma-buf, so if it is ``writable``, any peer with the rkey may write all of it.
 
         Raises:
-            ConfigError: The device, its driver or pyverbs lacks dma-buf support.
+            ConfigError: The device or its driver lacks dma-buf support.
         """
         with translate_errors(f"{self.port} cannot register {nbytes} bytes of a dma-buf"):
-            from pyverbs.mr import DmaBufMR
-
             access = _BASE_ACCESS | (constants.IBV_ACCESS_REMOTE_WRITE if writable else 0)
-            return DmaBufMR(self.pd, nbytes, access, dmabuf=fd, offset=offset)
+            return registration.register_dma_buf(self.pd, fd, offset, nbytes, access)
 
     def require_room(self, link: str) -> None:
         """Raise OverloadedError if ``link`` has used its queue pair budget. Its first queue pair is always allowed."""
@@ -197,7 +206,7 @@ class Queue:
     ``qp``, ``channel``, ``sent`` and ``received`` are the pyverbs objects. Receives may be posted before :meth:`connect`.
 
     Attributes:
-        capacity: The requested depths, reduced to the device's limits.
+        capacity: The requested depths, reduced to what the device can create.
         link: The link whose budget the queue pair counts against. Empty for a probe.
 
     Raises:
@@ -209,8 +218,7 @@ class Queue:
         if link:
             adapter.require_room(link)
         self.link = link
-        limits = adapter.limits
-        sends, receives = (min(depth, limits.wr, limits.cqe) for depth in (send_depth, receive_depth))
+        sends, receives = min(send_depth, adapter.max_sends), min(receive_depth, adapter.limits.wr, adapter.limits.cqe)
         self._adapter = adapter
         self._packet_sequence = secrets.randbits(24)
         with translate_errors(f"{adapter.port} cannot create a queue pair"), contextlib.ExitStack() as cleanup:
@@ -222,10 +230,12 @@ class Queue:
             cleanup.callback(self.sent.close)
             self.received: Any = CQ(adapter.context, receives, None, self.channel)
             cleanup.callback(self.received.close)
-            self.qp, self.capacity = self._create_queue_pair(sends, receives, INLINE_BYTES)
+            self.qp, self.capacity = self._fit_queue_pair(sends, receives)
             cleanup.callback(self.qp.close)
             self._cleanup = cleanup.pop_all()
         adapter.queues.add(self)
+        if self.capacity.sends < send_depth:
+            _warn_once_of_depth(adapter.port.device, send_depth, self.capacity.sends)
 
     def address(self, gid: Gid) -> QueueAddress:
         """Return the address to send to the peer, with ``gid`` as the source GID."""
@@ -305,8 +315,35 @@ class Queue:
         with translate_errors(f"{self._adapter.port} cannot destroy a queue pair"):
             self._cleanup.close()
 
-    def _create_queue_pair(self, sends: int, receives: int, inline: int) -> tuple[Any, Capacity]:
+    def _fit_queue_pair(self, sends: int, receives: int) -> tuple[Any, Capacity]:
+        """Create the deepest queue pair with up to ``sends`` entries, and with inline data if the device allows it.
+
+        Neither limit can be queried. mlx5 advertises its depth in units of 64 bytes, and one of these requests takes five.
+        """
         from pyverbs.pyverbs_error import PyverbsRDMAError
+
+        def is_refused(depth: int, inline: int) -> bool:
+            try:
+                self._create_queue_pair(depth, receives, inline)[0].close()
+            except PyverbsRDMAError as error:
+                if error.error_code != errno.EINVAL:
+                    raise
+                return True
+            return False
+
+        try:
+            return self._create_queue_pair(sends, receives, INLINE_BYTES)
+        except PyverbsRDMAError as error:
+            if error.error_code != errno.EINVAL:
+                raise
+        inline = 0 if is_refused(1, INLINE_BYTES) else INLINE_BYTES
+        depth = max(1, bisect_left(range(1, sends + 1), True, key=lambda each: is_refused(each, inline)))
+        created = self._create_queue_pair(depth, receives, inline)
+        if depth < sends:
+            self._adapter.max_sends = depth
+        return created
+
+    def _create_queue_pair(self, sends: int, receives: int, inline: int) -> tuple[Any, Capacity]:
         from pyverbs.qp import QP, QPAttr, QPCap, QPInitAttr
 
         sge = min(_MAX_SGE, self._adapter.limits.sge)
@@ -315,12 +352,7 @@ class Queue:
         start = QPAttr(port_num=self._adapter.port.number)
         start.pkey_index = self._adapter.pkey_index
         start.qp_access_flags = constants.IBV_ACCESS_REMOTE_READ | constants.IBV_ACCESS_REMOTE_WRITE
-        try:
-            qp = QP(self._adapter.pd, init_attributes, start)
-        except PyverbsRDMAError as error:
-            if error.error_code != errno.EINVAL or not inline:
-                raise
-            return self._create_queue_pair(sends, receives, 0)  # The inline limit cannot be queried and is lower on some devices.
+        qp = QP(self._adapter.pd, init_attributes, start)
         return qp, Capacity(sends, receives, sge, init_attributes.max_inline_data)
 
 
@@ -341,6 +373,11 @@ def sending_queue(adapter: Adapter, link: str = "") -> Queue:
         f"but kvferry needs {_MIN_SEND_DEPTH} and {INLINE_BYTES}",
         hint="Use another device or --path tcp.",
     )
+
+
+@functools.cache
+def _warn_once_of_depth(device: str, requested: int, depth: int) -> None:
+    log.warning("using the device's largest send queue depth %s", shown(device=device, requested=requested, depth=depth))
 
 
 def _read_limits(device: Any) -> Limits:

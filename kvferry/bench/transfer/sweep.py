@@ -14,7 +14,8 @@ from kvferry.types import Path
 
 __all__ = ["Variant", "list_variants", "measure_gains", "recommend_flags"]
 
-_VALUES = {"queue_depth": (2048, 4096, 8192), "chain_length": (0, 16, 64), "mtu": (1024, 2048, 4096)}
+# mlx5 creates at most 6,553 send queue entries, so a larger depth would not be the one that is measured.
+_VALUES = {"queue_depth": (2048, 4096, 6144), "chain_length": (0, 16, 64), "mtu": (1024, 2048, 4096)}
 _MIN_GAIN = 1.05
 
 

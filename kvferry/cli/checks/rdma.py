@@ -133,6 +133,8 @@ def _check_port(port: Port) -> Row:
     why = f"{about}, MTU {adapter.mtu}, up to {capacity}; write/read test passed; reaches {routes}; {dma_bufs}"
     if port.settings.uses_region_keys:
         why += "; region keys let any connected peer write the whole arena"
+    if adapter.max_sends < port.settings.queue_depth:
+        why += f"; --rdma-queue-depth is reduced to the device's limit of {adapter.max_sends:,}"
     if not gids[0].is_local:
         return Row(what, State.SLOW, why, "This GID belongs to another network namespace. Attach the port's network to the pod.")
     if port.driver == _SOFT_ROCE:

@@ -14,6 +14,7 @@ from unittest.mock import MagicMock
 import numpy as np
 import pytest
 
+from kvferry.bench.transfer.sweep import list_variants
 from kvferry.cli import main
 from kvferry.cli.checks import rdma
 from kvferry.config import DaemonConfig, PathPolicy
@@ -21,6 +22,7 @@ from kvferry.config.rdma_settings import DeviceList, Protection, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.daemon.main import serve
 from kvferry.transfer.native.verbs import require_core
+from kvferry.transfer.verbs import connection, providers, registration
 from kvferry.transfer.verbs.adapters import Way, allowed_ports
 from kvferry.transfer.verbs.connection import Adapter, QueueAddress, sending_queue
 from kvferry.transfer.verbs.constants import IBV_ACCESS_MW_BIND, IBV_ACCESS_REMOTE_WRITE
@@ -78,6 +80,9 @@ def verbs(tmp_path, monkeypatch):
     mock.qp.QP.return_value = mock.pair
     mock.pair.qp_num = 7
     mock.cq.CQ.return_value.poll.return_value = 1, [SimpleNamespace(status=0)]
+
+    monkeypatch.setattr(registration, "register_memory", lambda pd, _, nbytes, access: mock.mr.MR(pd, nbytes, access))
+    monkeypatch.setattr(registration, "register_dma_buf", mock.mr.DmaBufMR)
 
     add_device(tmp_path, "mlx5_0", {0: ("10.0.1.1", "RoCE v2", "eth1")})
     mock.discover.return_value = discover(tmp_path)
@@ -199,6 +204,59 @@ def test_settings_reach_the_queue_pair(verbs, tmp_path, partition, index):
     for absent in ({"pkey": 0x13}, {"pkey_index": 3}):
         with pytest.raises(ConfigError, match=r"no partition key.*0x8012 at index 2"):
             Adapter(replace(port, settings=RdmaSettings(**absent)))
+
+
+@pytest.fixture
+def mlx5(verbs):
+    """Size send queues as rdma-core's mlx5 provider does, and return a mock that lists the queue pairs it has created."""
+
+    def create(_, init, __):
+        cap = init.cap
+        entry_bytes = -(-(192 + max(16 * cap.max_send_sge, cap.max_inline_data + 4)) // 64) * 64
+        if cap.max_send_wr * entry_bytes > 32768 * 64:
+            error = RdmaError("Failed to create QP")
+            error.error_code = errno.EINVAL
+            raise error
+        init.max_inline_data = entry_bytes - 196
+        created(cap.max_send_wr)
+        return verbs.pair
+
+    verbs.qp.QPCap = verbs.qp.QPInitAttr = SimpleNamespace
+    verbs.qp.QP.side_effect, created = create, MagicMock()
+    vars(verbs.context.query_device.return_value).update(max_qp_wr=32768, max_cqe=1 << 22)
+    connection._warn_once_of_depth.cache_clear()
+    return created
+
+
+@pytest.mark.parametrize(("requested", "depth"), [(6553, 6553), (6554, 6553), (8192, 6553), (32768, 6553), (4096, 4096)])
+def test_queue_depth_is_fitted_to_the_device(verbs, mlx5, caplog, requested, depth):
+    (port,) = allowed_ports(PathPolicy.parse("rdma"), MEMORY, RdmaSettings(queue_depth=requested))
+    assert verbs.pair.close.call_count == mlx5.call_count
+    with contextlib.closing(Adapter(port)) as adapter:
+        assert sending_queue(adapter).capacity.sends == depth
+        mlx5.reset_mock()
+        assert sending_queue(adapter).capacity.inline >= 72
+        mlx5.assert_called_once_with(depth)
+    assert caplog.text.count(f"requested={requested} depth={depth}") == len(caplog.records) == (depth < requested)
+
+
+def test_the_sweep_tries_only_depths_that_mlx5_creates(mlx5, caplog):
+    for variant in list_variants(RdmaSettings()):
+        assert allowed_ports(PathPolicy.parse("rdma"), MEMORY, variant.apply(RdmaSettings()))
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_a_missing_provider_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_path, monkeypatch, caplog, is_installed):
+    write(tmp_path, {f"libibverbs.d/{'ionic' if is_installed else 'mlx5'}.driver": "driver"})
+    monkeypatch.setattr(providers, "_CONFIG_DIR", tmp_path / "libibverbs.d")
+    verbs.discover.return_value = [replace(port, driver="ionic") for port in discover(tmp_path)]
+    verbs.device.Context.side_effect = RuntimeError("Failed to find device")
+    assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
+    (row,) = (row for row in rdma.examine(4096, False) if row.what == "RDMA mlx5_0/1")
+    for text in (caplog.text, row.why + row.hint):
+        assert ("Failed to find device" in text) is is_installed
+        assert ("no ionic provider" in text and "rdma-core 61" in text) is not is_installed
 
 
 def test_efa_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_path, caplog):
