@@ -25,10 +25,10 @@ test-chart: setup ## install the Helm chart into a local kube-apiserver; as root
 	scripts/install-tool $(DEPLOY_TOOLS)
 	$(PYTEST) tests/deploy/test_chart.py tests/deploy/test_pods.py -k 'not serve' $(ARGS)
 
-test-deploy: setup-vllm ## test-chart, and serve requests with the commands of the chart and the compose files; needs root
+test-deploy: setup-vllm ## test-chart, more installs and upgrades, and serve requests with the chart's pods and the compose files; needs root
 	@[ "$$(id -u)" = 0 ] || { echo 'make test-deploy needs root, to create namespaces and change users.' >&2; exit 1; }
 	scripts/install-tool $(DEPLOY_TOOLS) $(COMPOSE_TOOL)
-	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(PYTEST) tests/deploy/test_chart.py \
+	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(PYTEST) tests/deploy/test_chart*.py tests/deploy/test_racks.py \
 		tests/deploy/test_pods.py tests/deploy/test_containers.py tests/deploy/test_compose.py $(ARGS)
 
 test-images: setup ## build the router, sidecar and worker images with Buildah and serve a hand-off from them; needs root

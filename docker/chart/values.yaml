@@ -20,7 +20,7 @@ router:
   envFrom: []
   volumeMounts: []
   resources:
-    requests: {cpu: 1, memory: 512Mi} # a limit must also cover the bodies in flight; see --max-inflight-bytes
+    requests: {cpu: 1} # the memory request defaults to --max-inflight-bytes plus 512Mi
   service:
     type: ClusterIP
     port: 8000
@@ -28,14 +28,42 @@ router:
     sessionAffinity: None
   pod: {} # the same keys as `pod` below
 
+# Either of these exposes the routers' Service. They forward only `paths`; /metrics has no authentication.
+ingress:
+  enabled: false
+  className: ""
+  hosts: []
+  paths: [/v1]
+  tlsSecret: "" # the certificate that clients see
+  annotations: {} # merged over the chart's annotations for ingress-nginx
+httpRoute:
+  enabled: false
+  parentRefs: [] # required: such as [{name: gateway, namespace: infra}]
+  hosts: []
+  paths: [/v1]
+  caConfigMap: "" # a ConfigMap with the ca.crt of the routers' HTTPS certificate; required unless the chart's own CA issues it
+
+serviceAccount:
+  create: false
+  name: "" # default: the release's name if it is created, and otherwise the namespace's default account
+  annotations: {}
+
 # A pool's engine, sidecar and pod are merged over the top-level ones. Lists are replaced.
 prefill:
-  replicas: 1 # null leaves the count to an autoscaler
+  replicas: 1 # null leaves the count to an autoscaler of your own
+  autoscaling: # needs KEDA and monitoring.prometheusUrl, and replaces `replicas`
+    enabled: false
+    minReplicas: 1
+    maxReplicas: 4
+    target: 0.3 # the kvferry_pool_pressure to keep
+    query: "" # default: that metric as monitoring.serviceMonitor scrapes it
+    behavior: {} # as in a HorizontalPodAutoscaler
   engine: {}
   sidecar: {}
   pod: {}
 decode:
   replicas: 1
+  autoscaling: {enabled: false, minReplicas: 1, maxReplicas: 4, target: 0.7, query: "", behavior: {}}
   engine: {}
   sidecar: {}
   pod: {}
@@ -43,17 +71,24 @@ decode:
 engine:
   kind: vllm # or sglang
   image: ""
+  # The engine's own flags in `args`, such as -tp or --dp-size, take precedence over these three.
   tensorParallelSize: 1
+  pipelineParallelSize: 1
+  dataParallelSize: 1
+  nodes: 1 # the number of pods that share these ranks; more than one needs LeaderWorkerSet
   gpuResource: nvidia.com/gpu # one is requested per rank; "" requests none
   # Connector settings, such as staging_bytes, and device_path: staged (the default), auto, rdma or nixl.
   connector: {}
+  kvEvents: true # publish the prefix cache's contents to the routers
   args: []
   env: []
   envFrom: []
   volumeMounts: []
-  resources: {}
+  resources: {} # default requests: a CPU per rank and per data-parallel engine, and 4Gi per rank plus 4Gi
   runAsRoot: false
-  cacheClaim: "" # a PersistentVolumeClaim for downloaded weights and compiled kernels; default: an emptyDir
+  # Downloaded weights and compiled kernels are in an emptyDir, unless one of these two is set.
+  cacheClaim: "" # an existing ReadWriteMany claim that all pods share
+  cacheVolume: {persistent: false, size: "", storageClass: ""} # persistent gives each pod a claim, in a StatefulSet
   shmSize: 8Gi
   startupSeconds: 1800
   # Replacing a pod needs spare GPUs. Without them, use maxSurge: 0 and maxUnavailable: 1.
@@ -62,19 +97,20 @@ engine:
 sidecar:
   image: ""
   storeBytes: 0 # the KV store of each rank, such as 8Gi
-  diskBytes: 0 # the store's disk tier for each rank, in an emptyDir
+  diskBytes: 0 # the store's disk tier for each rank
+  # The disk tier is in an emptyDir, which ends with the pod. persistent gives each pod a claim, in a StatefulSet.
+  diskVolume: {persistent: false, size: "", storageClass: ""} # the size defaults to what the pod's ranks need
   objectUrl: "" # the store's object tier; pass credentials through envFrom or the service account
   rack: "" # the rack that placement assumes for these pods
   rackLabel: "" # or the pod label that names it, such as topology.kubernetes.io/zone
   maxSendRate: 0 # a cap on the KV that all ranks of a pod send, such as 100Gbit or 10GB/s
-  hugePages: 0 # an amount of 2 MiB huge pages that holds all arenas, such as 12Gi
+  hugePages: 0 # auto, or an amount such as 12Gi, puts the arenas in 2 MiB huge pages
   args: []
   env: []
   envFrom: []
   volumeMounts: []
   resources:
-    # The arenas count as the sidecar's memory: ranks x (staging_bytes + storeBytes). Add 2Gi to that.
-    requests: {cpu: 1, memory: 4Gi}
+    requests: {cpu: 1} # the memory request defaults to the arenas, ranks x (staging_bytes + storeBytes), plus 2Gi
 
 # Settings of the engine pods.
 pod:
@@ -102,7 +138,7 @@ rdma:
   maxWindows: ""
   protection: "" # region for NICs without memory windows
 
-# For engines whose device_path is nixl or auto. NIXL runs in the engine container, and `rdma` equips only the sidecar.
+# For engines whose device_path is nixl or auto, or that span nodes. NIXL and NCCL run in the engine, and `rdma` equips only the sidecar.
 nixl:
   resources: {} # its NICs, such as {rdma/hca_shared_devices_a: 1} or {vpc.amazonaws.com/efa: 32}; needs engine.runAsRoot
   privileged: false # for EFA; needs engine.runAsRoot
@@ -147,6 +183,7 @@ monitoring:
   serviceMonitor: false # needs the Prometheus Operator, as does prometheusRule
   prometheusRule: false
   grafanaDashboard: false
+  prometheusUrl: "" # where the autoscalers query, such as http://prometheus-operated.monitoring:9090
   interval: 15s
   labels: {}
 

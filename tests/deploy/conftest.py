@@ -3,7 +3,14 @@ import os
 
 import pytest
 
+from tests.deploy.apiserver import run_apiserver
 from tests.deploy.runtime import Runtime
+
+
+@pytest.fixture(scope="module")
+def apiserver(tmp_path_factory):
+    with run_apiserver(tmp_path_factory.mktemp("apiserver")) as server:
+        yield server
 
 
 @pytest.fixture

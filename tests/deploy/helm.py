@@ -34,8 +34,27 @@ def helm(*arguments, values=None, kubeconfig=os.devnull):
 
 def render(values):
     """Return the objects of a release named kvferry, by (kind, name)."""
-    documents = yaml.safe_load_all(helm("template", "kvferry", CHART, values=values))
+    documents = yaml.load_all(helm("template", "kvferry", CHART, values=values), yaml.CSafeLoader)
     return {(each["kind"], each["metadata"]["name"]): each for each in documents if each}
+
+
+def find_workload(objects, name):
+    """Return the Deployment, StatefulSet or LeaderWorkerSet of a component, such as kvferry-decode."""
+    keys = ("Deployment", name), ("StatefulSet", name), ("LeaderWorkerSet", f"{name}-lws")
+    [workload] = [objects[key] for key in keys if key in objects]
+    return workload
+
+
+def list_pod_templates(workload):
+    """Return the pod template, or those of the leader and the workers."""
+    group = workload["spec"].get("leaderWorkerTemplate")
+    return [group["leaderTemplate"], group["workerTemplate"]] if group else [workload["spec"]["template"]]
+
+
+def get_container(objects, component, name, *, is_worker=False):
+    pod = list_pod_templates(find_workload(objects, f"kvferry-{component}"))[is_worker]["spec"]
+    [container] = [each for each in (*pod.get("initContainers", ()), *pod["containers"]) if each["name"] == name]
+    return container
 
 
 def decode(secret, key):

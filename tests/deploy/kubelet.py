@@ -1,26 +1,37 @@
-"""Runs a rendered Deployment's pod on the stand-in runtime, with the kubelet's volumes, variables, probes and hooks."""
+"""Runs a rendered workload's pod on the stand-in runtime, with the kubelet's volumes, variables, probes and hooks."""
 
 import base64
 import os
 import re
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import httpx
 
+from tests.deploy.helm import find_workload, list_pod_templates
+
 
 class Pod:
-    """One replica. Construction starts its containers, each after the startup probe of any sidecar before it."""
+    """One replica. Construction starts its containers, each after the startup probe of any sidecar before it.
 
-    def __init__(self, runtime, objects, deployment, index=0):
+    In a LeaderWorkerSet, ``worker_index`` is the pod's position in its group.
+    """
+
+    def __init__(self, runtime, objects, component, index=0, worker_index=0):
         self._runtime, self._objects = runtime, objects
-        template = objects["Deployment", deployment]["spec"]["template"]
-        self._spec, self.name = template["spec"], f"{deployment}-{index}"
+        workload = find_workload(objects, component)
+        template, leader = list_pod_templates(workload)[worker_index > 0], f"{workload['metadata']['name']}-{index}"
+        self._spec, self.name = template["spec"], f"{leader}-{worker_index}" if worker_index else leader
+        group = workload["spec"].get("leaderWorkerTemplate")
+        self._injected = {"LWS_LEADER_ADDRESS": leader, "LWS_WORKER_INDEX": str(worker_index)} if group else {}
+        claims = (group or workload["spec"]).get("volumeClaimTemplates", ())
+        volumes = [*self._spec.get("volumes", ()), *({"name": each["metadata"]["name"], "emptyDir": {}} for each in claims)]
         labels = template["metadata"]["labels"].items()
         services = [
             name for (kind, name), each in objects.items() if kind == "Service" and each["spec"]["selector"].items() <= labels
         ]
         self.address = runtime.add_host(self.name, *services)
-        self._volumes = {volume["name"]: self._create_volume(volume) for volume in self._spec.get("volumes", ())}
+        self._volumes = {volume["name"]: self._create_volume(volume) for volume in volumes}
         self._specs = [*self._spec.get("initContainers", ()), *self._spec["containers"]]
         self.containers = {}
         for spec in self._specs:
@@ -33,18 +44,20 @@ class Pod:
         return all(self._probe(spec, kind) for spec in self._specs for kind in kinds if kind in spec)
 
     def delete(self):
-        """Run the preStop hooks and stop the containers, sidecars last. Return the hooks' output."""
-        output = ""
+        """Run the preStop hooks and stop the containers, all at once and then native sidecars. Return the hooks' output."""
         for container in self.containers.values():
             container.may_exit = True
-        for spec in reversed(self._specs):
-            container = self.containers[spec["name"]]
-            if "lifecycle" in spec:
-                hook = container.execute(spec["lifecycle"]["preStop"]["exec"]["command"])
-                assert hook.returncode == 0, hook.stdout + hook.stderr
-                output += hook.stdout
-            container.process.terminate()
-            container.process.wait(self._spec["terminationGracePeriodSeconds"])
+        with ThreadPoolExecutor() as threads:
+            output = "".join(threads.map(self._stop, self._spec["containers"]))
+        return output + "".join(map(self._stop, self._spec.get("initContainers", ())))
+
+    def _stop(self, spec):
+        container, output = self.containers[spec["name"]], ""
+        if "lifecycle" in spec:
+            hook = container.execute(spec["lifecycle"]["preStop"]["exec"]["command"])
+            output = hook.stdout + hook.stderr
+        container.process.terminate()
+        container.process.wait(self._spec["terminationGracePeriodSeconds"])
         return output
 
     def _create_volume(self, volume):
@@ -63,7 +76,7 @@ class Pod:
         return directory
 
     def _start(self, spec):
-        env = {}
+        env = dict(self._injected)
 
         def expand(text):
             return re.sub(r"\$\((\w+)\)", lambda match: env.get(match[1], match[0]), text)

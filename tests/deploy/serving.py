@@ -1,5 +1,6 @@
 """The engine settings and the checks that the chart and compose tests share."""
 
+import json
 import re
 import ssl
 
@@ -35,7 +36,10 @@ def connect(address, hostname, ca, key):
 
 
 def check_serving(runtime, http, model, path, prompt):
-    """Require that the router needs a key, hands KV off over ``path``, and returns the text that Transformers generates."""
+    """Require that the router needs a key, hands KV off over ``path``, and returns the text that Transformers generates.
+
+    Return the number of tokens in the prompt.
+    """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     def count_handoffs():
@@ -57,3 +61,25 @@ def check_serving(runtime, http, model, path, prompt):
     # Engines differ in whether they return an incomplete last character.
     assert response.json()["choices"][0]["text"].rstrip("\ufffd") == expected.rstrip("\ufffd") != ""
     runtime.wait_for(lambda: count_handoffs() > before, f"a hand-off over {path}", 60)
+    return inputs.input_ids.shape[1]
+
+
+def count_engine_blocks(http):
+    """Return how many blocks the router knows in each instance's own cache. Only KV events tell it. Needs an admin key."""
+    instances = http.post("/admin/api/ListInstances", json={}).raise_for_status().json()["instances"]
+    return {
+        each["name"]: sum(tier["counts"].get("cached", 0) for tier in each["tiers"] if tier["tier"] == "engine")
+        for each in instances
+    }
+
+
+def check_stream_survives(http, delete, **body):
+    """Require that a long response completes although ``delete`` deletes its decode pod after the first token."""
+    body |= {"model": "tiny", "prompt": "drain " * 10, "max_tokens": 950, "ignore_eos": True}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    with http.stream("POST", "/v1/completions", json=body) as response:
+        events = filter(None, response.raise_for_status().iter_lines())
+        next(events)
+        assert "has drained:" in delete()
+        *_, usage, end = events
+    assert (json.loads(usage.removeprefix("data: "))["usage"]["completion_tokens"], end) == (950, "data: [DONE]")

@@ -1,17 +1,10 @@
 """Renders the chart, and installs it into a real kube-apiserver that has no nodes or controllers."""
 
-import contextlib
 import json
-import os
-import secrets
-import ssl
-import subprocess
-import sys
-import time
+import re
 import tomllib
 from pathlib import Path
 
-import httpx
 import pytest
 import yaml
 from cryptography import x509
@@ -19,8 +12,8 @@ from cryptography import x509
 from kvferry.config import DaemonConfig, RouterConfig
 from kvferry.options import parse
 from kvferry.types import DevicePath
-from tests.deploy.helm import CHART, HelmError, decode, helm, render
-from tests.fakes.vllm import free_port
+from kvferry.workers.vllm import settings as vllm_settings
+from tests.deploy.helm import CHART, HelmError, decode, get_container, helm, render
 
 ALL_VALUES = yaml.safe_load(Path(__file__).with_name("all-values.yaml").read_text())
 PLAINTEXT = {"tls": {"source": "none"}, "auth": {"enabled": False}, "networkPolicy": {"enabled": False}}
@@ -28,113 +21,22 @@ OWN_SECRETS = {"tls": {"source": "existing", "https": False, "secrets": {"router
 NIXL = {"engine": {"connector": {"device_path": "nixl"}, "runAsRoot": True}, "nixl": {"resources": {"rdma/hca": 1}}}
 EFA = NIXL | {"nixl": {"resources": {"vpc.amazonaws.com/efa": 32}, "privileged": True}}
 _COMPONENT = "app.kubernetes.io/component"
-_CUSTOM_KINDS = {
-    "ServiceMonitor": "monitoring.coreos.com",
-    "PrometheusRule": "monitoring.coreos.com",
-    "Certificate": "cert-manager.io",
-}
-
-
-class ApiServer:
-    def __init__(self, http, kubeconfig):
-        self._http, self._kubeconfig = http, kubeconfig
-
-    def get(self, path):
-        return self._http.get(path).raise_for_status().json()
-
-    def create(self, path, body):
-        response = self._http.post(path, json=body, params={"fieldValidation": "Strict"})
-        assert response.is_success, response.text
-
-    def create_namespace(self, pod_security):
-        name = f"test-{secrets.token_hex(4)}"
-        self.create(
-            "/api/v1/namespaces", {"metadata": {"name": name, "labels": {"pod-security.kubernetes.io/enforce": pod_security}}}
-        )
-        self.create(f"/api/v1/namespaces/{name}/serviceaccounts", {"metadata": {"name": "default"}})
-        return name
-
-    def install(self, namespace, values):
-        helm("upgrade", "--install", "kvferry", CHART, f"--namespace={namespace}", values=values, kubeconfig=self._kubeconfig)
-
-    def define(self, kind, group):
-        """Register another project's resource type, without its schema."""
-        plural, schema = f"{kind.lower()}s", {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
-        version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": schema}}
-        spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": [version]}
-        self.create(
-            "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
-        )
-
-
-@pytest.fixture(scope="module")
-def apiserver(tmp_path_factory):
-    folder, port, token = tmp_path_factory.mktemp("apiserver"), free_port(), secrets.token_hex(16)
-    subprocess.run([sys.executable, "-m", "kvferry.cli", "certs", folder], check=True)
-    (folder / "tokens.csv").write_text(f"{token},test,test,system:masters\n")
-    url, client_url, peer_url = f"https://127.0.0.1:{port}", *(f"http://127.0.0.1:{free_port()}" for _ in range(2))
-    etcd = f"""etcd --listen-client-urls={client_url} --advertise-client-urls={client_url} --listen-peer-urls={peer_url}
-        --initial-advertise-peer-urls={peer_url} --initial-cluster=default={peer_url}"""
-    server = f"""kube-apiserver --etcd-servers={client_url} --bind-address=127.0.0.1 --secure-port={port}
-        --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --service-cluster-ip-range=10.96.0.0/24
-        --tls-cert-file=server/tls.crt --tls-private-key-file=server/tls.key --token-auth-file=tokens.csv
-        --authorization-mode=RBAC --allow-privileged --service-account-issuer={url}
-        --service-account-key-file=admin/tls.crt --service-account-signing-key-file=admin/tls.key"""
-    kubeconfig = {
-        "clusters": [{"name": "test", "cluster": {"server": url, "certificate-authority": "server/ca.crt"}}],
-        "users": [{"name": "test", "user": {"token": token}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
-        "current-context": "test",
-    }
-    (folder / "kubeconfig").write_text(json.dumps(kubeconfig))
-    trust, headers = ssl.create_default_context(cafile=folder / "server/ca.crt"), {"authorization": f"Bearer {token}"}
-
-    def wait_for(path):
-        deadline = time.monotonic() + 200
-        while all(process.poll() is None for process in processes) and time.monotonic() < deadline:
-            with contextlib.suppress(httpx.TransportError):
-                if http.get(path).is_success:
-                    return
-            time.sleep(0.2)
-        pytest.fail((folder / "log").read_text()[-4000:])
-
-    with contextlib.ExitStack() as stack, (folder / "log").open("wb") as log:
-        processes = []
-        for command in (etcd, server):
-            process = subprocess.Popen(command.split(), cwd=folder, stdout=log, stderr=log, env={"PATH": os.environ["PATH"]})
-            processes.append(stack.enter_context(process))
-            stack.callback(process.kill)
-        http = stack.enter_context(httpx.Client(base_url=url, verify=trust, headers=headers, trust_env=False, timeout=60))
-        wait_for("/readyz")
-        api = ApiServer(http, folder / "kubeconfig")
-        for kind, group in _CUSTOM_KINDS.items():
-            api.define(kind, group)
-            wait_for(f"/apis/{group}/v1/{kind.lower()}s")
-        yield api
 
 
 @pytest.mark.parametrize(
-    ("values", "pod_security", "num_deployments"),
+    ("values", "pod_security", "num_workloads"),
     [
-        ({}, "restricted", 4),
-        ({"engine": {"kind": "sglang"}, "prefill": {"sidecar": {"storeBytes": "1Gi"}}}, "restricted", 4),
-        (PLAINTEXT, "restricted", 4),
+        (PLAINTEXT | {"engine": {"kind": "sglang"}, "prefill": {"sidecar": {"storeBytes": "1Gi"}}}, "restricted", 4),
         (OWN_SECRETS | {"engine": {"runAsRoot": True}}, "baseline", 4),
         (ALL_VALUES, "privileged", 3),
-        (NIXL, "privileged", 4),
         (EFA, "privileged", 4),
     ],
-    ids=["defaults", "sglang", "plaintext", "own-secrets-and-root", "everything", "nixl", "efa"],
+    ids=["sglang-in-plaintext", "own-secrets-and-root", "everything", "efa"],
 )
-def test_chart_installs_and_its_pods_are_admitted(apiserver, values, pod_security, num_deployments):
+def test_chart_installs_and_its_pods_are_admitted(apiserver, values, pod_security, num_workloads):
     namespace = apiserver.create_namespace(pod_security)
     apiserver.install(namespace, values)
-    deployments = apiserver.get(f"/apis/apps/v1/namespaces/{namespace}/deployments")["items"]
-    assert len(deployments) == num_deployments
-    for deployment in deployments:
-        pod = deployment["spec"]["template"]
-        pod["metadata"]["name"] = deployment["metadata"]["name"]
-        apiserver.create(f"/api/v1/namespaces/{namespace}/pods", pod)
+    assert len(apiserver.create_pods(namespace)) == num_workloads
 
 
 def test_unknown_pod_field_is_refused(apiserver):
@@ -146,16 +48,15 @@ def test_upgrade_keeps_keys_and_pods_and_renews_certificates(apiserver):
     namespace, revisions = apiserver.create_namespace("restricted"), []
     for _ in range(2):
         apiserver.install(namespace, {})
-        revisions.append(
-            [apiserver.get(f"/api/v1/namespaces/{namespace}/secrets/kvferry-{name}") for name in ("auth", "sidecar-tls")]
-        )
+        secrets = apiserver.list("Secret", namespace)
+        revisions.append((secrets["kvferry-auth"], secrets["kvferry-sidecar-tls"]))
     (old_keys, old), (new_keys, new) = revisions
     assert old_keys["data"] == new_keys["data"]
     assert old["data"]["tls.crt"] != new["data"]["tls.crt"]
     authority = x509.load_pem_x509_certificate(decode(old, "ca.crt").encode())
     x509.load_pem_x509_certificate(decode(new, "tls.crt").encode()).verify_directly_issued_by(authority)
-    deployments = apiserver.get(f"/apis/apps/v1/namespaces/{namespace}/deployments")["items"]
-    assert {each["metadata"]["generation"] for each in deployments} == {1}
+    assert {each["metadata"]["generation"] for each in apiserver.list("Deployment", namespace).values()} == {1}
+    assert list(apiserver.create_pods(namespace).values()) == ["Deployment"] * 4
 
 
 @pytest.mark.parametrize(
@@ -182,6 +83,20 @@ def test_invalid_values_are_named(values, message):
         render(values)
 
 
+def list_connector_settings(kind):
+    with pytest.raises(HelmError, match=r"engine\.connector\.staging_byte is unknown") as refusal:
+        render({"engine": {"kind": kind, "connector": {"staging_byte": 1}}})
+    return set(re.search(r"the settings are: (.*)\.", str(refusal.value))[1].split(", "))
+
+
+def test_chart_knows_the_settings_of_both_connectors():
+    """The chart sets the socket directory, and runs the sidecar itself."""
+    assert list_connector_settings("vllm") == {*vllm_settings._PARSERS, *vllm_settings._ALIASES} - {"sidecar"}
+    sources = "".join(path.read_text() for path in (CHART.parents[1] / "workers/sglang").rglob("*.py"))
+    variables = {name.lower() for name in re.findall(r'"KVFERRY_(\w+)"', sources)}
+    assert list_connector_settings("sglang") == variables - {"sidecar", "socket_dir"}
+
+
 def test_chart_is_clean_and_has_the_package_version():
     helm("lint", "--strict", CHART, values={})
     version = tomllib.loads((CHART.parents[1] / "pyproject.toml").read_text())["project"]["version"]
@@ -196,8 +111,7 @@ def test_pool_values_override_shared_ones_and_reach_the_commands():
         parse(RouterConfig, specs["router"]["template"]["spec"]["containers"][0]["args"], prog="router").max_requests == 2000000
     )
     for role, num_gpus, uid, store_bytes in (("prefill", 2, 0, 8 << 30), ("decode", 4, None, 0)):
-        pod = specs[role]["template"]["spec"]
-        [engine], [sidecar] = pod["containers"], pod["initContainers"]
+        engine, sidecar = (get_container(objects, role, name) for name in ("engine", "sidecar"))
         assert engine["image"] == "registry.example.com/kvferry-vllm:20260101"
         assert engine["args"][0] == ALL_VALUES["model"]["name"]
         assert engine["resources"]["limits"] == {"memory": "64Gi", "nvidia.com/gpu": num_gpus}
@@ -236,8 +150,7 @@ def test_default_network_policies_expose_only_the_api():
 
 
 def get_engine(objects, role="decode"):
-    [engine] = objects["Deployment", f"kvferry-{role}"]["spec"]["template"]["spec"]["containers"]
-    return engine
+    return get_container(objects, role, "engine")
 
 
 @pytest.mark.parametrize("path", DevicePath)

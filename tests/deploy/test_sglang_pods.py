@@ -1,13 +1,13 @@
 """Runs the chart's SGLang pods as local processes, with mTLS and API keys."""
 
-import json
+from pathlib import Path
 
 import httpx
 import pytest
 
 from tests.deploy.helm import render
 from tests.deploy.kubelet import Pod
-from tests.deploy.serving import check_serving
+from tests.deploy.serving import check_serving, check_stream_survives, count_engine_blocks
 from tests.deploy.test_pods import open_client
 from tests.sglang.servers import CPU_ARGUMENTS, CPU_ENVIRONMENT, PYTHON
 
@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.timeout(1500), pytest.mark.skipif(not PYTHON, reason="
 
 def test_sglang_pods_serve_and_drain(runtime, model):
     arguments = [*CPU_ARGUMENTS, "--dtype=float32", "--max-total-tokens=4096", "--max-running-requests=8"]
-    variables = {name: value for name, value in CPU_ENVIRONMENT.items() if name not in ("PATH", "SGLANG_HOST_IP")}
+    variables = {name: value for name, value in CPU_ENVIRONMENT.items() if name not in ("SGLANG_HOST_IP", "TORCH_EXTENSIONS_DIR")}
+    variables["PATH"] = f"/image:{Path(PYTHON).parent.resolve()}:/usr/bin:/bin"  # KV events compile an extension with ninja.
     values = {
         "model": {"name": "/models/tiny", "servedName": "tiny"},
         "pod": {"volumes": [{"name": "model", "hostPath": {"path": str(model)}}]},
@@ -37,15 +38,9 @@ def test_sglang_pods_serve_and_drain(runtime, model):
         runtime.wait_for(pod.is_ready, f"{pod.name} is ready")
     assert httpx.get(f"http://{decode.address}:8000/v1/models", trust_env=False).status_code == 401
 
-    body = {"model": "tiny", "prompt": "drain", "max_tokens": 950, "ignore_eos": True}
-    body |= {"stream": True, "stream_options": {"include_usage": True}}
-    with open_client(objects, router, "user-key") as http:
+    with open_client(objects, router, "admin-key") as http:
         runtime.wait_for(lambda: http.get("/ready").is_success, "the router has both engines", 120)
-        check_serving(runtime, http, model, "tcp", "SGLang serves this prompt. " * 8)
-        with http.stream("POST", "/v1/completions", json=body) as response:
-            events = filter(None, response.raise_for_status().iter_lines())
-            next(events)
-            assert "has drained:" in decode.delete()
-            *_, usage, end = events
-    assert (json.loads(usage.removeprefix("data: "))["usage"]["completion_tokens"], end) == (950, "data: [DONE]")
+        num_pages = check_serving(runtime, http, model, "tcp", "SGLang serves this prompt. " * 8) // 64
+        runtime.wait_for(lambda: count_engine_blocks(http)[prefill.name] >= num_pages > 0, "the KV events arrive", 60)
+        check_stream_survives(http, decode.delete)
     assert "has drained:" in prefill.delete()

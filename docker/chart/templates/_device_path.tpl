@@ -9,7 +9,7 @@
 {{- fail "engine.connector.device_path=rdma needs rdma.enabled." -}}
 {{- end -}}
 {{- /* A non-root process loses IPC_LOCK on exec. The sidecar's launcher keeps it, but would drop the engine's LD_LIBRARY_PATH. */ -}}
-{{- if and (include "kvferry.usesNixl" $engine) (or ($.Values.nixl).resources ($.Values.nixl).privileged) (not $engine.runAsRoot) -}}
+{{- if and (include "kvferry.engineUsesNics" $engine) (or ($.Values.nixl).resources ($.Values.nixl).privileged) (not $engine.runAsRoot) -}}
 {{- fail "nixl.resources and nixl.privileged need engine.runAsRoot, because only root keeps the IPC_LOCK capability." -}}
 {{- end -}}
 {{- end -}}
@@ -22,4 +22,9 @@
 {{/* Prints "true" if an engine may use NIXL. The argument is the pool's merged engine values. */}}
 {{- define "kvferry.usesNixl" -}}
 {{- if has .connector.device_path (list "auto" "nixl") }}true{{ end -}}
+{{- end }}
+
+{{/* Prints "true" if an engine gets the NICs in the nixl values: for NIXL, or for NCCL between its nodes. */}}
+{{- define "kvferry.engineUsesNics" -}}
+{{- if or (include "kvferry.usesNixl" .) (gt (int .nodes) 1) }}true{{ end -}}
 {{- end }}

@@ -54,6 +54,11 @@ image: {{ $image | quote }}
 imagePullPolicy: {{ $root.Values.image.pullPolicy }}
 {{- end }}
 
+{{/* Prints the pods' ServiceAccount, or nothing for the namespace's default one. */}}
+{{- define "kvferry.serviceAccount" -}}
+{{- with .Values.serviceAccount }}{{ .name | default (and .create (include "kvferry.name" $)) | default "" }}{{ end -}}
+{{- end }}
+
 {{- define "kvferry.anyHost" -}}
 {{- eq .Values.ipFamily "IPv6" | ternary "::" "0.0.0.0" -}}
 {{- end }}
@@ -72,6 +77,9 @@ spec:
 
 {{- define "kvferry.podDefaults" -}}
 {{- $values := (first .).Values -}}
+{{- with include "kvferry.serviceAccount" (first .) }}
+serviceAccountName: {{ quote . }}
+{{- end }}
 automountServiceAccountToken: false
 enableServiceLinks: false # The injected KVFERRY_* and VLLM_* variables would be read as options.
 imagePullSecrets: {{ toJson $values.image.pullSecrets }}

@@ -1,15 +1,41 @@
 {{/* What is specific to engine.kind=sglang. _vllm.tpl describes the result. */}}
 {{- define "kvferry.engine.sglang" -}}
 {{- $values := .root.Values -}}
-{{- with omit .engine.connector "staging_bytes" "device_path" -}}
-{{- fail (printf "With SGLang, engine.connector supports only staging_bytes and device_path, not %s." (keys . | sortAlpha | join ", ")) -}}
+{{- $engine := .engine -}}
+{{- include "kvferry.checkConnector" (list "SGLang" $engine.connector (list "device_path" "staging_bytes")) -}}
+{{- $tp := include "kvferry.parallelSize" (list $engine $engine.tensorParallelSize "--tp-size" "--tensor-parallel-size" "--tp") | int -}}
+{{- $pp := include "kvferry.parallelSize" (list $engine $engine.pipelineParallelSize "--pp-size" "--pipeline-parallel-size" "--pp") | int -}}
+{{- $dp := include "kvferry.parallelSize" (list $engine $engine.dataParallelSize "--dp-size" "--data-parallel-size" "--dp") | int -}}
+{{- $attentionDp := include "kvferry.parallelSize" (list $engine 1 "--attn-dp-size" "--attention-data-parallel-size") | int -}}
+{{- /* DP attention divides the tensor-parallel ranks instead of repeating them. */ -}}
+{{- $replicas := has "--enable-dp-attention" $engine.args | ternary 1 $dp -}}
+{{- if gt $pp 1 }}{{ fail "kvferry does not support pipeline parallelism with SGLang." }}{{ end -}}
+{{- if and (gt .nodes 1) (gt $replicas 1) -}}
+{{- fail "SGLang's data-parallel replicas cannot span nodes. Put --attn-dp-size in engine.args, or raise the pool's replicas." -}}
 {{- end -}}
+{{- if mod $tp .nodes -}}
+{{- fail (printf "The %s pool has %d rank(s), which engine.nodes=%d cannot divide evenly." .role $tp .nodes) -}}
+{{- end -}}
+{{- $ranks := div (mul $tp $replicas) .nodes -}}
+{{- $addsStore := and .sidecar.storeBytes (eq .role "prefill") -}}
+{{- $hasStore := or $addsStore (has "--enable-hierarchical-cache" $engine.args) -}}
+{{- $hasCache := or (eq .role "prefill") (has "--disaggregation-decode-enable-radix-cache" $engine.args) -}}
 command: [python3, -m, sglang.launch_server]
 args:
   - {{ print "--model-path=" $values.model.name | quote }}
   - "--host={{ include "kvferry.anyHost" .root }}"
   - --port=8000
-  - --tp-size={{ .engine.tensorParallelSize }}
+  - --tp-size={{ $tp }}
+  {{- if gt $dp 1 }}
+  - --dp-size={{ $dp }}
+  {{- end }}
+  {{- if gt .nodes 1 }}
+  {{- $address := eq $values.ipFamily "IPv6" | ternary "[$(POD_IP)]" "$(POD_IP)" }}
+  - --nnodes={{ .nodes }}
+  - --node-rank=$(LWS_WORKER_INDEX)
+  {{- /* The leader binds this address, possibly before its name resolves. */}}
+  - --dist-init-addr={{ .isLeader | ternary $address "$(LWS_LEADER_ADDRESS)" }}:20000
+  {{- end }}
   - --page-size=64
   - --enable-metrics
   - --disaggregation-mode={{ .role }}
@@ -22,12 +48,16 @@ args:
   {{- with $values.model.servedName }}
   - {{ print "--served-model-name=" . | quote }}
   {{- end }}
-  {{- if and .sidecar.storeBytes (eq .role "prefill") }}
+  {{- if and $hasCache (include "kvferry.addsKvEvents" $engine) }}
+  - {{ print "--kv-events-config=" (dict "publisher" "zmq" "endpoint" "tcp://*:5557" | toJson) | quote }}
+  {{- end }}
+  {{- if $addsStore }}
   {{- $store := dict "backend_name" "kvferry" "module_path" "kvferry.workers.sglang.hicache" "class_name" "KvferryStorage" }}
   - --enable-hierarchical-cache
   - --hicache-storage-backend=dynamic
   - {{ print "--hicache-storage-backend-extra-config=" (merge $store (dict "interface_v1" 1 "socket_dir" "/run/kvferry") | toJson) | quote }}
   {{- end }}
+finalArgs: []
 env:
   - {name: SGLANG_HOST_IP, value: $(POD_IP)}
   {{- /* Otherwise /health generates a token, and the liveness probe would restart an engine that is paused for a weight update. */}}
@@ -41,7 +71,13 @@ env:
   {{- end }}
 apiKeyEnv: ENGINE_API_KEY
 healthPath: /health
-routerPorts: []
 {{- /* Decode instances query the bootstrap server, and resubmit the requests that a pause has retracted. */}}
 peerPorts: {{ eq .role "prefill" | ternary "[8998, 8000]" "[]" }}
+publishers: {{ max $dp $attentionDp }}
+ranks: {{ $ranks }}
+schedulers: {{ $replicas }}
+{{- $staging := include "kvferry.variable" (list $engine.env "KVFERRY_STAGING_BYTES") }}
+stagingBytes: {{ $staging | default $engine.connector.staging_bytes | default "1Gi" | toJson }}
+storeRanks: {{ empty $hasStore | ternary 0 $ranks }}
+minStoreRanks: {{ empty $hasStore | ternary 0 $ranks }}
 {{- end }}

@@ -1,18 +1,17 @@
-{{/* The sidecar container. It receives root, role and sidecar (the pool's merged values). */}}
+{{/* The sidecar container. The argument is the pool's description. */}}
 {{- define "kvferry.sidecar" -}}
 {{- $rdma := .root.Values.rdma -}}
 {{- $host := eq .root.Values.ipFamily "IPv6" | ternary "[$(POD_IP)]" "$(POD_IP)" -}}
-{{- $limits := dict -}}
-{{- if $rdma.enabled -}}
-{{- if not (or $rdma.resources .sidecar.resources.claims) }}{{ fail "rdma.enabled needs rdma.resources, the resource of your RDMA device plugin." }}{{ end -}}
-{{- $limits = deepCopy $rdma.resources -}}
-{{- end -}}
-{{- with .sidecar.hugePages }}{{ $_ := set $limits "hugepages-2Mi" . }}{{ end -}}
 {{- if and (or .sidecar.diskBytes .sidecar.objectUrl) (not .sidecar.storeBytes) -}}
 {{- fail (printf "The %s pool's sidecar.diskBytes and sidecar.objectUrl need sidecar.storeBytes." .role) -}}
 {{- end -}}
 name: sidecar
+{{- if .isSidecarNative }}
 restartPolicy: Always
+{{- else }}
+{{- /* Kubernetes stops a regular container at the same time as the engine. */}}
+{{ include "kvferry.drainHook" . }}
+{{- end }}
 {{ include "kvferry.image" (list .root "daemon" .sidecar) }}
 {{- if $rdma.enabled }}
 {{- /* A non-root process loses added capabilities on exec, unless the program has them as file capabilities. */}}
@@ -22,7 +21,10 @@ command: [kvferry, daemon]
 {{- end }}
 args:
   - --node=$(POD_NAME)
+  {{- /* A sidecar with a role announces the API server beside it. */}}
+  {{- if .isLeader }}
   - --role={{ .role }}
+  {{- end }}
   - --socket-dir=/run/kvferry
   - --listen={{ $host }}:7100
   - --data-listen={{ $host }}:7200
@@ -69,7 +71,7 @@ ports:
 startupProbe: {httpGet: {path: /health, port: metrics}, periodSeconds: 2, failureThreshold: 150}
 livenessProbe: {httpGet: {path: /health, port: metrics}, timeoutSeconds: 5, failureThreshold: 6}
 readinessProbe: {httpGet: {path: /ready, port: metrics}, periodSeconds: 5, timeoutSeconds: 5}
-resources: {{ mergeOverwrite (dict "limits" $limits) .sidecar.resources | toJson }}
+resources: {{ include "kvferry.sidecarResources" . }}
 securityContext:
   readOnlyRootFilesystem: true
   {{- include "kvferry.restricted" ($rdma.enabled | ternary (list "IPC_LOCK") list) | nindent 2 }}

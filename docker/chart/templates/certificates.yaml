@@ -33,6 +33,15 @@ metadata: {{- include "kvferry.metadata" (list . "ca") | nindent 2 }}
 data:
   tls.crt: {{ b64enc $ca.Cert }}
   tls.key: {{ b64enc $ca.Key }}
+{{- if and (.Values.httpRoute).enabled (hasKey $wanted "https") }}
+---
+{{- /* A BackendTLSPolicy reads its CA from a ConfigMap. */}}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "kvferry.metadata" (list . "ca") | nindent 2 }}
+data:
+  ca.crt: {{ toJson $ca.Cert }}
+{{- end }}
 {{- range $use, $dnsNames := $wanted }}
 {{- $certificate := genSignedCertWithKey (print "kvferry-" $use) nil $dnsNames (int $tls.days) $ca (genPrivateKey "ecdsa") }}
 ---

@@ -9,7 +9,8 @@ metadata: {{- include "kvferry.metadata" (list $ .) | nindent 2 }}
 spec:
   clusterIP: None
   selector: {{- include "kvferry.selector" (list $ .) | nindent 4 }}
-  ports: [{name: engine, port: 8000}, {name: sidecar, port: 9410}]
+  {{- /* A headless vLLM pod has no port named http, so it is not scraped there. */}}
+  ports: [{name: engine, port: 8000, targetPort: http}, {name: sidecar, port: 9410}]
 {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -1,5 +1,6 @@
 {{- $router := .Values.router }}
 {{- $scheme := include "kvferry.scheme" . }}
+{{- $memory := include "kvferry.routerMemory" $router | fromJson }}
 apiVersion: apps/v1
 kind: Deployment
 metadata: {{- include "kvferry.metadata" (list . "router") | nindent 2 }}
@@ -30,7 +31,7 @@ spec:
             - --api-keys-file=/run/secrets/auth/api-keys.toml
             - --engine-api-key-file=/run/secrets/auth/engine-api-key
             {{- end }}
-            {{- include "kvferry.args" $router.args | indent 12 }}
+            {{- include "kvferry.args" (concat $memory.args ($router.args | default list)) | indent 12 }}
           env:
             {{- include "kvferry.memberEnv" . | nindent 12 }}
             {{- include "kvferry.entries" $router.env | nindent 12 }}
@@ -43,7 +44,7 @@ spec:
           lifecycle:
             preStop:
               exec: {command: [sleep, "5"]}
-          resources: {{ toJson $router.resources }}
+          resources: {{ toJson $memory.resources }}
           securityContext:
             readOnlyRootFilesystem: true
             {{- include "kvferry.restricted" list | nindent 12 }}

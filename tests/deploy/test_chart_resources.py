@@ -1,0 +1,160 @@
+"""The resources, flags and ports that the chart derives from its values."""
+
+import pytest
+
+from kvferry.config import RouterConfig
+from kvferry.options import parse
+from kvferry.values import parse_size
+from tests.deploy.helm import HelmError, find_workload, get_container, list_pod_templates, render
+
+GPU = "nvidia.com/gpu"
+SRIOV = {"k8s.v1.cni.cncf.io/networks": "sriov"}
+
+
+def get_resources(objects, container, role="prefill"):
+    return get_container(objects, role, container)["resources"]
+
+
+@pytest.mark.parametrize(
+    ("engine", "num_gpus", "last_port"),
+    [
+        ({"tensorParallelSize": 2, "pipelineParallelSize": 2, "dataParallelSize": 2}, 8, 5558),
+        ({"args": ["--data-parallel-size=8"]}, 8, 5564),
+        ({"tensorParallelSize": 8, "args": ["-tp", 1, "--tensor_parallel_size", 2, "-pcp=2"]}, 4, 5557),
+        ({"args": ["-dp", 16, "-dpl", 4]}, 4, 5572),
+        ({"tensorParallelSize": 2, "args": ["-tp", "$(TP)"]}, 2, 5557),
+        ({"tensorParallelSize": 8, "pipelineParallelSize": 2, "nodes": 2}, 8, 5557),
+        ({"dataParallelSize": 16, "nodes": 4}, 4, 5572),
+        ({"kind": "sglang", "dataParallelSize": 2, "args": ["--tp", 4]}, 8, 5558),
+        ({"kind": "sglang", "tensorParallelSize": 8, "args": ["--dp-size=8", "--enable-dp-attention"]}, 8, 5564),
+        ({"kind": "sglang", "tensorParallelSize": 16, "nodes": 2, "args": ["--attn-dp-size=4"]}, 8, 5560),
+    ],
+)
+def test_each_rank_gets_a_gpu_and_each_publisher_a_port(engine, num_gpus, last_port):
+    objects = render({"engine": engine})
+    assert get_resources(objects, "engine")["limits"] == {GPU: num_gpus}
+    ports = objects["NetworkPolicy", "kvferry-prefill"]["spec"]["ingress"][0]["ports"]
+    assert [each.get("endPort", 5557) for each in ports if each["port"] == 5557] == [last_port]
+
+
+@pytest.mark.parametrize(
+    ("engine", "sidecar", "prefill", "decode"),
+    [
+        ({}, {}, "4Gi", "4Gi"),
+        ({"tensorParallelSize": 8}, {"storeBytes": "16Gi"}, "146Gi", "146Gi"),
+        ({"tensorParallelSize": 16, "nodes": 2}, {"args": ["--store-bytes", "16G"]}, "146Gi", "146Gi"),
+        ({"dataParallelSize": 4, "connector": {"staging_bytes": "1.5 GiB"}}, {"storeBytes": 1 << 30}, "12Gi", "12Gi"),
+        ({"tensorParallelSize": 2, "connector": {"staging_bytes": "256Mi"}}, {}, "3328Mi", "3328Mi"),
+        ({"tensorParallelSize": 2}, {"args": ["--pool-bytes=8GiB"]}, "18Gi", "18Gi"),
+        ({}, {"storeBytes": "1GB"}, "5050Mi", "5050Mi"),
+        ({"kind": "sglang", "tensorParallelSize": 4}, {"storeBytes": "8Gi"}, "38Gi", "6Gi"),
+        ({}, {"resources": {"limits": {"memory": "3G"}}}, "3G", "3G"),
+        ({}, {"resources": {"requests": {"memory": "1Gi"}}}, "1Gi", "1Gi"),
+    ],
+)
+def test_sidecar_requests_its_arenas(engine, sidecar, prefill, decode):
+    objects = render({"engine": engine, "sidecar": sidecar})
+    assert [get_resources(objects, "sidecar", role)["requests"]["memory"] for role in ("prefill", "decode")] == [prefill, decode]
+
+
+def test_huge_pages_replace_memory_and_the_disk_tier_is_sized():
+    sidecar = {"storeBytes": "16Gi", "hugePages": "auto", "diskBytes": "100Gi"}
+    objects = render({"engine": {"tensorParallelSize": 8}, "sidecar": sidecar})
+    assert get_resources(objects, "sidecar") == {
+        "limits": {"hugepages-2Mi": "144Gi"},
+        "requests": {"cpu": 1, "memory": "2Gi", "ephemeral-storage": "851Gi"},
+    }
+    [pod] = list_pod_templates(find_workload(objects, "kvferry-prefill"))
+    assert {"name": "disk", "emptyDir": {"sizeLimit": "851Gi"}} in pod["spec"]["volumes"]
+
+
+def test_data_parallel_engines_may_share_the_store_of_one_unless_they_have_experts():
+    values = {"engine": {"dataParallelSize": 4}, "sidecar": {"storeBytes": "8Gi", "hugePages": "16Gi"}}
+    assert get_resources(render(values), "sidecar")["limits"] == {"hugepages-2Mi": "16Gi"}
+    values["engine"]["args"] = ["--enable-expert-parallel"]
+    with pytest.raises(HelmError, match="take up to 40Gi"):
+        render(values)
+
+
+def test_engine_requests_yield_to_its_limits():
+    objects = render({"engine": {"tensorParallelSize": 8}, "decode": {"engine": {"resources": {"limits": {"memory": "20Gi"}}}}})
+    assert get_resources(objects, "engine")["requests"] == {"cpu": 9, "memory": "36Gi"}
+    assert get_resources(objects, "engine", "decode")["requests"] == {"cpu": 9}
+
+
+@pytest.mark.parametrize(
+    "router",
+    [
+        {},
+        {"args": ["--max-inflight-bytes", "4G"]},
+        {"resources": {"limits": {"memory": "1Gi"}}},
+    ],
+)
+def test_router_requests_memory_for_the_bodies_in_flight(router):
+    container = get_container(render({"router": router}), "router", "router")
+    bound = parse(RouterConfig, container["args"], prog="router").max_inflight_bytes
+    assert parse_size(container["resources"]["requests"]["memory"]) == bound + (512 << 20)
+
+
+@pytest.mark.parametrize("kind", ["vllm", "sglang"])
+def test_kv_events_can_be_turned_off_or_configured(kind):
+    own = ["--kv-events-config", "{}"]
+    objects = render({"engine": {"kind": kind}, "prefill": {"engine": {"kvEvents": False}}, "decode": {"engine": {"args": own}}})
+    found = [
+        [word for word in get_container(objects, role, "engine")["args"] if "events" in word] for role in ("prefill", "decode")
+    ]
+    assert found == [[], own[:1]]
+
+
+def test_sidecar_with_a_secondary_network_is_the_first_regular_container():
+    """The resource injector reads only regular containers, and adds what it finds in none of them to the first."""
+    objects = render({"rdma": {"enabled": True, "resources": {"example.com/vf": 1}}, "prefill": {"pod": {"annotations": SRIOV}}})
+    prefill, decode = (objects["Deployment", f"kvferry-{role}"]["spec"]["template"]["spec"] for role in ("prefill", "decode"))
+    assert [(each["name"], each["resources"]["limits"]) for each in prefill["containers"]] == [
+        ("sidecar", {"example.com/vf": 1}),
+        ("engine", {GPU: 1}),
+    ]
+    assert "initContainers" not in prefill
+    assert [each["restartPolicy"] for each in decode["initContainers"]] == ["Always"]
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        (
+            {
+                "engine": {"tensorParallelSize": 8},
+                "sidecar": {"storeBytes": "16Gi", "resources": {"limits": {"memory": "144Gi"}}},
+            },
+            r"144Gi \(8 x 2Gi for staging \+ 8 x 16Gi for the store\).* is 144Gi. Raise it to 146Gi",
+        ),
+        ({"sidecar": {"hugePages": "2G"}}, "take up to 2Gi .* but sidecar.hugePages is 2G"),
+        ({"sidecar": {"hugePages": "auto", "resources": {"limits": {"memory": 1e8}}}}, "process takes at least 256Mi"),
+        ({"sidecar": {"hugePages": "2GiB"}}, "must be a Kubernetes quantity"),
+        ({"sidecar": {"storeBytes": "1Gi", "diskBytes": "16Gi", "diskVolume": {"size": "16Gi"}}}, "disk tier needs 18Gi"),
+        ({"engine": {"connector": {"staging_bytes": "much"}}}, "staging_bytes is much"),
+        ({"engine": {"connector": {"sidecar": True}}}, "Remove engine.connector.sidecar"),
+        ({"engine": {"args": ["-tp", "two"]}}, "--tensor-parallel-size in engine.args must be a positive number"),
+        ({"engine": {"args": ["--nnodes=2"]}}, "Set engine.nodes instead"),
+        ({"engine": {"nodes": 2}}, "cannot divide evenly"),
+        ({"engine": {"nodes": 2, "tensorParallelSize": 2, "dataParallelSize": 3}}, "cannot divide evenly"),
+        ({"engine": {"kind": "sglang", "nodes": 2}}, "cannot divide evenly"),
+        ({"engine": {"kind": "sglang", "nodes": 2, "dataParallelSize": 2}}, "replicas cannot span nodes"),
+        ({"engine": {"kind": "sglang", "pipelineParallelSize": 2}}, "does not support pipeline parallelism"),
+        ({"engine": {"nodes": 2, "tensorParallelSize": 2}, "fullnameOverride": "x" * 40}, "shorter fullnameOverride"),
+        ({"engine": {"cacheVolume": {"persistent": True}}}, "needs engine.cacheVolume.size"),
+        ({"engine": {"cacheClaim": "a", "cacheVolume": {"persistent": True, "size": "1Gi"}}}, "Set either"),
+        ({"decode": {"autoscaling": {"enabled": True}}}, "needs monitoring.prometheusUrl"),
+        ({"decode": {"autoscaling": {"enabled": True}}, "monitoring": {"prometheusUrl": "u"}}, "needs monitoring.serviceMonitor"),
+        ({"decode": {"autoscaling": {"target": "0"}}}, "target"),
+        (
+            {"decode": {"autoscaling": {"enabled": True, "query": "q", "minReplicas": 5}}, "monitoring": {"prometheusUrl": "u"}},
+            "maxReplicas to at least",
+        ),
+        ({"httpRoute": {"enabled": True}}, "needs httpRoute.parentRefs"),
+        ({"httpRoute": {"enabled": True, "parentRefs": [{}]}, "tls": {"secrets": {"https": "own"}}}, "Set httpRoute.caConfigMap"),
+    ],
+)
+def test_values_that_cannot_work_are_refused(values, message):
+    with pytest.raises(HelmError, match=message):
+        render(values)
