@@ -5,5 +5,5 @@ restarts. ``holds`` has the calls on a store pool, and ``endpoint`` carries call
 loop, as ``tasks``.
 
 ``embedded`` runs a sidecar as a child process, which ``guard`` cleans up after. ``managed`` does that for the ranks of an engine,
-with the options from ``managed_options``.
+with the options that ``sidecar_options`` reads and ``managed_options`` completes.
 """

@@ -22,8 +22,9 @@ from typing import IO
 from kvferry.errors import ConfigError, Stage, Where
 from kvferry.options import ENV_PREFIX, environment_of_children
 from kvferry.workers.session import guard
+from kvferry.workers.session.sidecar_options import format_flags, format_value, normalize_options
 
-__all__ = ["SECRET_OPTIONS", "EmbeddedSidecar", "SidecarProcess", "format_flags", "locate_scratch", "normalize_options"]
+__all__ = ["SECRET_OPTIONS", "EmbeddedSidecar", "SidecarProcess", "locate_scratch"]
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,7 @@ class SidecarProcess:
     ) -> None:
         hidden = {name: options[name] for name in SECRET_OPTIONS if name in options}
         self._flags = list(format_flags({name: value for name, value in options.items() if name not in hidden}))
-        self._environment = {**environment, **{ENV_PREFIX + name.upper(): _format(value) for name, value in hidden.items()}}
+        self._environment = {**environment, **{ENV_PREFIX + name.upper(): format_value(value) for name, value in hidden.items()}}
         self._scratch = scratch
         self._cpus = cpus
         self._process: subprocess.Popen[str] | None = None
@@ -184,24 +185,6 @@ def locate_scratch(name: str) -> Path:
     """Return the path of a temporary socket directory."""
     parent = tempfile.gettempdir()
     return Path(parent if len(os.fsencode(parent)) + len(name) - 8 <= _MAX_PARENT_BYTES else "/tmp", f"kvferry-{name}")  # noqa: S108
-
-
-def normalize_options(options: Mapping[str, object]) -> dict[str, object]:
-    """Return the options that have a value by field name, whether they are spelled ``--store-bytes`` or ``store_bytes``."""
-    return {name.lstrip("-").replace("-", "_"): value for name, value in options.items() if value is not None}
-
-
-def format_flags(options: Mapping[str, object]) -> Iterator[str]:
-    for name, value in options.items():
-        yield f"--{name.replace('_', '-')}={_format(value)}"
-
-
-def _format(value: object) -> str:
-    if isinstance(value, Mapping):
-        return ",".join(f"{name}={each}" for name, each in value.items())
-    if isinstance(value, list | tuple):
-        return ",".join(map(str, value))
-    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _create_scratch(path: Path, stack: ExitStack) -> int:

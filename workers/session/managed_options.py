@@ -1,32 +1,29 @@
-"""Checks the options of a sidecar that an engine starts, and derives from the engine those that the operator left out."""
+"""Derives from an engine the options of its sidecar that the operator left out."""
 
 from __future__ import annotations
 
 import contextlib
-import difflib
 import hashlib
 import io
 import logging
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 from kvferry.config import DaemonConfig
 from kvferry.config.daemon import NO_ENGINE_URL
-from kvferry.options import Option, grouped_options, parse
+from kvferry.options import parse
 from kvferry.redact import redact
 from kvferry.types import Role
-from kvferry.workers.session.embedded import format_flags, normalize_options
+from kvferry.workers.session.sidecar_options import format_flags, list_options
 
-__all__ = ["ApiServer", "EngineFacts", "complete_options", "parse_sidecar_setting"]
+__all__ = ["ApiServer", "EngineFacts", "complete_options"]
 
 log = logging.getLogger(__name__)
 
 _WILDCARDS = ("", "0.0.0.0", "::")  # noqa: S104
-_RESERVED = ("ready_fd", "die_with_parent", "log_format")
 
 
 class ApiServer(NamedTuple):
@@ -54,24 +51,6 @@ class EngineFacts:
     suffix: str = ""
 
 
-def parse_sidecar_setting(value: object) -> dict[str, object] | None:
-    """Return the options in a ``sidecar`` setting, or None if it is false. Raises ValueError, without quoting any value."""
-    if isinstance(value, bool):
-        return {} if value else None
-    if not isinstance(value, Mapping):
-        raise ValueError("expected true, false or an object with options of `kvferry daemon`")
-    options, known = normalize_options(value), [*_list_options(), "config"]
-    for name, each in options.items():
-        if name in _RESERVED:
-            raise ValueError(f"the engine sets {name} itself")
-        if name not in known:
-            close = "".join(f" (did you mean {match}?)" for match in difflib.get_close_matches(name, known, n=1))
-            raise ValueError(f"{name} is not an option of `kvferry daemon`{close}")
-        if isinstance(each, bool) and not (name in _list_options() and _list_options()[name].is_switch):
-            raise ValueError(f"{name} takes a value, not true or false")
-    return options
-
-
 def complete_options(
     options: Mapping[str, object], socket_dir: Path, engine: EngineFacts, environ: Mapping[str, str]
 ) -> dict[str, object]:
@@ -80,7 +59,7 @@ def complete_options(
         config = parse(DaemonConfig, list(format_flags(options)), environ, prog="kvferry daemon")
     given = set(options) | {
         name
-        for name, each in _list_options().items()
+        for name, each in list_options().items()
         if getattr(config, name) != each.default or any(environ.get(variable) for variable in each.variables)
     }
     for name in ("directory", "object_url"):
@@ -128,8 +107,3 @@ def _get_host(address: str) -> str:
 
 def _bracket(host: str) -> str:
     return f"[{host}]" if ":" in host else host
-
-
-@cache
-def _list_options() -> dict[str, Option]:
-    return {each.name: each for group in grouped_options(DaemonConfig).values() for each in group}

@@ -12,7 +12,8 @@ from kvferry.errors import ConfigError
 from kvferry.values import parse_bool
 from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
-from kvferry.workers.session.managed_options import ApiServer, EngineFacts, parse_sidecar_setting
+from kvferry.workers.session.managed_options import ApiServer, EngineFacts
+from kvferry.workers.session.sidecar_options import parse_sidecar_setting
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import get_host_address, get_local_rank, get_parallel, get_serving, get_socket_dir
 

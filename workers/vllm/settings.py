@@ -20,7 +20,7 @@ from kvferry.values import (
     parse_name,
     parse_size,
 )
-from kvferry.workers.session.managed_options import parse_sidecar_setting
+from kvferry.workers.session.sidecar_options import parse_sidecar_setting
 
 __all__ = ["Settings", "parse_weight_version", "settings_of"]
 

@@ -1,6 +1,7 @@
 """The ``sidecar`` setting, and the options that an engine derives for its sidecar."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,10 +9,12 @@ from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError
 from kvferry.options import parse
 from kvferry.types import Role
-from kvferry.workers.session.embedded import format_flags
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts, complete_options
+from kvferry.workers.session.sidecar_options import format_flags
+from kvferry.workers.vllm import managed
 from kvferry.workers.vllm.compat.server import find_api_server
 from kvferry.workers.vllm.settings import settings_of
+from kvferry.workers.vllm.topology import Topology
 
 ENGINE = EngineFacts("10.0.0.7", Role.PREFILL, ApiServer("", 8100))
 ROUTER = {"KVFERRY_DIRECTORY": "router:7000"}
@@ -110,3 +113,19 @@ def test_api_server_is_read_from_the_command_line(command, server):
 def test_flags_override_vllms_configuration_file(tmp_path):
     (file := tmp_path / "vllm.yaml").write_text("host: 10.0.0.7\nport: 81\n")
     assert find_api_server(["vllm", "serve", "--port", "82", "--config", str(file)]) == ("10.0.0.7", 82, False)
+
+
+@pytest.mark.parametrize(("hosts", "owners"), [("aaaa", [0]), ("aabb", [0, 2]), ("aaab", [0, 1, 2, 3]), ("abab", [0, 1, 2, 3])])
+def test_each_rank_that_ray_places_has_exactly_one_sidecar_on_its_host(monkeypatch, hosts, owners):
+    started = []
+    monkeypatch.setattr(managed, "get_host_address", lambda: "127.0.0.1")
+    monkeypatch.setattr(managed, "gather_from_ranks", lambda _: [(f"token{rank}", host) for rank, host in enumerate(hosts)])
+    monkeypatch.setattr(managed, "ManagedSidecar", lambda _, path, facts, is_owner, **__: started.append((path, facts, is_owner)))
+    parallel = SimpleNamespace(distributed_executor_backend="ray", data_parallel_hybrid_lb=False)
+    for rank in range(4):
+        engine = SimpleNamespace(parallel_config=parallel, instance_id="1")
+        managed.start_sidecar(settings_of({"sidecar": True}), engine, Topology(tp_rank=rank, tp_size=4), Role.BOTH)
+    assert [rank for rank, (*_, is_owner) in enumerate(started) if is_owner] == owners
+    places = [(host, path) for host, (path, *_) in zip(hosts, started, strict=True)]
+    assert sorted(places[rank] for rank in owners) == sorted(set(places))
+    assert [started[rank][1].suffix for rank in owners] == ["", *(f"r{rank}" for rank in owners[1:])]

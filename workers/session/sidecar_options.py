@@ -1,0 +1,55 @@
+"""Reads the options of ``kvferry daemon`` from a dictionary, and writes them as flags. Pure."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterator, Mapping
+from functools import cache
+
+from kvferry.config import DaemonConfig
+from kvferry.options import Option, grouped_options
+
+__all__ = ["format_flags", "format_value", "list_options", "normalize_options", "parse_sidecar_setting"]
+
+_RESERVED = ("ready_fd", "die_with_parent", "log_format")
+
+
+def parse_sidecar_setting(value: object) -> dict[str, object] | None:
+    """Return the options in a ``sidecar`` setting, or None if it is false. Raises ValueError, without quoting any value."""
+    if isinstance(value, bool):
+        return {} if value else None
+    if not isinstance(value, Mapping):
+        raise ValueError("expected true, false or an object with options of `kvferry daemon`")
+    options, known = normalize_options(value), [*list_options(), "config"]
+    for name, each in options.items():
+        if name in _RESERVED:
+            raise ValueError(f"the engine sets {name} itself")
+        if name not in known:
+            close = "".join(f" (did you mean {match}?)" for match in difflib.get_close_matches(name, known, n=1))
+            raise ValueError(f"{name} is not an option of `kvferry daemon`{close}")
+        if isinstance(each, bool) and not (name in list_options() and list_options()[name].is_switch):
+            raise ValueError(f"{name} takes a value, not true or false")
+    return options
+
+
+def normalize_options(options: Mapping[str, object]) -> dict[str, object]:
+    """Return the options that have a value by field name, whether they are spelled ``--store-bytes`` or ``store_bytes``."""
+    return {name.lstrip("-").replace("-", "_"): value for name, value in options.items() if value is not None}
+
+
+def format_flags(options: Mapping[str, object]) -> Iterator[str]:
+    for name, value in options.items():
+        yield f"--{name.replace('_', '-')}={format_value(value)}"
+
+
+def format_value(value: object) -> str:
+    if isinstance(value, Mapping):
+        return ",".join(f"{name}={each}" for name, each in value.items())
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, value))
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+@cache
+def list_options() -> dict[str, Option]:
+    return {each.name: each for group in grouped_options(DaemonConfig).values() for each in group}
