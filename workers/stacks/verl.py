@@ -15,7 +15,7 @@ from typing import Any
 
 import ray
 import torch
-from torch.distributed import DistError, TCPStore
+from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
 from verl.checkpoint_engine import CheckpointEngine, CheckpointEngineRegistry
 from verl.utils.device import get_device_name, get_torch_device
 
