@@ -1,0 +1,30 @@
+# A kvferry router that carries no requests. It is the directory of the shared store, and serves the dashboard on loopback only:
+# kubectl port-forward deployment/kv-directory 8000, then open http://localhost:8000/admin.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: kv-directory}
+spec:
+  strategy: {type: Recreate} # Two replicas would each know only some of the sidecars.
+  selector:
+    matchLabels: {app.kubernetes.io/name: kv-directory}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: kv-directory}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      containers:
+        - name: router
+          image: kvferry-router
+          command: [kvferry, router, --directory-listen=0.0.0.0:7000]
+          readinessProbe: {tcpSocket: {port: 7000}}
+          resources:
+            requests: {cpu: 500m, memory: 1Gi}
+          securityContext: {runAsNonRoot: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: kv-directory}
+spec:
+  selector: {app.kubernetes.io/name: kv-directory}
+  ports: [{name: directory, port: 7000}]
