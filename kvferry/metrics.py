@@ -134,7 +134,7 @@ TABLE: tuple[Metric, ...] = (
         "disk_failed",
         Kind.GAUGE,
         ("node",),
-        "1 while a node's disk tier is out of service because it is full, has failed or is stalled.",
+        "1 while a node's disk tier, or one of its drives, is out of service because it is full, has failed or is stalled.",
     ),
     Metric(
         "tier_blocks",

@@ -159,9 +159,9 @@ class Incidents:
             return
         examples = slow[:_MAX_EXAMPLES]
         probes = [link.last_slow for link in examples if link.last_slow]
-        diagnoses = [each for each in map(diagnose, probes) if each.cause]
-        causes = [each.cause for each in diagnoses]
-        diagnosis = max(diagnoses, key=lambda each: causes.count(each.cause), default=None)
+        diagnoses = [each for each in map(diagnose, probes) if each.evidence]
+        causes = [each.cause for each in diagnoses if each.cause]
+        diagnosis = max(diagnoses, key=lambda each: causes.count(each.cause) if each.cause else 0, default=None)
         if diagnosis and diagnosis.cause:
             incident.cause = diagnosis.cause.value
         else:

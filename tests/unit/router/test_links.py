@@ -118,6 +118,13 @@ def test_counters_give_the_cause(cause, fields):
     assert 0 < incident.factor < 0.5
 
 
+def test_an_incident_says_that_a_port_has_no_counters():
+    tracker = plant({("a", None, None): {"bytes_per_second": RATE / 5, "counters": {"ports_without_counters": 1}}}).tracker
+    [incident] = tracker.incidents.open.values()
+    assert incident.cause == "unknown"
+    assert "no readable counters" in incident.evidence[-1]
+
+
 @pytest.mark.parametrize(
     ("pattern", "avoided", "factor"),
     [
