@@ -73,13 +73,13 @@ def count_engine_blocks(http):
     }
 
 
-def check_stream_survives(http, delete, **body):
+def check_stream_survives(http, delete, num_tokens=950, **body):
     """Require that a long response completes although ``delete`` deletes its decode pod after the first token."""
-    body |= {"model": "tiny", "prompt": "drain " * 10, "max_tokens": 950, "ignore_eos": True}
+    body |= {"model": "tiny", "prompt": "drain " * 10, "max_tokens": num_tokens, "ignore_eos": True}
     body |= {"stream": True, "stream_options": {"include_usage": True}}
     with http.stream("POST", "/v1/completions", json=body) as response:
         events = filter(None, response.raise_for_status().iter_lines())
         next(events)
         assert "has drained:" in delete()
         *_, usage, end = events
-    assert (json.loads(usage.removeprefix("data: "))["usage"]["completion_tokens"], end) == (950, "data: [DONE]")
+    assert (json.loads(usage.removeprefix("data: "))["usage"]["completion_tokens"], end) == (num_tokens, "data: [DONE]")

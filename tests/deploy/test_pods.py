@@ -104,7 +104,8 @@ def test_vllm_pods_serve_and_drain(runtime, model):
 
 @needs_vllm
 def test_vllm_engines_that_span_pods_serve_and_drain(runtime, model):
-    values = build_vllm_values(model, CPU_ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "eth0"})
+    # Even in eager mode, each tensor-parallel rank would run the C++ compiler in its first step.
+    values = build_vllm_values(model, CPU_ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "eth0", "TORCHDYNAMO_DISABLE": "1"})
     values["engine"] |= {"nodes": 2, "connector": {"staging_bytes": "64Mi"}}
     values["prefill"] = {"engine": {"dataParallelSize": 2, "args": [*VLLM_ARGS, "--api-server-count=1"]}}
     values["decode"] = {"engine": {"args": [*VLLM_ARGS, "-tp", 2]}, "sidecar": {"storeBytes": "16Mi"}}
@@ -128,7 +129,7 @@ def test_vllm_engines_that_span_pods_serve_and_drain(runtime, model):
                 assert parse_size(request) == sum_metric(pod, "kvferry_sidecar_pool_bytes") + (2 << 30)
         # When one pod of a group is deleted, so are the others.
         with ThreadPoolExecutor() as threads:
-            check_stream_survives(http, lambda: "".join(threads.map(Pod.delete, reversed(decoder))), temperature=0)
+            check_stream_survives(http, lambda: "".join(threads.map(Pod.delete, reversed(decoder))), 400, temperature=0)
 
 
 def sum_metric(pod, name):
