@@ -56,6 +56,6 @@ def _normalize(word: str) -> str:
 
 
 def _read_config(path: Path) -> dict[str, object]:
-    import yaml  # vLLM depends on it.
+    import yaml  # type: ignore[import-untyped, unused-ignore]  # vLLM depends on it.
 
     return {name.replace("-", "_"): value for name, value in (yaml.safe_load(path.read_text()) or {}).items()}
