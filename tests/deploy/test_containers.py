@@ -4,14 +4,10 @@ import contextlib
 
 import httpx
 
-from tests.wheel.test_wheel import write_model
 
-
-def test_pods_on_one_node_with_equal_socket_paths_use_tcp_and_explain_a_wrong_user(runtime, tmp_path):
-    write_model(tmp_path / "tiny")
-
+def test_pods_on_one_node_with_equal_socket_paths_use_tcp_and_explain_a_wrong_user(runtime, model):
     def start(name, address, volume, command, uid=10001):
-        mounts = {"/run/kvferry": (volume, False), "/tiny": (tmp_path / "tiny", True)}
+        mounts = {"/run/kvferry": (volume, False), "/tiny": (model, True)}
         user = {"uid": uid, "gid": uid, "capabilities": [] if uid else ["DAC_OVERRIDE"]}
         container = runtime.create_container(name, target=None, address=address, env={}, mounts=mounts, is_read_only=True, **user)
         container.start(command.split())
