@@ -58,6 +58,9 @@ class SidecarProcess:
         hidden = {name: options[name] for name in SECRET_OPTIONS if name in options}
         self._flags = list(format_flags({name: value for name, value in options.items() if name not in hidden}))
         self._environment = {**environment, **{ENV_PREFIX + name.upper(): format_value(value) for name, value in hidden.items()}}
+        # With these, the sidecar's metrics would go to the engine's files, and from there to the engine's /metrics.
+        for name in ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"):
+            self._environment.pop(name, None)
         self._scratch = scratch
         self._cpus = cpus
         self._process: subprocess.Popen[str] | None = None
