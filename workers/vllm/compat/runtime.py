@@ -7,7 +7,9 @@ object, not to its class. A handler gets the original method, followed by the ca
 from __future__ import annotations
 
 import inspect
+import os
 import pkgutil
+import sys
 from collections.abc import Callable
 from traceback import walk_stack
 from typing import Any, NamedTuple
@@ -69,6 +71,9 @@ def get_host_address() -> str:
     """Return the IP address by which vLLM knows this host."""
     from vllm.utils.network_utils import get_ip
 
+    # On a host with several networks, get_ip() may name one that the other nodes of a Ray cluster cannot reach.
+    if not os.environ.get("VLLM_HOST_IP") and (ray := sys.modules.get("ray")) and ray.is_initialized():
+        return str(ray.util.get_node_ip_address())
     return str(get_ip())
 
 
