@@ -167,3 +167,15 @@ async def test_a_rejected_decode_request_releases_the_prefill_instance(pair):
     response = await send_as_llm_d(*pair, COMPLETIONS, make_request(COMPLETIONS, "rejected", max_tokens=10**6))
     assert response.status_code == 400
     await pair[0].wait_until_free()
+
+
+@pytest.mark.parametrize("path", [COMPLETIONS, CHAT])
+async def test_all_samples_of_a_prompt_share_one_handoff(pair, path):
+    body = make_request(path, f"samples {path}", n=4, temperature=1, seed=1)
+    hits = await pair[1].read_counter("prefix_cache_hits")
+    await check(pair, send_as_llm_d, path, body, received=1, lost=0)
+    assert await pair[1].read_counter("prefix_cache_hits") - hits >= 3 * 96  # The others find the prompt's whole blocks.
+
+
+async def test_the_engines_metrics_have_none_of_the_sidecars(pair):
+    assert "\nkvferry_" not in (await pair[0].http.get("/metrics")).text

@@ -17,6 +17,7 @@ from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
     get_adapter,
+    get_first_sample_id,
     has_plain_prompt,
     has_succeeded,
     is_loading,
@@ -109,6 +110,10 @@ class SchedulerSide:
         self._engine = engine
         self._shards = parts
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}  # requests to hand off, with their transfer IDs
+        # With n above 1, only the first sample of a prompt is handed off.
+        self._transfer_ids: dict[RequestId, RequestId] = {}  # kept until the offer ends, because other samples may arrive late
+        self._other_samples: dict[RequestId, RequestId] = {}  # prefills, with the first sample's transfer ID
+        self._followers: dict[RequestId, RequestId] = {}  # decode requests, with the first sample that they wait for
         self._offered: dict[RequestId, tuple[tuple[BlockId, ...], ...]] = {}  # the blocks on offer
         self._started: dict[RequestId, int] = {}  # the number of preemptions before each prefill's latest first step
         self._pool: BlockPool
@@ -133,6 +138,10 @@ class SchedulerSide:
     def add_request(self, request: Request) -> None:
         """Register a new request."""
         req_id = RequestId(request.request_id)
+        first = RequestId(get_first_sample_id(request))  # With data parallelism it may be on another engine.
+        if first in self._present and self._source(request) is not None:
+            request.kv_transfer_params = request.kv_transfer_params | {"do_remote_prefill": False}  # Samples may share the dict.
+            self._followers[req_id] = first
         self._present[req_id] = request
         if (source := self._source(request)) is not None:
             self._renewals.add(req_id, source, time.monotonic())
@@ -141,7 +150,11 @@ class SchedulerSide:
         name = get_transfer_id(request.kv_transfer_params, req_id) if can_offer else None
         # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
         if name is not None and request.max_tokens == 1 and can_hold_back(request, self._groups.num_held_back):
-            self.prefills[req_id] = name, request
+            if first in self._transfer_ids:
+                self._other_samples[req_id] = self._transfer_ids[first]
+            else:
+                self._transfer_ids[req_id] = name
+                self.prefills[req_id] = name, request
             if self._groups.num_held_back:
                 truncate_prompt(request, request.num_prompt_tokens - self._groups.num_held_back)
         if self.weights.is_checking:
@@ -177,7 +190,7 @@ class SchedulerSide:
     def count_external_tokens(self, request: Request, computed: int) -> tuple[int | None, bool]:
         """Return the number of external tokens after ``computed`` (None if pending), and whether they load asynchronously."""
         req_id, source = RequestId(request.request_id), self._source(request)
-        if self.weights.is_checking:
+        if self.weights.is_checking or self._awaits_first_sample(req_id):
             return None, False
         if req_id in self._failed_loads:
             self._failed_loads.remove(req_id)
@@ -292,24 +305,36 @@ class SchedulerSide:
         self._cut.discard(req_id)
         name, _ = self.prefills.pop(req_id, (req_id, None))
         self._started.pop(req_id, None)
-        if req_id not in self._offered:
+        self._followers.pop(req_id, None)
+        is_offered = req_id in self._offered
+        if is_offered:
+            self._hold(req_id, self._offered.pop(req_id), blocks)
+            if not has_succeeded(request):
+                self._unwanted.append(req_id)
+                return True, None
+        elif req_id in self._other_samples:  # The response has the params of whichever sample finishes last.
+            name, blocks = self._other_samples.pop(req_id), ([],)
+        else:
+            self._transfer_ids.pop(req_id, None)
             return False, None
-        self._hold(req_id, self._offered.pop(req_id), blocks)
-        if not has_succeeded(request):
-            self._unwanted.append(req_id)
-            return True, None
         tokens = request.num_prompt_tokens if is_cut else 0
         source = Source(self._engine, (), name, tokens=tokens, may_share=self._may_share)
         source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)
         response = self._responses[req_id] = _Response({}, source, blocks[0])
         self._fill_params(response)
-        return True, response.params
+        return is_offered, response.params
 
     def release_sent(self, requests: Iterable[str]) -> None:
         """Drop the extra block references of requests whose hand-offs have ended."""
         for req_id in map(RequestId, requests):
+            self._transfer_ids.pop(req_id, None)
             if req_id in self._held:
                 self._pool.free_blocks(self._held.pop(req_id))
+
+    def _awaits_first_sample(self, req_id: RequestId) -> bool:
+        """Return whether the first sample has yet to put the prompt into vLLM's prefix cache, where this one will find it."""
+        first = self._present.get(self._followers[req_id]) if req_id in self._followers else None
+        return first is not None and not first.num_output_tokens
 
     def _describe(self, name: RequestId, request: Request, tables: tuple[list[int], ...] | None) -> Prompt:
         """Return the prompt that a prefill offers. Its block ``tables`` are known in its last step."""

@@ -64,6 +64,7 @@ _SCHEDULER = (
     *_need(_REQUEST, "kv_transfer_params cache_salt lora_request mm_features prompt_embeds", "to identify a prompt's inputs"),
     *_need(_REQUEST, "_all_token_ids block_hashes update_block_hashes", "to shorten a prompt on the prefill instance"),
     *_need(_REQUEST, "num_preemptions", "to notice preemptions"),
+    *_need(_REQUEST, "num_output_tokens", "to hand off a prompt once for all its samples"),
     Need(f"{_REQUEST}skip_reading_external_kv | {_REQUEST}skip_reading_prefix_cache", "to know which requests may reuse KV"),
     *_need(
         "vllm.v1.request:RequestStatus.",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from kvferry.workers.vllm.compat.types import Request, Step
 from kvferry.workers.vllm.metadata import Adapter
 
@@ -10,6 +12,7 @@ __all__ = [
     "can_store",
     "disable_cascade_attention",
     "get_adapter",
+    "get_first_sample_id",
     "has_plain_prompt",
     "has_succeeded",
     "is_loading",
@@ -22,6 +25,11 @@ __all__ = [
 
 def has_succeeded(request: Request) -> bool:
     return request.status.name in ("FINISHED_STOPPED", "FINISHED_LENGTH_CAPPED")
+
+
+def get_first_sample_id(request: Request) -> str:
+    """Return the ID of a request's first sample. The API server serves ``n`` above 1 with requests named INDEX_PARENT."""
+    return re.sub(r"^[0-9]+_", "0_", request.request_id)
 
 
 def is_loading(request: Request) -> bool:
