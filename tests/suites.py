@@ -36,7 +36,7 @@ EXTENDED_PATHS = (
 # RDMA tests reconfigure shared devices and network namespaces, and vLLM instances need several GB of memory each.
 _SERIAL_DIRECTORIES = ("rdma", "vllm")
 # These suites need tools that only their own make targets install, so they are collected only when named on the command line.
-_SEPARATE_SUITES = ("cuda", "deploy", "interop", "loadgen", "links", "fabric", "net", "sglang", "ui", "wheel")
+_SEPARATE_SUITES = ("cuda", "deploy", "interop", "loadgen", "links", "fabric", "net", "sglang", "stacks", "ui", "wheel")
 _MAX_WORKERS = 8
 
 
