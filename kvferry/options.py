@@ -360,7 +360,7 @@ class _Parser(argparse.ArgumentParser):
 class _ShowHelp(argparse.Action):
     """Prints the help of the parser in ``const``, and exits."""
 
-    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:  # type: ignore[override]
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
         self.const.print_help()
         parser.exit()
 

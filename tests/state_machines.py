@@ -57,8 +57,8 @@ _DESCRIPTIONS = {
     ),
     "Peer link": "The sending sidecar connects to a peer on first use and backs off exponentially while it is unreachable.",
     "Reference engine sequence": (
-        "The reference engine tracks each request as a sequence that holds its tokens and blocks. It is ASKING while the sidecar\n"
-        "allocates its blocks."
+        "The reference engine tracks each request as a sequence that holds its tokens and blocks. It is ASKING while the\n"
+        "sidecar allocates its blocks."
     ),
 }
 
