@@ -166,6 +166,10 @@ class Engine:
                 return None
             raise
 
+    def connect(self, ticket: Ticket) -> None:
+        """Link to the ticket's target, however soon its hand-off is due. Raises the errors of :meth:`open`."""
+        self._get_link(ticket, self._clock.now() + _CONNECT_SECONDS)
+
     def is_linked(self, target: NodeAddress) -> bool:
         """Return whether a link to ``target`` exists, so that a hand-off can start without connecting."""
         return target in self._links

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from pathlib import Path as FilePath
@@ -31,6 +32,7 @@ from kvferry.layout import Layout
 from kvferry.node import ReadCount
 from kvferry.proto.codec import api, rpc
 from kvferry.stored import MissReason
+from kvferry.transfer.transports.shm import ShmTransport
 from kvferry.types import Epoch, GrantId, OwnerId, Path, Role
 from tests.integration.daemons import (
     CALL_SECONDS,
@@ -126,6 +128,33 @@ async def test_the_longest_prefix_is_read(tmp_path: FilePath, path: PathPolicy) 
         assert np.array_equal(read[:, :, :4], own)
         assert np.array_equal(read[:, :, 4:], pages[:, :, 4:])
         assert (await here.status()).reads == (ReadCount("complete", path.paths[0], 1, 4),)
+
+
+async def test_a_connection_that_outlasts_its_read_serves_the_next_one(tmp_path, monkeypatch):
+    connect = ShmTransport.connect
+
+    def connect_slowly(transport, endpoint, target, seconds):
+        if seconds < 1.5:
+            raise PeerUnavailableError("the handshake timed out") from TimeoutError()
+        time.sleep(1.5)
+        return connect(transport, endpoint, target, seconds)
+
+    monkeypatch.setattr(ShmTransport, "connect", connect_slowly)
+    monkeypatch.setattr(neighbours, "_COOLDOWN_SECONDS", 0.0)
+    monkeypatch.setattr(CostModel, "read", lambda *_: None)
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        await store(source, "chat", KEYS[:4], seed=1)
+        PLACES.append(Replica(there.node.address, 4))
+        with monkeypatch.context() as hurried:
+            hurried.setattr(neighbours, "_BASE_SECONDS", 1.0)
+            hurried.setattr(neighbours, "_MAX_READS", 1)
+            assert (await worker.acquire(OwnerId("first"), 4, KEYS[:4])).cached_blocks == 0
+        await eventually(lambda: asyncio.to_thread(there.node.generation.engine.is_linked, here.node.address), "linked")
+        assert (await worker.acquire(OwnerId("second"), 4, KEYS[:4])).cached_blocks == 4
 
 
 async def test_what_one_tenant_reads_takes_no_blocks_of_another(tmp_path: FilePath) -> None:

@@ -284,7 +284,10 @@ class OutgoingTransfers:
             # Attempts run one at a time on a dedicated thread, so that an unresponsive peer cannot exhaust the shared threads.
             async with self._connect_locks.setdefault(ticket.target, asyncio.Lock()):
                 if not engine.is_linked(ticket.target):
-                    return await in_own_thread(begin)
+                    if traffic is TrafficClass.HANDOFF or self.clock.now() >= deadline:
+                        return await in_own_thread(begin)
+                    # Within a read's short timeout, every attempt could fail, or settle for a slower path.
+                    await in_own_thread(lambda: engine.connect(ticket))
             return await loop.run_in_executor(self._threads, begin)
 
         return loop.run_in_executor(self._threads, begin) if engine.is_linked(ticket.target) else loop.create_task(connect())

@@ -117,6 +117,10 @@ class FakeEngine:
     def is_linked(self, target: NodeAddress) -> bool:
         return self.linked
 
+    def connect(self, ticket: Ticket) -> None:
+        if ticket.target in self.silent:
+            self.silent[ticket.target].wait(60.0)
+
     def open(
         self,
         ticket: Ticket,
