@@ -136,6 +136,7 @@ def test_sidecar_with_a_secondary_network_is_the_first_regular_container():
         ({"engine": {"connector": {"sidecar": True}}}, "Remove engine.connector.sidecar"),
         ({"engine": {"args": ["-tp", "two"]}}, "--tensor-parallel-size in engine.args must be a positive number"),
         ({"engine": {"args": ["--nnodes=2"]}}, "Set engine.nodes instead"),
+        ({"engine": {"args": ["--port=9000"]}}, "Remove --port"),
         ({"engine": {"nodes": 2}}, "cannot divide evenly"),
         ({"engine": {"nodes": 2, "tensorParallelSize": 2, "dataParallelSize": 3}}, "cannot divide evenly"),
         ({"engine": {"kind": "sglang", "nodes": 2}}, "cannot divide evenly"),

@@ -15,6 +15,9 @@ Fills in the dict that describes one pod of a pool. It receives root, role and i
 {{- if ne "1" (include "kvferry.flag" (list $engine.args "--nnodes" "-n") | default "1") -}}
 {{- fail "Set engine.nodes instead of --nnodes in engine.args, so that the chart creates a pod for each node." -}}
 {{- end -}}
+{{- if ne "8000" (include "kvferry.flag" (list $engine.args "--port") | default "8000") -}}
+{{- fail "Remove --port from engine.args. The probes and the sidecar expect the engine on port 8000." -}}
+{{- end -}}
 {{- $_ := set . "values" $values -}}
 {{- $_ := set . "engine" $engine -}}
 {{- $_ := set . "sidecar" $values.sidecar -}}
