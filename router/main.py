@@ -100,6 +100,7 @@ async def _serve(config: RouterConfig) -> None:
         stack.push_async_callback(router.close)
         router.cluster.gate.max_open = count_max_requests()
         log.info("the open-file limit allows %d concurrent requests", count_max_requests())
+        log.info("placement is %s", config.placement_plugin or config.placement.value)
         await _serve_admin(router, config.admin_listen, stack)
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)

@@ -86,7 +86,8 @@ class HealthTracker:
             elif last.state == "draining" or name in self.drained:
                 self._events.add("instance", "info", name, f"{name} has drained and left")
             elif last.state == "gone":
-                if now - last.gone_at < _GONE_SECONDS:
+                is_replaced = last.record.instance.name in registry.records  # Another sidecar announces the same URL.
+                if now - last.gone_at < _GONE_SECONDS and not is_replaced:
                     yield name, last
             elif name not in registry.records:  # Otherwise a sidecar has given a name to an instance known by its URL.
                 yield name, replace(last, state="gone", cause="its sidecar has left the directory", gone_at=now)

@@ -1,0 +1,25 @@
+"""The dashboard's list of instances that have disappeared."""
+
+from types import SimpleNamespace
+
+from kvferry.bench.router.engine import build_announcement
+from kvferry.clock import ManualClock
+from kvferry.router.admin.health import HealthTracker
+from kvferry.router.instances import Instance
+from kvferry.router.registry import Registry
+from kvferry.types import Role
+
+
+def test_an_instance_is_gone_until_another_sidecar_announces_its_url():
+    registry, events = Registry(), SimpleNamespace(add=lambda *_: None)
+    tracker = HealthTracker(SimpleNamespace(registry=registry, clock=ManualClock(), directory_error=None), events)
+
+    def announce(*names):
+        nodes = [build_announcement(name, Role.DECODE, "http://host", "host:1") for name in names]
+        registry.set_instances([Instance("http://host", Role.DECODE, standalone=True, node=node) for node in nodes], 0)
+        tracker.update()
+        return {name: each.state for name, each in tracker.instances.items()}
+
+    announce("old")
+    assert announce() == {"old": "gone"}
+    assert announce("new") == {"new": "not_ready"}
