@@ -29,8 +29,10 @@ SLOW_PATHS = (
 # CI leaves out the slow tests under these paths: the benchmarks, and the longest ones about the reference engine.
 EXTENDED_PATHS = (
     "tests/bench/",
+    "tests/e2e/test_deaths.py",
     "tests/e2e/test_second_turns.py",
     "tests/e2e/test_split_equals_undivided.py",
+    "tests/e2e/test_stored_blocks.py",
     "tests/e2e/test_storm.py",
 )
 # RDMA tests reconfigure shared devices and network namespaces, and vLLM instances need several GB of memory each.
