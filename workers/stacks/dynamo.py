@@ -30,7 +30,7 @@ def register(protocols: Any) -> None:
         return
     resolve = getattr(protocols, "_resolve_multi_connector_protocol", None)
 
-    class KvferryProtocol(table["NixlConnector"]):  # type: ignore[misc,valid-type]
+    class KvferryProtocol(table["NixlConnector"]):  # type: ignore[misc,name-defined,valid-type]
         # In a MultiConnector, Dynamo prefers a child with this flag to LMCache, and refuses two such children.
         # So it is safe to set only if kvferry can be hidden beside NIXL.
         produces_kv_transfer_params = resolve is not None
