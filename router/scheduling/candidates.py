@@ -17,7 +17,7 @@ __all__ = ["Candidates", "find_candidates", "has_alternative"]
 _MAX_FAILURES = 3
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Candidates:
     """Usable instances with compatible KV formats.
 
@@ -82,33 +82,40 @@ def has_alternative(registry: Registry, demand: Demand, excluded: Collection[Tar
 def _find_pairs(
     registry: Registry, demand: Demand, failures: Failures, suspended: set[Target], now: float
 ) -> Iterator[list[Candidates]]:
-    classes, num_tokens = list(registry.find_ready(demand.model, demand.engine)), demand.num_tokens
-    no_prefills, no_decodes = {*failures.prefills, *failures.excluded}, {*failures.decodes, *failures.excluded}
-
-    def combine(avoided: Collection[Target], unwanted: Collection[Target], max_cooldown: float) -> list[Candidates]:
-        return [
-            Candidates(
-                prefills, decodes, decodes[0].instance.standalone and not demand.needs_handoff, registry, num_tokens, avoided
-            )
-            for senders, receivers in classes
-            if (prefills := _select(senders, num_tokens - 1, {*no_prefills, *unwanted}, now))
-            and (decodes := _select(receivers, num_tokens, {*no_decodes, *unwanted}, max_cooldown))
-        ]
-
     if suspended:
-        yield combine(suspended | failures.pairs, suspended, now)
-        if not demand.needs_handoff and has_alternative(registry, demand, {*no_decodes, *suspended}):
+        yield _combine(registry, demand, failures, suspended | failures.pairs, suspended, now, now)
+        if not demand.needs_handoff and has_alternative(registry, demand, {*failures.decodes, *failures.excluded, *suspended}):
             return  # A local prefill is better than a suspended instance or pair.
     for avoided in (failures.pairs, ()) if failures.pairs else ((),):
         for max_cooldown in (now, math.inf):
-            yield combine(avoided, (), max_cooldown)
+            yield _combine(registry, demand, failures, avoided, (), now, max_cooldown)
     if demand.needs_handoff:  # Even a suspect pair is better than none.
+        no_prefills, no_decodes = {*failures.prefills, *failures.excluded}, {*failures.decodes, *failures.excluded}
         yield [
             Candidates(prefills, decodes, allows_local=False)
-            for senders, receivers in classes
+            for senders, receivers in registry.find_ready(demand.model, demand.engine)
             if (prefills := _prefer_available(senders, 0, no_prefills, suspended, now))
             and (decodes := _prefer_available(receivers, 0, no_decodes, suspended, now))
         ]
+
+
+def _combine(
+    registry: Registry,
+    demand: Demand,
+    failures: Failures,
+    avoided: Collection[Target],
+    unwanted: Collection[Target],
+    now: float,
+    max_cooldown: float,
+) -> list[Candidates]:
+    """Return the classes without ``avoided`` pairs and ``unwanted`` instances. ``max_cooldown`` applies to decode instances."""
+    found, num_tokens, excluded = [], demand.num_tokens, failures.excluded.union(unwanted)
+    for senders, receivers in registry.find_ready(demand.model, demand.engine):
+        prefills = _select(senders, num_tokens - 1, {*failures.prefills, *excluded}, now)
+        if prefills and (decodes := _select(receivers, num_tokens, {*failures.decodes, *excluded}, max_cooldown)):
+            allows_local = decodes[0].instance.standalone and not demand.needs_handoff
+            found.append(Candidates(prefills, decodes, allows_local, registry, num_tokens, avoided))
+    return found
 
 
 def _prefer_available(
@@ -118,5 +125,7 @@ def _prefer_available(
 
 
 def _select(records: Iterable[Record], num_tokens: float, excluded: Collection[Target], max_cooldown: float) -> Sequence[Record]:
-    found = [each for each in records if each.cooldown_until <= max_cooldown and num_tokens <= each.instance.max_tokens]
+    found = [each for each in records if each.cooldown_until <= max_cooldown]
+    if num_tokens > 0:
+        found = [each for each in found if num_tokens <= each.instance.max_tokens]
     return tuple([each for each in found if each.instance.name not in excluded] if excluded else found)

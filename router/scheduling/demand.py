@@ -11,7 +11,7 @@ from kvferry.router.instances import REFERENCE
 __all__ = ["Demand", "Failures"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Nothing modifies it, but a frozen one takes four times as long to create.
 class Demand:
     """What a request needs from the instances that serve it.
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from kvferry.router.records import Record
 from kvferry.router.scheduling.demand import Demand
-from kvferry.router.scheduling.estimates.engines import Profile, prefill_features
+from kvferry.router.scheduling.estimates.engines import Backlog, Profile, prefill_features
 from kvferry.router.scheduling.estimates.network import Network
 from kvferry.router.scheduling.estimates.stalls import predict_end
 
@@ -64,11 +64,15 @@ class Forecast:
         num_tokens: The prompt's length, which is estimated if the router could not tokenize it.
     """
 
+    __slots__ = ("_computes", "_decodes", "_now", "_source", "_unstored", "demand", "network", "num_tokens", "profile")
+
     def __init__(self, demand: Demand, profile: Profile, network: Network, source: Record | None, now: float) -> None:
         self.demand, self.profile, self.network = demand, profile, network
-        estimate = demand.prompt_bytes * profile.tokens_per_byte.value
-        self.num_tokens = demand.prompt_tokens or demand.num_tokens or max(1, round(estimate))
+        self.num_tokens = (
+            demand.prompt_tokens or demand.num_tokens or round(demand.prompt_bytes * profile.tokens_per_byte.value) or 1
+        )
         self._source = source
+        self._unstored = self._count_rest(demand.stored_ratios[source.instance.name]) if source else 0
         self._now = now
         self._computes: dict[int, float] = {}
         self._decodes: dict[Record, tuple[int, float, float, float]] = {}
@@ -82,9 +86,11 @@ class Forecast:
 
     def plan_prefill(self, record: Record) -> PrefillPlan:
         """Predict a prefill that recomputes whatever the instance does not cache."""
-        backlog, stored = record.backlog, self.demand.stored_ratios.get(record.instance.name, 0.0)
-        trust = (self.profile.prefill_reuse if record.instance.role.prefills else self.profile.decode_reuse).value
-        missing = self._count_rest(max(trust * self.get_hit_ratio(record), stored))
+        backlog, instance, demand = record.backlog, record.instance, self.demand
+        ratio, stored = demand.hit_ratios.get(instance.name, 0.0), demand.stored_ratios.get(instance.name, 0.0)
+        if ratio:
+            ratio *= (self.profile.prefill_reuse if instance.role.prefills else self.profile.decode_reuse).value
+        missing = self._count_rest(max(ratio, stored)) if ratio or stored else self.num_tokens
         queue = backlog.busy_until - self._now
         if queue < 0:  # The longer a prefill is overdue, the longer it is likely to go on.
             queue = -queue / 2 if backlog.num_prefills else 0.0
@@ -92,37 +98,33 @@ class Forecast:
 
     def plan_fetch(self, plan: PrefillPlan) -> PrefillPlan | None:
         """Return the variant of ``plan`` that reads the longest stored prefix from another instance, if there is one."""
-        record, demand, source, now = plan.record, self.demand, self._source, self._now
-        if source is None or (demand.fetchers is not None and record.instance.name not in demand.fetchers):
+        record, queue, _, _, uncached, _ = plan
+        source, missing, fetchers = self._source, self._unstored, self.demand.fetchers
+        if source is None or missing >= uncached or (fetchers is not None and record.instance.name not in fetchers):
             return None
-        missing = self._count_rest(demand.stored_ratios[source.instance.name])
-        if missing >= plan.uncached_tokens:
-            return None
-        num_bytes = (plan.uncached_tokens - missing) * self.profile.kv_bytes_per_token.value
-        seconds = self.network.predict_seconds(source.instance, record.instance, num_bytes, now, now)
-        fetch = max(0.0, seconds - plan.queue)
-        return PrefillPlan(record, plan.queue, fetch, self._predict_compute(record, missing), missing, source)
+        num_bytes = (uncached - missing) * self.profile.kv_bytes_per_token.value
+        fetch = self.network.predict_seconds(source.instance, record.instance, num_bytes, self._now, self._now) - queue
+        return PrefillPlan(record, queue, fetch if fetch > 0 else 0.0, self._predict_compute(record, missing), missing, source)
 
     def predict(self, plan: PrefillPlan, decode: Record) -> Prediction:
         """Predict the latency if ``decode`` continues after ``plan``. On the same instance, that is a local prefill."""
         profile, now = self.profile, self._now
+        record, queue, fetch, compute, _, _ = plan
         missing, wait, handoff, tpot = self._decodes.get(decode) or self._assess_decode(decode)
-        ready = plan.seconds
-        if plan.record is decode:
-            stall = plan.compute / profile.output_tokens.value if decode.backlog.num_decodes + decode.backlog.num_foreign else 0.0
-            return Prediction(plan, decode, 0.0, max(0.0, wait - plan.queue), tpot + stall)
-        num_bytes, overlap = missing * profile.kv_bytes_per_token.value, profile.overlap[plan.queue > 0].value
-        start = now + ready - overlap * plan.compute
-        wire = self.network.predict_seconds(plan.record.instance, decode.instance, num_bytes, start, now) if num_bytes else 0.0
-        transfer = wire - overlap * min(wire, plan.compute)
-        return Prediction(plan, decode, transfer, handoff + max(0.0, wait - ready - transfer), tpot, wire)
+        if record is decode:
+            stall = compute / profile.output_tokens.value if decode.backlog.num_decodes + decode.backlog.num_foreign else 0.0
+            return Prediction(plan, decode, 0.0, max(0.0, wait - queue), tpot + stall)
+        ready, transfer, wire = queue + fetch + compute, 0.0, 0.0
+        if num_bytes := missing * profile.kv_bytes_per_token.value:
+            overlap = profile.overlap[queue > 0].value
+            wire = self.network.predict_seconds(record.instance, decode.instance, num_bytes, now + ready - overlap * compute, now)
+            transfer = wire - overlap * min(wire, compute)
+        wait = wait - ready - transfer
+        return Prediction(plan, decode, transfer, handoff + wait if wait > 0 else handoff, tpot, wire)
 
     def predict_step(self, record: Record) -> float:
         """Return the time of a decode step on an instance once this request has joined its batch."""
-        backlog = record.backlog
-        return self.profile.step.predict(
-            1.0, backlog.num_decodes + backlog.num_foreign + 1, self._count_held(record) + self.num_tokens
-        )
+        return self._assess_batch(record.backlog)[0]
 
     def predict_misses(self, plan: PrefillPlan, objective: float, limit: float) -> float:
         """Return how many responses on its instance a prefill would push beyond a TPOT bound, or any number above ``limit``."""
@@ -141,25 +143,34 @@ class Forecast:
 
     def predict_cold_seconds(self) -> float:
         """Return the time of the prefill on a typical instance that caches none of the prompt."""
-        return self.profile.prefill.predict(*prefill_features(self.num_tokens, self.num_tokens))
+        return self._computes.get(self.num_tokens) or self._predict_typical(self.num_tokens)
 
     def _count_rest(self, ratio: float) -> int:
-        return max(1, round(self.num_tokens * (1 - ratio)))  # The last token is always computed.
+        count = round(self.num_tokens * (1 - ratio))
+        return count if count > 0 else 1  # The last token is always computed.
 
-    def _count_held(self, record: Record) -> float:
-        return record.backlog.decode_tokens + record.backlog.num_foreign * self.profile.prompt_tokens.value
+    def _predict_typical(self, missing: int) -> float:
+        seconds = self._computes[missing] = self.profile.prefill.predict(*prefill_features(self.num_tokens, missing))
+        return seconds
 
     def _predict_compute(self, record: Record, missing: int) -> float:
-        if (seconds := self._computes.get(missing)) is None:
-            seconds = self._computes[missing] = self.profile.prefill.predict(*prefill_features(self.num_tokens, missing))
-        return seconds * record.backlog.get_slowdown(self._now)
+        return (self._computes.get(missing) or self._predict_typical(missing)) * record.backlog.get_slowdown(self._now)
+
+    def _assess_batch(self, backlog: Backlog) -> tuple[float, float]:
+        """Return the time of a step with this request, and the tokens of the others."""
+        held = backlog.decode_tokens + backlog.num_foreign * self.profile.prompt_tokens.value
+        fixed, per_request, per_token = self.profile.step.coefficients
+        return fixed + per_request * (backlog.num_decodes + backlog.num_foreign + 1) + per_token * (held + self.num_tokens), held
 
     def _assess_decode(self, record: Record) -> tuple[int, float, float, float]:
         """Return the tokens to send there, the wait for its prefills and for KV blocks, the hand-off overhead, and the TPOT."""
-        profile, backlog, step = self.profile, record.backlog, self.predict_step(record)
-        missing, held, lifetime = self.count_sent(record), self._count_held(record), step * profile.output_tokens.value
-        capacity = min(backlog.capacity_tokens, record.instance.max_tokens)
-        wait = max(0.0, backlog.busy_until - self._now, lifetime * ((held + missing) / capacity - 1))
-        tpot = step + backlog.get_recent_prefill_seconds(lifetime, self._now) / profile.output_tokens.value
-        result = self._decodes[record] = missing, wait, profile.handoff.predict(1.0, missing), tpot
+        profile, backlog, instance, now = self.profile, record.backlog, record.instance, self._now
+        missing = self.count_sent(record) if instance.name in self.demand.hit_ratios else self.num_tokens
+        (step, held), num_outputs = self._assess_batch(backlog), profile.output_tokens.value
+        lifetime, wait = step * num_outputs, backlog.busy_until - now
+        if held + missing > backlog.capacity_tokens or held + missing > instance.max_tokens:
+            wait = max(wait, lifetime * ((held + missing) / min(backlog.capacity_tokens, instance.max_tokens) - 1))
+        tpot = step + backlog.get_recent_prefill_seconds(lifetime, now) / num_outputs if backlog.total_prefill_seconds else step
+        fixed, per_token = profile.handoff.coefficients
+        result = self._decodes[record] = missing, wait if wait > 0 else 0.0, fixed + per_token * missing, tpot
         return result

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
-from itertools import accumulate, pairwise, starmap
-from operator import itemgetter
+from itertools import accumulate, pairwise
 
 from xxhash import xxh3_64_intdigest
 
@@ -13,9 +13,11 @@ __all__ = ["RoutingHistory", "hash_prefixes"]
 
 _MIN_STEP_BYTES = 64
 _MAX_INSTANCES_PER_PREFIX = 16
+_MAX_COPIED_BYTES = 64 << 10  # Copying a short slice is faster than creating a view of it.
 
 _Prefix = tuple[int, float]
-_STEPS = list(starmap(slice, pairwise(accumulate(range(160), lambda end, _: end + max(_MIN_STEP_BYTES, end // 8)))))
+_ENDS = list(accumulate(range(160), lambda end, _: end + max(_MIN_STEP_BYTES, end // 8)))
+_STEPS = [(slice(start, end), end) for start, end in pairwise(_ENDS)]
 
 
 def hash_prefixes(scope: Hashable, prompt: bytes) -> list[_Prefix]:
@@ -23,13 +25,9 @@ def hash_prefixes(scope: Hashable, prompt: bytes) -> list[_Prefix]:
 
     Each prefix is an eighth longer than the previous one, so their number is logarithmic in the prompt's length.
     """
-    prefixes, key, view, size = [], hash(scope) % (1 << 64), memoryview(prompt), len(prompt)
-    for step in _STEPS:
-        if step.stop > size:
-            break
-        key = xxh3_64_intdigest(view[step], key)
-        prefixes.append((key, step.stop / size))
-    return prefixes
+    key, size = hash(scope) % (1 << 64), len(prompt)
+    text = prompt if size <= _MAX_COPIED_BYTES else memoryview(prompt)
+    return [(key := xxh3_64_intdigest(text[step], key), end / size) for step, end in _STEPS[: bisect_right(_ENDS, size) - 1]]
 
 
 class RoutingHistory:
@@ -41,14 +39,25 @@ class RoutingHistory:
 
     def match(self, prefixes: Sequence[_Prefix]) -> dict[str, float]:
         """Return the fraction of the prompt that each instance has received before."""
-        longest = {self._instances.get(key, ()): ratio for key, ratio in prefixes}  # Most prefixes share their instances.
-        return {name: ratio for names, ratio in sorted(longest.items(), key=itemgetter(1)) for name in names}
+        hits: dict[str, float] = {}
+        previous, find = None, self._instances.get
+        for key, ratio in reversed(prefixes):
+            if (names := find(key)) is not previous and names:  # Most prefixes share their instances with the next.
+                previous = names
+                for name in names:
+                    hits.setdefault(name, ratio)
+        return hits
 
     def record(self, prefixes: Sequence[_Prefix], names: tuple[str, ...]) -> None:
-        merged = {names: names}
+        instances, previous, merged = self._instances, names, names
         for key, _ in prefixes:
-            if (known := self._instances.pop(key, names)) not in merged:
-                merged[known] = tuple(dict.fromkeys(names + known))[:_MAX_INSTANCES_PER_PREFIX]
-            self._instances[key] = merged[known]
+            if (known := instances.setdefault(key, names)) is not names:
+                if known is not previous:
+                    previous = known
+                    is_same = known[: len(names)] == names
+                    merged = known if is_same else tuple(dict.fromkeys(names + known))[:_MAX_INSTANCES_PER_PREFIX]
+                if merged is not known:
+                    instances[key] = merged
+            instances.move_to_end(key)
         while len(self._instances) > self._max_prefixes:
             self._instances.popitem(last=False)

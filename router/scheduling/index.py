@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 
 from kvferry.clock import Clock
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.directory import Directory, EmbeddedDirectory, Replica
 from kvferry.logs import shown
 from kvferry.redact import redact
 from kvferry.types import NodeAddress
@@ -33,6 +33,7 @@ class Index:
     def __init__(self, directory: Directory, clock: Clock) -> None:
         self._directory = directory
         self._clock = clock
+        self._may_hang = type(directory) is not EmbeddedDirectory  # A timer would cost more than a lookup in this process.
         self._paused_until = float("-inf")
 
     async def shares(self, keys: Sequence[BlockKey]) -> Mapping[NodeAddress, float]:
@@ -46,8 +47,8 @@ class Index:
         sample = keys[(len(keys) - 1) % stride :: stride]
         seconds = _LOOKUP_SECONDS * max(1, len(sample) / _LOOKUP_BLOCKS)
         try:
-            async with asyncio.timeout(seconds):
-                replicas = await self._directory.locate(sample)
+            lookup = self._directory.locate(sample)
+            replicas = await (_limit(lookup, seconds) if self._may_hang else lookup)
         except TimeoutError:
             self._pause(f"the lookup of {len(sample)} blocks timed out after {seconds:.2g} s")
         except KvferryError as error:
@@ -61,3 +62,8 @@ class Index:
         if now >= self._paused_until:  # Concurrent lookups fail together; log once.
             self._paused_until = now + _PAUSE_SECONDS
             log.warning("prefix lookups are paused; routing by load only: %s", shown(seconds=_PAUSE_SECONDS, directory=why))
+
+
+async def _limit(lookup: Awaitable[tuple[Replica, ...]], seconds: float) -> tuple[Replica, ...]:
+    async with asyncio.timeout(seconds):
+        return await lookup

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 
 from kvferry.router.records import Record
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
@@ -32,6 +32,7 @@ _MIN_RISK, _MAX_RISK, _MAX_MISS_SHARE = 0.01, 0.15, 0.006
 _BOUNDED_STALL = 1 / 3
 
 _Option = tuple[float, Prediction]
+_FIRST, _SECOND, _LAST = itemgetter(0), itemgetter(1), itemgetter(-1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +75,26 @@ class Joint(PlacementPolicy):
         options = self.search(candidates, forecast, now, rng.random())
         if not options:
             return None
-        options.sort(key=lambda each: each[0] + self.jitter * each[1].ttft * rng.random())
-        (cost, best), *others = options[: 1 + _NUM_RUNNERS_UP]
+        ranked = []
+        for cost, each in options:
+            ttft = each.ttft
+            ranked.append((cost + self.jitter * ttft * rng.random(), ttft, cost, each))
+        ranked.sort(key=_FIRST)
+        (_, ttft, cost, best), (_, min_ttft, _, fastest) = ranked[0], min(ranked, key=_SECOND)
         # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
-        fetch = best.plan.source is not None or forecast.plan_fetch(best.plan) is None
-        return Choice(best.plan.record, best.decode, fetch, cost, [each for _, each in others], self._explain(best, options))
+        fetch = best.plan.source is not None or not demand.stored_ratios or forecast.plan_fetch(best.plan) is None
+        if len(options) == 1:
+            reason = "This was the only option."
+        elif ttft <= (1 + self.jitter) * min_ttft:
+            reason = f"Of {len(options)} options, this one had the lowest predicted TTFT, or tied for it."
+        elif 0 < self.tpot_objective < fastest.tpot and best.tpot < fastest.tpot:
+            reason = "The option with the lowest predicted TTFT would have exceeded the TPOT objective."
+        else:
+            reason = (
+                "Options with a lower predicted TTFT would have slowed other requests, copied a prefix or used a degraded link."
+            )
+        others = list(map(_LAST, ranked[1 : 1 + _NUM_RUNNERS_UP]))
+        return Choice(best.plan.record, best.decode, fetch, cost, others, reason, best)
 
     def is_warm(self, forecast: Forecast) -> bool:
         profile, needed = forecast.profile, self.num_warmup_requests
@@ -89,69 +105,67 @@ class Joint(PlacementPolicy):
         mean_tokens, health = forecast.profile.prompt_tokens.value, forecast.network.health
 
         def get_queue(record: Record) -> float:
-            return record.backlog.busy_until - now if record.backlog.busy_until > now else 1e-3 * record.load
+            until = record.backlog.busy_until
+            return until - now if until > now else 1e-3 * record.load
 
         def get_batch(record: Record) -> float:
             return record.backlog.decode_tokens + mean_tokens * (record.load + 2 * record.backlog.num_foreign)
 
-        def evaluate(plan: PrefillPlan, decodes: Iterable[Record]) -> list[_Option]:
-            predictions = [forecast.predict(plan, each) for each in decodes if candidates.allows(plan.record, each)]
-            harm = price_prefix(plan.record) + self._price_misses(plan, forecast)
-            return [(self._compute_cost(each, forecast) + harm, each) for each in predictions]
-
         senders = _shortlist(candidates.prefills, get_queue, forecast.demand, health.senders, offset)
         receivers = _shortlist(candidates.decodes, get_batch, forecast.demand, health.receivers, offset)
-        price_prefix = self._find_prefix_prices(senders or receivers, forecast, now)
-        options: list[_Option] = []
+        hosts: list[Record] = []  # Of a local prefill.
         if candidates.allows_local and (not senders or forecast.profile.prefill.num_samples >= _MIN_SAMPLES):
-            for each in receivers:
-                if self.prefills_on_decodes or not senders or each.instance.role.prefills:
-                    options += evaluate(self._plan(each, forecast), [each])
-        plans = [self._plan(each, forecast) for each in senders]
-        ranked = sorted([(self._rank_plan(plan) + price_prefix(plan.record), plan) for plan in plans], key=itemgetter(0))
-        racks = {plan.record.instance.rack for plan in plans} - {""}
-        nearby = sorted([each for each in candidates.decodes if each.instance.rack in racks], key=get_batch) if racks else []
-        max_rank = math.inf
+            takes_any = self.prefills_on_decodes or not senders
+            hosts = receivers if takes_any else [each for each in receivers if each.instance.role.prefills]
+        prices = self._price_prefixes(senders or receivers, hosts, forecast, now)
+        options: list[_Option] = []
+        for each in hosts:
+            options += self._evaluate(self._plan(each, forecast, 0.0)[1], (each,), prices[each], candidates, forecast)
+        ranked, max_rank = sorted([self._plan(each, forecast, prices[each]) for each in senders], key=_FIRST), math.inf
         for index, (rank, plan) in enumerate(ranked):
             if index > 1 and rank > max_rank:  # The second plan is always kept, as a runner-up.
                 break
-            near = [each for each in nearby if each.instance.rack == plan.record.instance.rack][:_NUM_NEAR]
-            if found := evaluate(plan, dict.fromkeys(receivers + near)):
+            record = plan.record
+            near = [each for each in candidates.decodes if each.instance.rack == rack] if (rack := record.instance.rack) else ()
+            decodes = dict.fromkeys(receivers + sorted(near, key=get_batch)[:_NUM_NEAR]) if near else receivers
+            if found := self._evaluate(plan, decodes, prices[record], candidates, forecast):
                 options += found
-                best = min(found, key=itemgetter(0))[1]
+                best = min(found, key=_FIRST)[1]
                 receivers = [best.decode]  # Outside its own rack, every sender has about the same best receiver.
-                is_healthy = forecast.network.get_health(plan.record.instance, best.decode.instance) == 1
-                if is_healthy and not plan.record.backlog.streams:  # Others can only save the transfer.
+                # Behind a healthy sender without streams, the others can only save the transfer.
+                if not record.backlog.streams and forecast.network.get_health(record.instance, best.decode.instance) == 1:
                     max_rank = min(max_rank, rank + best.transfer + self.wire_weight * best.wire + self.jitter * best.ttft)
         return self._apply_bound(options) if self.tpot_objective else options
 
-    def _find_prefix_prices(self, pool: Sequence[Record], forecast: Forecast, now: float) -> Callable[[Record], float]:
-        """Return a function for the cost of giving an instance a prefix that others in ``pool`` cache, or that none does."""
-        holder, stored, cold = (
-            max(pool, key=forecast.get_hit_ratio),
-            forecast.demand.stored_ratios,
-            forecast.predict_cold_seconds(),
-        )
-        best, queue = forecast.get_hit_ratio(holder), max(0.0, min(each.backlog.busy_until for each in pool) - now)
+    def _price_prefixes(self, pool: list[Record], others: list[Record], forecast: Forecast, now: float) -> dict[Record, float]:
+        """Return the cost of giving each of the instances a prefix that some in ``pool`` cache, or that none does."""
+        hits, stored = forecast.demand.hit_ratios, forecast.demand.stored_ratios
+        holder, best, free_at = pool[0], 0.0, math.inf
+        for each in pool:
+            if (hit := hits.get(each.instance.name, 0.0)) > best:
+                holder, best = each, hit
+            if each.backlog.busy_until < free_at:
+                free_at = each.backlog.busy_until
+        queue, cold = free_at - now if free_at > now else 0.0, forecast.predict_cold_seconds()
         weight = self.copy_weight + self.congested_copy_weight * queue / (queue + _CONGESTED_SECONDS)
         # The ranks of an instance share its queue, so that each of them waits for only a part of it.
         copy_price = weight * holder.num_ranks * forecast.profile.prefill_reuse.value * cold
-        degraded = forecast.network.health.senders
-        # An instance with a degraded link is idle because it is avoided, so it counts as the busiest.
-        rivals = [each for each in pool if each.instance.role.prefills] if best < MIN_HIT_RATIO else []
-        busy = {each: 1.0 if each.instance.label in degraded else each.backlog.get_utilization(now) for each in rivals}
-        claim_price, min_busy = self.claim_weight * cold, min(busy.values(), default=0.0)
-
-        def price(record: Record) -> float:
-            copied = best - max(forecast.get_hit_ratio(record), stored.get(record.instance.name, 0.0))
-            return copy_price * max(0.0, copied) + claim_price * (busy.get(record, min_busy) - min_busy)
-
-        return price
+        prices = {}
+        for each in pool + others:
+            hit, kept = hits.get(each.instance.name, 0.0), stored.get(each.instance.name, 0.0)
+            copied = best - max(hit, kept)
+            prices[each] = copy_price * copied if copied > 0 else 0.0
+        if best < MIN_HIT_RATIO:
+            degraded, rivals = forecast.network.health.senders, [each for each in pool if each.instance.role.prefills]
+            # An instance with a degraded link is idle because it is avoided, so it counts as the busiest.
+            busy = {each: 1.0 if each.instance.label in degraded else each.backlog.get_utilization(now) for each in rivals}
+            min_busy = min(busy.values(), default=0.0)
+            for each, share in busy.items():
+                prices[each] += self.claim_weight * cold * (share - min_busy)
+        return prices
 
     def _price_misses(self, plan: PrefillPlan, forecast: Forecast) -> float:
         """Return the cost of the risk that a prefill stalls the responses on its instance beyond the TPOT bound."""
-        if not (self.tpot_objective and plan.record.instance.role.decodes):
-            return 0.0
         tpots = forecast.profile.tpots
         share = tpots.count_above(self.tpot_objective) / max(1, len(tpots))
         limit = max(_MIN_RISK, _MAX_RISK * (1 - share / _MAX_MISS_SHARE))
@@ -162,48 +176,59 @@ class Joint(PlacementPolicy):
         """Rank options beyond the TPOT bound behind all that are within it, however much TTFT they would save."""
         return [(cost + _BOUND_SECONDS * (each.tpot > self.tpot_objective), each) for cost, each in options]
 
-    def _compute_cost(self, option: Prediction, forecast: Forecast) -> float:
-        num_outputs, plan = forecast.profile.output_tokens.value, option.plan
-        cost = option.ttft + self.compute_weight * plan.compute + self.wire_weight * (option.wire + plan.fetch)
-        cost += self.decode_weight * option.tpot * num_outputs
-        if plan.record.instance.name == forecast.demand.prefetched_at:
-            cost -= _PREFETCH_BONUS * option.ttft
-        if plan.record is option.decode:
-            stalled = plan.compute * (option.decode.backlog.num_decodes + option.decode.backlog.num_foreign)
-            cost += self.decode_weight * stalled * (_BOUNDED_STALL if self.tpot_objective else 1)
-        else:
-            cost += _DEGRADED_SECONDS * (1 / forecast.network.get_health(plan.record.instance, option.decode.instance) - 1)
-        if 0 < self.tpot_objective < option.tpot:
-            cost += self.excess_weight * (option.tpot - self.tpot_objective) * num_outputs
-        return cost
+    def _evaluate(
+        self, plan: PrefillPlan, decodes: Iterable[Record], price: float, candidates: Candidates, forecast: Forecast
+    ) -> list[_Option]:
+        """Return the allowed options that continue a plan on ``decodes``. ``price`` is that of the prefix."""
+        record, queue, fetch, compute, _, _ = plan
+        sender, objective, num_outputs = record.instance, self.tpot_objective, forecast.profile.output_tokens.value
+        if objective and sender.role.decodes:
+            price += self._price_misses(plan, forecast)
+        options = []
+        for decode in decodes:
+            if not candidates.allows(record, decode):
+                continue
+            _, _, transfer, first_step, tpot, wire = option = forecast.predict(plan, decode)
+            ttft = queue + fetch + compute + transfer + first_step
+            cost = ttft + self.compute_weight * compute + self.wire_weight * (wire + fetch)
+            cost += self.decode_weight * tpot * num_outputs
+            if sender.name == forecast.demand.prefetched_at:
+                cost -= _PREFETCH_BONUS * ttft
+            if record is decode:
+                stalled = compute * (decode.backlog.num_decodes + decode.backlog.num_foreign)
+                cost += self.decode_weight * stalled * (_BOUNDED_STALL if objective else 1)
+            else:
+                cost += _DEGRADED_SECONDS * (1 / forecast.network.get_health(sender, decode.instance) - 1)
+            if 0 < objective < tpot:
+                cost += self.excess_weight * (tpot - objective) * num_outputs
+            options.append((cost + price, option))
+        return options
 
-    def _explain(self, best: Prediction, options: Sequence[_Option]) -> str:
-        fastest = min((each for _, each in options), key=attrgetter("ttft"))
-        if len(options) == 1:
-            return "This was the only option."
-        if best.ttft <= (1 + self.jitter) * fastest.ttft:
-            return f"Of {len(options)} options, this one had the lowest predicted TTFT, or tied for it."
-        if 0 < self.tpot_objective < fastest.tpot and best.tpot < fastest.tpot:
-            return "The option with the lowest predicted TTFT would have exceeded the TPOT objective."
-        return "Options with a lower predicted TTFT would have slowed other requests, copied a prefix or used a degraded link."
-
-    def _plan(self, record: Record, forecast: Forecast) -> PrefillPlan:
-        plan = forecast.plan_prefill(record)
-        return min(plan, fetching, key=self._rank_plan) if (fetching := forecast.plan_fetch(plan)) else plan
-
-    def _rank_plan(self, plan: PrefillPlan) -> float:
-        return plan.seconds + self.compute_weight * plan.compute + self.wire_weight * plan.fetch
+    def _plan(self, record: Record, forecast: Forecast, price: float) -> tuple[float, PrefillPlan]:
+        """Return the cheaper of recomputing and fetching, after its cost without a decode instance."""
+        _, queue, _, compute, _, _ = plan = forecast.plan_prefill(record)
+        rank = queue + compute + self.compute_weight * compute
+        if forecast.demand.stored_ratios and (fetching := forecast.plan_fetch(plan)):
+            _, _, fetch, compute, _, _ = fetching
+            if (other := queue + fetch + compute + self.compute_weight * compute + self.wire_weight * fetch) < rank:
+                return other + price, fetching
+        return rank + price, plan
 
 
 def _shortlist(
     records: Sequence[Record], get_load: Callable[[Record], float], demand: Demand, degraded: Collection[str], offset: float
 ) -> list[Record]:
     """Return the instances with the longest hits, and the least loaded of a sample."""
-    hits, start = demand.hit_ratios, int(offset * len(records))
+    hits, start, stride = demand.hit_ratios, int(offset * len(records)), 1 + len(records) // _MAX_SAMPLE_SIZE
     rotated = [*records[start:], *records[:start]]
-    warm = sorted([each for each in rotated if each.instance.name in hits], key=get_load) if hits else []
-    warm.sort(key=lambda each: (hits[each.instance.name], each.instance.name == demand.prefetched_at), reverse=True)
-    idle = sorted(rotated[:: 1 + len(records) // _MAX_SAMPLE_SIZE], key=get_load)
+    idle = sorted(rotated[::stride], key=get_load)
+    warm = [each for each in (idle if stride == 1 else rotated) if each.instance.name in hits] if hits else []
+    if len(warm) > 1:
+        if stride > 1:
+            warm.sort(key=get_load)
+        if demand.prefetched_at:
+            warm.sort(key=lambda each: each.instance.name != demand.prefetched_at)
+        warm.sort(key=lambda each: hits[each.instance.name], reverse=True)
     if degraded:  # These tend to be idle, and must not crowd out the others.
         idle[1:] = sorted(idle[1:], key=lambda each: each.instance.label in degraded)
     return list(dict.fromkeys(warm[:_NUM_WARM] + idle[:_NUM_IDLE]))

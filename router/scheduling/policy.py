@@ -43,6 +43,7 @@ class Choice:
         cost: Ranks the choices from different compatibility classes. The default is the pair's requests in flight.
         runners_up: The next best options, for the dashboard.
         reason: A sentence for the dashboard, unless requests in flight and hit ratios explain the choice.
+        prediction: The forecast for this choice, if the policy has made it. That of a plug-in is ignored.
     """
 
     prefill: Record
@@ -51,6 +52,7 @@ class Choice:
     cost: float | None = None
     runners_up: Sequence[Prediction] = ()
     reason: str = ""
+    prediction: Prediction | None = None
 
 
 class PlacementPolicy(Protocol):

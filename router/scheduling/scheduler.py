@@ -76,9 +76,7 @@ class Scheduler:
 
     def get_profile(self, instance: Instance) -> Profile:
         """Return the estimates for an instance's base model."""
-        if (key := _get_pool(instance)) not in self._profiles:
-            self._profiles[key] = Profile()
-        return self._profiles[key]
+        return self._profiles.get(key := _get_pool(instance)) or self._profiles.setdefault(key, Profile())
 
     def sum_queued_seconds(self, now: float) -> dict[tuple[str, str], float]:
         """Return the predicted prefill time that is outstanding on all instances, by engine and base model."""
@@ -113,21 +111,21 @@ class Scheduler:
                 if choice := self.policy.choose(*arguments) or _DEFAULT.choose(*arguments):
                     choices.append((choice, forecast))
             if choices:
-                return *min(choices, key=lambda each: _rank(each[0], demand)), bool(classes[0].prefills)
+                choice, forecast = choices[0] if len(choices) == 1 else min(choices, key=lambda each: _rank(each[0], demand))
+                return choice, forecast, bool(classes[0].prefills)
         return None
 
     def _create_forecast(self, demand: Demand, candidates: Candidates, now: float) -> Forecast:
         stored = demand.stored_ratios
-        source = self.registry.records.get(max(stored, key=stored.__getitem__, default=""))
+        source = self.registry.records.get(max(stored, key=stored.__getitem__)) if stored else None
         return Forecast(demand, self.get_profile(candidates.decodes[0].instance), self.network, source, now)
 
     def _dispatch(self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool) -> Flight:
-        for record in (choice.prefill, choice.decode):
-            self._num_chosen += 1
-            record.last_chosen = self._num_chosen
+        self._num_chosen += 2
+        choice.prefill.last_chosen, choice.decode.last_chosen = self._num_chosen - 1, self._num_chosen
         flight = Flight(
             forecast,
-            forecast.predict(_plan_prefill(choice, forecast), choice.decode),
+            choice.prediction or forecast.predict(_plan_prefill(choice, forecast), choice.decode),
             choice.runners_up,
             self.policy.observe,
             fetch=choice.fetch,

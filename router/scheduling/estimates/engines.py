@@ -82,7 +82,8 @@ class Backlog:
     _log_slowdown: float = 0.0
     _slowdown_at: float = -math.inf
     _sample_since: float = 0.0
-    _sample: list[tuple[float, float, float] | None] = field(default_factory=list)
+    _sample_size: int = 0
+    _sample: tuple[float, float, float] | None = (0.0, 0.0, 0.0)  # The sum of its features.
     streams: Streams = field(default_factory=Streams)
 
     def get_slowdown(self, now: float) -> float:
@@ -129,13 +130,14 @@ class Backlog:
 
     def learn(self, fit: LinearFit, features: tuple[float, float, float] | None, now: float) -> None:
         """Train ``fit`` with the prefill that was just removed. Pass None if its time says nothing about the engine's speed."""
-        self._sample.append(features)
-        if self.num_prefills and len(self._sample) < min(_MAX_PREFILLS_PER_SAMPLE, fit.num_samples):
+        total = self._sample
+        total = self._sample = total and features and (total[0] + features[0], total[1] + features[1], total[2] + features[2])
+        self._sample_size += 1
+        if self.num_prefills and self._sample_size < min(_MAX_PREFILLS_PER_SAMPLE, fit.num_samples):
             return
-        if all(self._sample) and (seconds := now - self._sample_since) > 0:
-            total = [sum(column) for column in zip(*filter(None, self._sample), strict=True)]
+        if total and (seconds := now - self._sample_since) > 0:
             fit.add(total, seconds)
             error = max(-1.5, min(math.log(seconds / max(fit.predict(*total), 1e-6)), 1.5))
             self._log_slowdown = (1 - _SLOWDOWN_GAIN) * math.log(self.get_slowdown(now)) + _SLOWDOWN_GAIN * error
             self._slowdown_at = now
-        self._sample, self._sample_since = [], now
+        self._sample, self._sample_size, self._sample_since = (0.0, 0.0, 0.0), 0, now

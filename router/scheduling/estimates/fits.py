@@ -5,9 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Sequence
-from operator import mul
-
-import numpy as np
+from operator import mul, truediv
 
 __all__ = ["LinearFit", "Ratio", "Samples"]
 
@@ -64,31 +62,47 @@ class LinearFit:
     def __init__(self, *prior: float) -> None:
         self.coefficients: Sequence[float] = prior
         self.num_samples = 0
-        self._prior = np.array(prior)
-        self._moments = np.zeros((len(prior) + 1, len(prior) + 1))
-        self._pending: list[list[float]] = []
+        self._prior = prior
+        self._moments = [[0.0] * (len(prior) + 1) for _ in prior]  # The normal equations, with their right side last.
+        self._pending: list[tuple[float, ...]] = []
 
     def predict(self, *features: float) -> float:
         seconds: float = sum(map(mul, self.coefficients, features))
         return seconds
 
     def add(self, features: Sequence[float], seconds: float) -> None:
-        seconds = max(seconds, _MIN_SECONDS)
-        scale = (seconds + self.predict(*features)) / 2 if self.num_samples else seconds
-        self._pending.append([each / scale for each in (*features, seconds)])
+        self._pending.append((*features, max(seconds, _MIN_SECONDS)))
         self.num_samples += 1
         if self.num_samples <= _NUM_EAGER_SAMPLES or len(self._pending) >= _BATCH_SIZE:
-            self._solve()
+            self._update()
 
-    def _solve(self) -> None:
-        rows, self._pending = np.array(self._pending), []
-        rows[:, :-1] *= self._prior
-        self._moments = _RETENTION ** len(rows) * self._moments + rows.T @ rows
-        gram, target = self._moments[:-1, :-1], self._moments[:-1, -1]
-        scale = target.sum() / gram.sum()  # The best multiple of the prior.
-        gram, target = gram * scale**2 + _PRIOR_WEIGHT * np.eye(len(gram)), target * scale + _PRIOR_WEIGHT
-        while (factors := np.linalg.solve(gram, target)).min() < 0:
-            worst = factors.argmin()
-            gram[worst] = gram[:, worst] = target[worst] = 0
-            gram[worst, worst] = 1
-        self.coefficients = (factors * scale * self._prior).tolist()
+    def _update(self) -> None:
+        rows, self._pending = self._pending, []
+        # The time that ends each row has no coefficient, so the prediction ignores it.
+        scales = [(row[-1] + self.predict(*row)) / 2 for row in rows] if self.num_samples > 1 else [rows[0][-1]]
+        columns = [list(map(truediv, column, scales)) for column in zip(*rows, strict=True)]
+        kept, units = _RETENTION ** len(rows), (*self._prior, 1.0)
+        for i, moments in enumerate(self._moments):
+            for j, unit in enumerate(units):
+                moments[j] = kept * moments[j] + units[i] * unit * sum(map(mul, columns[i], columns[j]))
+        # The best multiple of the prior.
+        scale = sum([row[-1] for row in self._moments]) / sum([sum(row[:-1]) for row in self._moments])
+        equations = [[each * scale**2 for each in row[:-1]] + [row[-1] * scale + _PRIOR_WEIGHT] for row in self._moments]
+        for i, row in enumerate(equations):
+            row[i] += _PRIOR_WEIGHT
+        while min(factors := _solve(equations)) < 0:
+            worst = factors.index(min(factors))
+            equations[worst] = [float(j == worst) for j in range(len(units))]
+        self.coefficients = [factor * scale * unit for factor, unit in zip(factors, self._prior, strict=True)]
+
+
+def _solve(equations: Sequence[Sequence[float]]) -> list[float]:
+    """Solve a positive definite system, given as rows that end with the right side. At this size, NumPy's overhead is larger."""
+    rows = [list(row) for row in equations]
+    for i, pivot in enumerate(rows):
+        for row in rows:
+            if row is not pivot:
+                factor = row[i] / pivot[i]
+                for j in range(i + 1, len(row)):
+                    row[j] -= factor * pivot[j]
+    return [row[-1] / row[i] for i, row in enumerate(rows)]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import chain
 
@@ -73,6 +73,20 @@ class _Link:
         return 1 + sum(min(end, each.end) - max(start, each.start) for each in others) / (end - start)
 
 
+class _Links(dict[str, tuple[_Link, _Link]]):
+    """The outgoing and the incoming link of each instance or rack, created on first use."""
+
+    def __init__(self) -> None:
+        self._typical = _Capacity(_NUM_FLEET_SAMPLES)
+
+    def __missing__(self, name: str) -> tuple[_Link, _Link]:
+        return self.setdefault(name, (_Link(self._typical), _Link(self._typical)))
+
+    def retain(self, names: Iterable[str]) -> None:
+        for name in self.keys() - names:
+            del self[name]
+
+
 class Network:
     """The links between instances.
 
@@ -82,9 +96,7 @@ class Network:
 
     def __init__(self) -> None:
         self.health = LinkHealth()
-        self._nics: dict[str, tuple[_Link, _Link]] = {}
-        self._uplinks: dict[str, tuple[_Link, _Link]] = {}
-        self._typical_nic, self._typical_uplink = _Capacity(_NUM_FLEET_SAMPLES), _Capacity(_NUM_FLEET_SAMPLES)
+        self._nics, self._uplinks = _Links(), _Links()
         self._mean_bytes = Ratio(0.0)
 
     def get_health(self, sender: Instance, receiver: Instance) -> float:
@@ -96,12 +108,14 @@ class Network:
         """Return how long a transfer that begins at ``start`` takes at its share of the tightest link."""
         seconds = 0.0
         for link in self._find_route(sender, receiver):
-            alone = num_bytes / link.get_capacity(now)
+            alone = num_bytes / (link.own if now < link.own.expires_at else link.typical).value
             shared, end = alone, start + alone
             for other in link.open:
-                if other.start < end and other.end > start:
-                    shared += min(alone, other.end - max(start, other.start))
-            seconds = max(seconds, shared)
+                if other.end > start and other.start < end:
+                    rest = other.end - other.start if other.start > start else other.end - start
+                    shared += rest if rest < alone else alone  # noqa: FURB136 - min() would double the time of this loop
+            if shared > seconds:
+                seconds = shared
         return seconds / self.get_health(sender, receiver)
 
     def open(self, sender: Instance, receiver: Instance, start: float, end: float) -> Transfer:
@@ -131,18 +145,11 @@ class Network:
 
     def retain(self, instances: Collection[Instance]) -> None:
         """Forget the links of all other instances and racks."""
-        self._nics = {each.name: self._nics[each.name] for each in instances if each.name in self._nics}
-        self._uplinks = {each.rack: self._uplinks[each.rack] for each in instances if each.rack in self._uplinks}
+        self._nics.retain(each.name for each in instances)
+        self._uplinks.retain(each.rack for each in instances)
 
     def _find_route(self, sender: Instance, receiver: Instance) -> tuple[_Link, ...]:
-        route = _find_links(self._nics, sender.name, receiver.name, self._typical_nic)
+        outgoing, incoming = self._nics[sender.name][0], self._nics[receiver.name][1]
         if sender.rack != receiver.rack and sender.rack and receiver.rack:
-            return route + _find_links(self._uplinks, sender.rack, receiver.rack, self._typical_uplink)
-        return route
-
-
-def _find_links(links: dict[str, tuple[_Link, _Link]], source: str, target: str, typical: _Capacity) -> tuple[_Link, _Link]:
-    for name in (source, target):
-        if name not in links:
-            links[name] = _Link(typical), _Link(typical)
-    return links[source][0], links[target][1]
+            return outgoing, incoming, self._uplinks[sender.rack][0], self._uplinks[receiver.rack][1]
+        return outgoing, incoming

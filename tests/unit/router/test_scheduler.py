@@ -92,6 +92,14 @@ def test_fit_recovers_the_curve_despite_noise_stalls_and_a_wrong_prior(scale):
         )
 
 
+def test_fit_drops_a_feature_whose_coefficient_would_be_negative():
+    fit = LinearFit(0.02, 1e-4, 1e-8)
+    for number in range(400):
+        first, second = 100 * (number % 7), 1e5 * (number % 5)
+        fit.add((1.0, first, second), 0.1 + 2e-4 * first - 1e-8 * second)
+    assert fit.coefficients == pytest.approx([0.098, 2e-4, 0], rel=0.02, abs=0)
+
+
 def test_estimate_matches_the_engines_and_includes_the_queue():
     fleet, demand = Fleet("p d", LeastLoad()).train(), Demand("m", engine=VLLM, prompt_bytes=24_000)
     idle = fleet.scheduler.estimate(demand, fleet.now)
