@@ -84,6 +84,7 @@ async def _time_decisions(backend: VllmBackend, clock: ManualClock, num_decision
         request.run.timeline.note_choice(cluster.registry, flight)
         request.start(flight.pair)
         seconds.append(time.process_time() - before)
+        del request.run  # As at the end of a run. The cycle would leave many prompts for the collector to free in one decision.
         if (store := backend.monitors[flight.pair.prefill.name].store) and store.worker:
             keys = block_keys(NO_NAMESPACE, store.worker.fingerprint, BLOCK_TOKENS, tokens)
             await cluster.directory.report(InventoryReport(store.address, tuple(keys)))
