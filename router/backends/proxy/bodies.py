@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
-from pydantic_core import from_json, to_json
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.spliced import Outgoing, Piece, Spliced
@@ -42,37 +42,42 @@ _SERVER_ERROR = re.compile(rb'"(?:status_)?code": ?5\d\d\b')
 _MESSAGE = re.compile(rb'"message": ?"((?:[^"\\]|\\.){0,1000})')
 
 
-def parse(raw: bytes) -> Any:
+class _NonFinite(float):
+    """NaN or an infinity. msgspec would write such a ``float`` as null, but refuses a subclass."""
+
+
+def _parse_float(text: str) -> float:
+    return value if math.isfinite(value := float(text)) else _NonFinite(value)
+
+
+def parse(raw: bytes | bytearray) -> Any:
     """Parse all that Python's ``json`` accepts, as the engines do: also NaN, lone surrogates and a BOM. Raises ValueError."""
-    with contextlib.suppress(ValueError):
-        return from_json(raw)  # Several times faster.
     try:
-        return json.loads(raw)
+        try:
+            return msgspec.json.decode(raw)  # Several times faster.
+        except (msgspec.DecodeError, ValueError):
+            return json.loads(raw, parse_float=_parse_float, parse_constant=_NonFinite)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
 
 
 def write(value: object) -> bytes:
     """Serialize any result of :func:`parse` without changing its meaning. Raises InvalidRequestError."""
-    with contextlib.suppress(ValueError):
-        return to_json(value)
     try:
-        return json.dumps(value, separators=(",", ":")).encode()
+        try:
+            return msgspec.json.encode(value)
+        except (ValueError, TypeError):
+            return json.dumps(value, separators=(",", ":")).encode()
     except RecursionError:
         raise InvalidRequestError("the body is nested too deeply") from None
 
 
-def _write_prompt(parts: list[Any]) -> bytes:
-    """Serialize for measuring and hashing. This is faster than :func:`write`, but turns NaN into null."""
-    try:
-        return msgspec.json.encode(parts)
-    except (ValueError, RecursionError):
-        return write(parts)
-
-
 def splice(body: Mapping[str, Any]) -> Outgoing:
     """Serialize a request that :func:`read` returned, without copying its unparsed values. Raises InvalidRequestError."""
-    return Spliced(_list_pieces(body)) if _has_raw(body) else write(body)
+    try:
+        return msgspec.json.encode(body)
+    except (ValueError, TypeError, RecursionError):
+        return Spliced(_list_pieces(body)) if _has_raw(body) else write(body)
 
 
 def _has_raw(value: object, depth: int = 3) -> bool:
@@ -101,7 +106,7 @@ def read(raw: bytes | bytearray) -> dict[str, Any]:
     The long values of a large body stay :class:`Raw`, so call this through ``offload`` and write the result with :func:`splice`.
     """
     try:
-        body = RawReader(parse).read(raw) if len(raw) > _MAX_PARSED_BYTES and native.prompts is not None else parse(bytes(raw))
+        body = RawReader(parse).read(raw) if len(raw) > _MAX_PARSED_BYTES and native.prompts is not None else parse(raw)
     except ValueError as error:
         raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
     if not isinstance(body, dict):
@@ -123,7 +128,7 @@ def measure_prompt(body: Mapping[str, Any]) -> tuple[int, int]:
         if type(tokens) is Raw and tokens.num_tokens:
             return tokens.num_tokens, 0
     parts = [body[name] for name in PROMPT_FIELDS if name in body]
-    text = _write_prompt([each for each in parts if type(each) is not Raw])
+    text = write([each for each in parts if type(each) is not Raw])
     size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
     return 0, size - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
 
@@ -160,6 +165,6 @@ def serialize_prompt(body: Mapping[str, Any]) -> bytes:
     """
     parts = [body[name] for name in PROMPT_FIELDS if name in body]
     if Raw not in map(type, parts):
-        return _write_prompt(parts)
+        return write(parts)
     pieces = [piece for each in parts for piece in (b",", *_list_pieces(each))]
     return Spliced([b"[", *pieces[1:], b"]"]).join_prefix(_MAX_COMPARED_BYTES)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
@@ -31,7 +30,6 @@ _OPTIONS, _MAX_OPTIONS_DEPTH = ("args", "params", "options"), 2
 _NESTING, _HINTS = ("content", "output"), ("type", "ttl", "cache_control", "prompt_cache_breakpoint")
 
 
-@dataclass(slots=True, eq=False, repr=False)
 class Raw:
     """A long JSON value, as a view of the request's buffer without whitespace or needless escapes.
 
@@ -42,10 +40,11 @@ class Raw:
             items after the third, and objects keep only their content and their type and cache hints.
     """
 
-    text: memoryview
-    num_tokens: int = 0
-    num_media_bytes: int = 0
-    outline: Any = None
+    __slots__ = ("num_media_bytes", "num_tokens", "outline", "text")  # Not a dataclass, which msgspec would serialize.
+
+    def __init__(self, text: memoryview, num_tokens: int = 0, num_media_bytes: int = 0) -> None:
+        self.text, self.num_tokens, self.num_media_bytes = text, num_tokens, num_media_bytes
+        self.outline: Any = None
 
     def drop(self, name: str) -> None:
         """Remove a field from this object or the objects in this array, and from those in their content."""
@@ -53,8 +52,10 @@ class Raw:
             self.text = self.text[: native.prompts.drop_members(self.text, name, _NESTING)]
 
 
-def outline(body: Mapping[str, Any]) -> dict[str, Any]:
+def outline(body: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a request with the outline of each unparsed part of its prompt, for checks that do not read the text."""
+    if Raw not in map(type, body.values()):
+        return body
     return {name: value.outline if type(value) is Raw and name in PROMPT_FIELDS else value for name, value in body.items()}
 
 

@@ -51,7 +51,7 @@ def adopt_prompt_usage(usage: dict[str, Any], prefill: Mapping[str, Any]) -> Non
     To the decode instance, the whole prompt was a cache hit, and it wrote nothing to its cache.
     """
     ours, theirs = (_get_prompt_fields(each) for each in (usage, prefill))
-    if ours.keys() == theirs.keys() and count(usage).prompt == count(prefill).prompt:
+    if ours != theirs and ours.keys() == theirs.keys() and count(usage).prompt == count(prefill).prompt:
         for name, value in theirs.items():
             if isinstance(value, dict):  # A stream omits the null fields that an unstreamed response has.
                 usage[name] |= {key: each for key, each in value.items() if each is not None}

@@ -43,15 +43,15 @@ def read_retention(body: Mapping[str, Any]) -> float | None:
 
 
 def _walk(body: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    """Yield the body and its tools, messages and content blocks. Schemas and a tool call's arguments are only data."""
+    """Yield the body and its tools, content blocks and messages, except plain ones. Schemas and arguments are only data."""
     yield body
-    pending = [body.get(name) for name in ("tools", "system", "messages", "input")]
-    while pending:
-        if isinstance(item := pending.pop(), list):
-            pending += item
-        elif isinstance(item, dict):
+    items = [*map(body.get, ("tools", "system", "messages", "input"))]
+    for item in items:
+        if type(item) is list:
+            items += item
+        elif type(item) is dict and not (len(item) == 2 and "role" in item and type(item.get("content")) is str):
             yield item
-            pending += (item.get("content"), item.get("output"))
+            items += (item.get("content"), item.get("output"))
 
 
 def _is_word(value: object, word: str) -> bool:
