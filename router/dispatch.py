@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, TypeVar, assert_never
+from typing import Any, Generic, NamedTuple, TypeVar, assert_never
 
 from kvferry import tracing
 from kvferry.errors import KvferryError, Reason, Stage
@@ -18,7 +18,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.logs import shown
 from kvferry.router import steps
 from kvferry.router.admission.permit import Permit
-from kvferry.router.backends.base import Attempt, Request
+from kvferry.router.backends.base import Attempt, Ending, Request
 from kvferry.router.blame import RouterError, StoppingError
 from kvferry.router.cluster import Cluster
 from kvferry.router.failover import explain_failure
@@ -42,6 +42,15 @@ _MAX_BUFFERED = 64
 _LOST_SECONDS = 2.0
 # Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
 _ENDED: Any = None
+_SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
+
+
+class _Step(NamedTuple):
+    """``done`` is the event that follows ``work`` if that succeeds."""
+
+    part: Part
+    work: Callable[[], Awaitable[Ending | None]]
+    done: steps.Event | None
 
 
 class Run(Generic[T]):
@@ -89,6 +98,9 @@ class Run(Generic[T]):
         self._context = contextvars.copy_context()  # Steps start each other, but their spans are siblings.
         self._machine = Attempts(rules)
         self._tasks: dict[Part, asyncio.Task[None]] = {}
+        # The task of a step that is reporting its end, and the step that it runs next. A new task costs more than most steps.
+        self._free_task: asyncio.Task[None] | None = None
+        self._next_step: _Step | None = None
         self._outputs: deque[T] = deque()
         self._readable, self._drained = asyncio.Event(), asyncio.Event()
         self.feedback = Feedback(None, self._now)
@@ -160,19 +172,7 @@ class Run(Generic[T]):
         Raises CancelledError if the state machine has cancelled the calling task, possibly in response to this event.
         """
         if self._is_in_step():
-            self.permit.note_event(event)
-            self.feedback.note_event(event, output, self.cached_tokens, self.report)
-            if output is not None:
-                self.last_token_at = self._now()
-                if self.first_token_at is None:
-                    self.first_token_at = self.last_token_at
-                self._may_bypass = True
-                if not self._has_decoded and isinstance(event, steps.Decoded):
-                    self._report_success()
-                self._failures.close_interruption("resumed")
-            else:
-                self._account(event)
-            self._handle(event, output)
+            self._report(event, output)
         if not self._is_in_step():
             await asyncio.sleep(0)  # Delivers the pending cancellation.
         elif self._rules.streams and len(self._outputs) >= _MAX_BUFFERED:
@@ -197,6 +197,21 @@ class Run(Generic[T]):
     def _is_in_step(self) -> bool:
         """Return whether the calling task is a live step. Kept in a variable, a cancelled task would be a reference cycle."""
         return asyncio.current_task() in self._tasks.values()
+
+    def _report(self, event: steps.Event, output: T | None = None) -> None:
+        self.permit.note_event(event)
+        self.feedback.note_event(event, output, self.cached_tokens, self.report)
+        if output is not None:
+            self.last_token_at = self._now()
+            if self.first_token_at is None:
+                self.first_token_at = self.last_token_at
+            self._may_bypass = True
+            if not self._has_decoded and isinstance(event, steps.Decoded):
+                self._report_success()
+            self._failures.close_interruption("resumed")
+        else:
+            self._account(event)
+        self._handle(event, output)
 
     def _handle(self, event: steps.Event, output: T | None = None) -> None:
         self.recall()
@@ -240,7 +255,7 @@ class Run(Generic[T]):
                 case steps.StartTimer(seconds):
                     self._start(Part.CHOICE, partial(asyncio.sleep, seconds), steps.TimerFired())
                 case steps.Cancel(part):
-                    self._tasks.pop(part).cancel()
+                    self._cancel(part)
                 case steps.Revoke(why):
                     self._attempt.abort(why)
                 case steps.Blame(part, error):
@@ -259,32 +274,63 @@ class Run(Generic[T]):
                 case _:
                     assert_never(command)
 
-    def _start(self, part: Part, work: Callable[[], Awaitable[None]], done: steps.Event | None = None) -> None:
-        self._tasks[part] = asyncio.create_task(self._run_step(part, work, done), context=self._context.copy())
+    def _start(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.Event | None = None) -> None:
+        step = _Step(part, work, done)
+        if self._free_task and not self._next_step:
+            self._tasks[part], self._next_step = self._free_task, step
+        else:
+            self._tasks[part] = asyncio.create_task(self._run_steps(step), context=self._context.copy())
 
-    async def _run_step(self, part: Part, work: Callable[[], Awaitable[None]], done: steps.Event | None) -> None:
-        span = self.timeline.begin(part.value, self._now()) if part in (Part.PREFILL, Part.DECODE) else None
+    def _cancel(self, part: Part) -> None:
+        if (task := self._tasks.pop(part)) is not self._free_task:
+            task.cancel()
+        elif self._next_step and self._next_step.part is part:
+            self._next_step = None
+
+    async def _run_steps(self, step: _Step | None) -> None:
+        while step:
+            ending, done = None, step.done
+            try:
+                ending = await self._run_step(step.part, step.work)
+            except KvferryError as error:
+                done = steps.Failed(step.part, locate_error(error, step.part, self.pair))
+            step = self._finish_step(step.part, ending, done)
+
+    async def _run_step(self, part: Part, work: Callable[[], Awaitable[Ending | None]]) -> Ending | None:
+        span = self.timeline.begin(_SPANS[part], self._now()) if part in _SPANS else None
         try:
-            with tracing.start_child(part.value, is_call=part is not Part.CHOICE):
-                tracing.annotate(attempt=self.attempts)
+            with tracing.start_child(part.value, is_call=part is not Part.CHOICE) if tracing.is_enabled() else tracing.NO_SPAN:
+                tracing.annotate(attempt=self._machine.attempt)
                 try:
-                    await work()
+                    return await work()
                 except KvferryError as error:
                     raise error if part is Part.CHOICE or self._end else await self._attempt.diagnose(part, error) from None
-        except KvferryError as error:
-            done = steps.Failed(part, locate_error(error, part, self.pair))
+        except KvferryError:
+            raise
         except Exception as error:
             log.exception("internal error during %s", part.value)
-            done = steps.Failed(
-                part, locate_error(RouterError(f"{part.value} failed", why=type(error).__name__), part, self.pair)
-            )
+            raise RouterError(f"{part.value} failed", why=type(error).__name__) from None
         finally:
             if span is not None:
                 span.end = self._now()
-        if done is not None:
-            await self.emit(done)
 
-    async def _choose(self) -> None:
+    def _finish_step(self, part: Part, ending: Ending | None, done: steps.Event | None) -> _Step | None:
+        """Report the last events of the calling step unless it was cancelled, and return a step that they have started."""
+        if not self._is_in_step():
+            return None
+        self._free_task = asyncio.current_task()
+        try:
+            if ending:
+                self._report(*ending)
+            if done and self._tasks.get(part) is self._free_task:
+                self._report(done)
+            if self._tasks.get(part) is self._free_task and not (self._next_step and self._next_step.part is part):
+                del self._tasks[part]
+            return self._next_step
+        finally:
+            self._free_task = self._next_step = None
+
+    async def _choose(self) -> Ending:
         pair = self._only
         if pair is None:
             lookup = self.timeline.begin("lookup", self._now())
@@ -297,7 +343,7 @@ class Run(Generic[T]):
             self.timeline.note_choice(self._cluster.registry, flight)
             self._failures.check_weights(pair.decode)
         self._attempt, self.pair = self._request.start(pair), pair
-        await self.emit(steps.Chosen(pair.is_aggregated))
+        return steps.Chosen(pair.is_aggregated), None
 
     def _expires_at(self) -> float:
         is_attempting = self.pair and not self._end
@@ -381,9 +427,8 @@ class Run(Generic[T]):
 
     def _end_attempt(self) -> None:
         self._may_bypass = self._has_decoded = False
-        for task in self._tasks.values():
-            task.cancel()
-        self._tasks.clear()
+        for part in [*self._tasks]:
+            self._cancel(part)
         self.feedback.finish(is_complete=self._end is not None and self._end.error is None)
         if self.pair is not None:
             self._attempt.abort("the attempt ended")

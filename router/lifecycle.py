@@ -59,6 +59,8 @@ __all__ = ["FULL_SECONDS", "MAX_ATTEMPTS", "Attempts", "Rules", "State"]
 
 
 class State(Enum):
+    __hash__ = object.__hash__  # As for Part.
+
     CHOOSING = "choosing"
     GRANTING = "granting"
     PREFILLING = "prefilling"

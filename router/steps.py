@@ -37,7 +37,9 @@ __all__ = [
 
 
 class Part(Enum):
-    """A step of an attempt that runs as its own task and can fail."""
+    """A step of an attempt that can fail or be cancelled."""
+
+    __hash__ = object.__hash__  # Enum's own is Python code, and each event needs several hashes.
 
     CHOICE = "choice"
     GRANT = "grant"

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-__all__ = ["Outgoing", "Piece", "Spliced"]
+__all__ = ["MAX_COPIED_BYTES", "Outgoing", "Piece", "Spliced"]
 
 Piece = bytes | bytearray | memoryview
 
-_MAX_COPIED_BYTES = 64 << 10  # Copying this much costs about as much as another system call.
+MAX_COPIED_BYTES = 64 << 10
+"""Copying this much costs about as much as another system call."""
 
 
 class Spliced:
@@ -36,7 +37,7 @@ class Spliced:
         """Yield the body in parts of at most ``size`` bytes. Short pieces are joined, and long ones are not copied."""
         short = bytearray()
         for piece in [memoryview(each) for each in self._pieces]:  # These views outlive a release of the pieces.
-            is_long = len(piece) > min(size, _MAX_COPIED_BYTES)
+            is_long = len(piece) > min(size, MAX_COPIED_BYTES)
             if short and (is_long or len(short) + len(piece) > size):
                 yield bytes(short)
                 short.clear()

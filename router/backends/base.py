@@ -10,9 +10,12 @@ from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.instances import Instance, Pair
 from kvferry.router.scheduling.policy import Demand
-from kvferry.router.steps import Part
+from kvferry.router.steps import Event, Part
 
-__all__ = ["Attempt", "Backend", "Request"]
+__all__ = ["Attempt", "Backend", "Ending", "Request"]
+
+Ending = tuple[Event, Any]
+"""The last event of a step, and its output or None."""
 
 
 class Backend(Protocol):
@@ -50,15 +53,18 @@ class Request(Protocol):
 
 
 class Attempt(Protocol):
-    """One attempt on one pair. Each coroutine runs as a task, reports through ``Run.emit`` and fails with a KvferryError."""
+    """One attempt on one pair. Each coroutine is a step, which reports through ``Run.emit`` and fails with a KvferryError.
+
+    A step may return its last event instead of emitting it, so that its task can go on to the next step.
+    """
 
     async def reserve(self) -> None:
         """Reserve KV blocks on the decode instance, unless the engine allocates its own."""
 
-    async def prefill(self) -> None:
+    async def prefill(self) -> Ending | None:
         """Run prefill, emitting FirstToken or DecodeReady."""
 
-    async def decode(self) -> None:
+    async def decode(self) -> Ending | None:
         """Run decode, emitting Decoded for each piece of output."""
 
     async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:

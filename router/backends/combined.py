@@ -19,7 +19,7 @@ from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.client import open_session
+from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.reference import endpoints as reference_endpoints
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.tokenizer import Tokenizers
@@ -40,8 +40,8 @@ class CombinedBackend:
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
         tokenizers = self._tokenizers = Tokenizers()
         self.reference = ReferenceBackend(cluster, config.placement, tokenizers, config.max_failovers)
-        self.vllm = VllmBackend(cluster, config, open_session())
-        self.sglang = SglangBackend(cluster, config, open_session())
+        self.vllm = VllmBackend(cluster, config, Session())
+        self.sglang = SglangBackend(cluster, config, Session())
         self._registry = cluster.registry
         self._proxies: dict[str, ProxyBackend[Any]] = {VLLM: self.vllm, SGLANG: self.sglang}
         routes: dict[tuple[str, str], dict[str, Endpoint]] = {}

@@ -12,7 +12,7 @@ from pathlib import Path
 import aiohttp.connector
 import certifi
 
-from kvferry.router.backends.proxy import client
+from kvferry.router.backends.proxy.http.session import create_tls_context
 from kvferry.security.authority import Authority
 
 IS_ON = False
@@ -56,5 +56,5 @@ def _issue():
     directory = Path(tempfile.mkdtemp(prefix="kvferry-https-"))
     atexit.register(shutil.rmtree, directory)
     Authority.create().issue(directory, "test", ["127.0.0.1", "localhost"], timedelta(days=1))
-    client._create_tls_context().load_verify_locations(directory / "ca.crt")
+    create_tls_context().load_verify_locations(directory / "ca.crt")
     return directory

@@ -6,11 +6,9 @@ import json
 import math
 from collections import defaultdict
 from random import Random
-from types import SimpleNamespace
-
-import aiohttp
 
 from kvferry.config import RouterConfig
+from kvferry.errors import PeerUnavailableError, Where
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
@@ -53,7 +51,7 @@ class Engine:
         while self.fault in stopped_by:  # noqa: ASYNC110
             await asyncio.sleep(STEP_SECONDS)
         if self.fault == "dead":
-            raise aiohttp.ServerDisconnectedError
+            raise create_disconnect(self.name)
 
     def find_status(self, body):
         if body["model"] not in self.models:
@@ -93,6 +91,33 @@ class Engine:
             yield format_event(prompt, number).encode()
 
 
+def create_disconnect(name):
+    return PeerUnavailableError("the instance failed", where=Where(peer=name), why="the server disconnected")
+
+
+class Response:
+    """The router's view of a response. Its engine generates only while the router waits for a part."""
+
+    def __init__(self, engine, status, is_stream, parts, is_counted):
+        self.status, self.headers = status, {"content-type": "text/event-stream" if is_stream else "application/json"}
+        self._engine, self._parts, self._is_counted = engine, parts, is_counted
+        engine.running += is_counted
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._engine.running -= self._is_counted
+        with contextlib.suppress(StopIteration):
+            self._parts.aclose().send(None)
+
+    async def read(self):
+        return b"".join([part async for part in self._parts])
+
+    async def read_part(self, shortcut):
+        return await anext(self._parts, b"")
+
+
 class World:
     """A router over engines. It stands in for the router's HTTP session."""
 
@@ -107,34 +132,22 @@ class World:
         self.backend.await_start = lambda prefill, params: self.engines[prefill].started[params["transfer_id"]].wait()
         self.watching = asyncio.create_task(self.cluster.run(self.backend))
 
-    @contextlib.asynccontextmanager
-    async def request(self, method, url, data, headers, allow_redirects):
-        name, _, path = url.partition("/")
-        engine, body = self.engines[name], json.loads(data or "{}")
+    async def request(self, url, path, headers, data):
+        engine, body = self.engines[url], json.loads(data or "{}")
         if engine.fault == "closed":
-            raise aiohttp.ClientConnectionError
+            raise create_disconnect(url)
         await engine.wait(0.001, stopped_by=("frozen",))
-        is_refused = engine.requires_key and path.startswith("v1") and "authorization" not in headers
+        is_refused = engine.requires_key and path.startswith("/v1") and "authorization" not in headers
         status = 401 if is_refused else engine.find_status(body) if data else 200
 
-        async def read():
-            if data and status == 200:
-                return b"".join([part async for part in parts])
-            if path == "metrics" and engine.has_metrics:
-                return format_metrics(engine.steps, block_size=1, num_blocks=engine.kv_tokens).encode()
-            return json.dumps({"data": [{"id": each, "parent": each != "m"} for each in engine.models]}).encode()
+        async def describe():
+            if path == "/metrics" and engine.has_metrics:
+                yield format_metrics(engine.steps, block_size=1, num_blocks=engine.kv_tokens).encode()
+            else:
+                yield json.dumps({"data": [{"id": each, "parent": each != "m"} for each in engine.models]}).encode()
 
-        async def iter_any():
-            yield await read()
-
-        kind = {"content-type": "text/event-stream" if body.get("stream") else "application/json"}
-        engine.running += "authorization" in headers
-        try:
-            async with contextlib.aclosing(engine.generate(body)) as parts:
-                content = SimpleNamespace(readany=lambda: anext(parts, b""), iter_any=iter_any)
-                yield SimpleNamespace(status=status, headers=kind, read=read, content=content, connection=None)
-        finally:
-            engine.running -= "authorization" in headers
+        parts = engine.generate(body) if data and status == 200 else describe()
+        return Response(engine, status, body.get("stream"), parts, "authorization" in headers)
 
     async def complete(self, prompt="abc", tokens=3, stream=True, seconds=math.inf, model="m"):
         """Run a request, checking that its output is correct and that it ends by its deadline."""

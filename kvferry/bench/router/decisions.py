@@ -10,8 +10,6 @@ from itertools import chain, islice
 from statistics import median
 from zlib import crc32
 
-import aiohttp
-
 from kvferry.bench.router.fleet import describe_node
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, generate_chats, tokenize
 from kvferry.clock import ManualClock
@@ -21,6 +19,7 @@ from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport
 from kvferry.metrics import Metrics
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
+from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import Call, VllmRequest
 from kvferry.router.cluster import Cluster
@@ -50,16 +49,15 @@ class DecisionResult:
 async def measure_decisions(placement: Placement, num_instances: int, num_decisions: int, *, has_stores: bool) -> DecisionResult:
     clock = ManualClock()
     cluster = Cluster(EmbeddedDirectory(clock), Channels(clock, math.inf), clock, Metrics(), create_policy(placement))
-    async with aiohttp.ClientSession() as session:
-        backend = VllmBackend(cluster, RouterConfig(placement=placement), session)
-        nodes = [describe_node("http://127.0.0.1", number) for number in range(num_instances)]
-        for node in chain(nodes, map(_describe_store, nodes) if has_stores else ()):
-            await cluster.directory.announce(node, 1e9)
-        cluster.apply_listing(await cluster.directory.nodes(), backend)
-        for status in cluster.registry.statuses():
-            cluster.registry.record_probe(status.pair, None, clock.now())
-            backend.prefixes.update(backend.monitors[status.pair.decode.name])
-        times = sorted(await _time_decisions(backend, clock, num_decisions, has_stores=has_stores))
+    backend = VllmBackend(cluster, RouterConfig(placement=placement), Session())
+    nodes = [describe_node("http://127.0.0.1", number) for number in range(num_instances)]
+    for node in chain(nodes, map(_describe_store, nodes) if has_stores else ()):
+        await cluster.directory.announce(node, 1e9)
+    cluster.apply_listing(await cluster.directory.nodes(), backend)
+    for status in cluster.registry.statuses():
+        cluster.registry.record_probe(status.pair, None, clock.now())
+        backend.prefixes.update(backend.monitors[status.pair.decode.name])
+    times = sorted(await _time_decisions(backend, clock, num_decisions, has_stores=has_stores))
     p99 = times[math.ceil(0.99 * num_decisions) - 1]
     return DecisionResult(placement.value, num_instances, has_stores, 1e3 * median(times), 1e3 * p99)
 

@@ -8,7 +8,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
-import aiohttp
 from pydantic_core import from_json, to_json
 
 from kvferry.config import Placement, RouterConfig
@@ -18,6 +17,7 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.api.auth import EngineKey
 from kvferry.router.backends.proxy.client import Client, filter_headers
+from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import ANY_MODEL, Instance, Pair
@@ -42,7 +42,7 @@ class ProxyBackend(ABC, Generic[M]):
 
     engine: ClassVar[str]
 
-    def __init__(self, cluster: Cluster, config: RouterConfig, session: aiohttp.ClientSession) -> None:
+    def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.cluster = cluster
         self.history = RoutingHistory() if config.placement is not Placement.LOAD else None
         self.max_failovers = config.max_failovers
@@ -176,7 +176,9 @@ class ProxyBackend(ABC, Generic[M]):
     def _create_monitor(self, client: Client, role: Role) -> M: ...
 
     def _forget(self, name: str) -> None:
-        self.monitors.pop(name).close()
+        monitor = self.monitors.pop(name)
+        monitor.close()
+        self._session.forget(monitor.client.url)
         self._names = {url: each for url, each in self._names.items() if each != name}
         self._drained.discard(name)
         del self._absent_since[name]

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import re
-import ssl
-from collections.abc import AsyncIterator, Mapping
-from functools import cache
+from collections.abc import Mapping
 from typing import Any
 
 import aiohttp
@@ -17,17 +14,15 @@ from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
 from kvferry.router.api.auth import EngineKey
-from kvferry.router.api.bulk import Outgoing, to_payload
-from kvferry.router.api.lending import make_lendable
+from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.proxy.bodies import parse, write
+from kvferry.router.backends.proxy.http.response import Response
+from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.blame import EngineError, UnexplainedError
 
-__all__ = ["Client", "EngineCrashedError", "filter_headers", "open_session", "quote_response"]
+__all__ = ["Client", "EngineCrashedError", "filter_headers", "quote_response"]
 
-_CONNECT_SECONDS = 3.0
 _DETOKENIZE_SECONDS = 10.0
-# Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
-_KEEPALIVE_SECONDS = 2.0
 _MAX_QUOTED_BYTES = 1000
 # The older and newer messages of vLLM's EngineDeadError. They must start the message, because other errors quote the request.
 _ENGINE_DEAD = re.compile(
@@ -43,27 +38,11 @@ class EngineCrashedError(Exception):
     """vLLM reported that its engine process has died."""
 
 
-def open_session() -> aiohttp.ClientSession:
-    return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEPALIVE_SECONDS, ssl=_create_tls_context()),
-        timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_SECONDS),
-        cookie_jar=aiohttp.DummyCookieJar(),  # Cookies must not leak between clients.
-        skip_auto_headers=("accept", "content-type", "user-agent"),
-    )
-
-
-@cache  # Loading the system's certificates takes tens of milliseconds.
-def _create_tls_context() -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    context.set_alpn_protocols(["http/1.1"])
-    return make_lendable(context)
-
-
 def filter_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the end-to-end headers, joining repeated ones (RFC 9110, 5.3). Non-ASCII values are ambiguous and dropped."""
     kept: dict[str, str] = {}
-    for name, value in ((name.lower(), value) for name, value in headers.items()):
-        if name not in _PER_HOP_HEADERS and value.isascii():
+    for given, value in headers.items():
+        if (name := given.lower()) not in _PER_HOP_HEADERS and value.isascii():
             kept[name] = f"{kept[name]}, {value}" if name in kept else value
     return kept
 
@@ -75,39 +54,28 @@ def quote_response(path: str, status: int, body: bytes) -> str:
 class Client:
     """Sends requests to one server. ``name`` is its URL without credentials, and ``tag`` a short hash of that."""
 
-    def __init__(self, session: aiohttp.ClientSession, url: str, key: EngineKey) -> None:
+    def __init__(self, session: Session, url: str, key: EngineKey) -> None:
         self.key = key
         self.name = redact(url)
         self.tag = hashlib.blake2b(self.name.encode(), digest_size=6).hexdigest()
         self._session = session
-        self._url = url
+        self.url = url
 
-    @contextlib.asynccontextmanager
     async def open(
         self, path: str, headers: Mapping[str, str], body: Outgoing | None = None, *, allowed: tuple[int, ...] = (501,)
-    ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a GET, or a POST if there is a body. Leaving the context early aborts the request in the engine.
+    ) -> Response:
+        """Send a GET, or a POST if there is a body, and return the response once its headers have arrived. Close it after use.
 
         Raises:
             EngineCrashedError: The response says that the engine died.
             OverloadedError: The router is out of descriptors.
             PeerUnavailableError: The connection failed, or the status is another 5xx that is not ``allowed``.
         """
-        data = None if body is None else to_payload(body)
-        method = "GET" if body is None else "POST"
-        try:
-            async with self._session.request(
-                method, self._url + path, data=data, headers=headers, allow_redirects=False
-            ) as response:
-                if response.status < 500 or response.status in allowed:
-                    yield response
-                    return
-                why = quote_response(path, response.status, await response.read())
-        except aiohttp.ClientError as error:
-            if overloaded := explain_exhaustion(error, "the router"):
-                raise overloaded from None
-            why = redact(str(error)) or type(error).__name__
-        raise self.classify_failure(why)
+        response = await self._session.request(self.url, path, headers, body)
+        if response.status < 500 or response.status in allowed:
+            return response
+        with response:
+            raise self.classify_failure(quote_response(path, response.status, await response.read()))
 
     def classify_failure(self, why: str, *, is_internal: bool = False) -> EngineCrashedError | PeerUnavailableError:
         """Return the exception for a connection failure or a server error. ``is_internal`` means that its status is 500."""
@@ -133,7 +101,7 @@ class Client:
     async def open_websocket(self, path: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
         """Open a WebSocket. Raises WSServerHandshakeError for a 4xx response, and PeerUnavailableError for other failures."""
         try:
-            return await self._session.ws_connect(self._url + path, headers=headers)
+            return await self._session.open_websocket(self.url + path, headers)
         except aiohttp.ClientError as error:
             if overloaded := explain_exhaustion(error, "the router"):
                 raise overloaded from None
@@ -146,7 +114,7 @@ class Client:
     async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: Outgoing | None = None) -> tuple[int, bytes]:
         """Return the status and body of one of the router's own requests. Raises PeerUnavailableError."""
         try:
-            async with self.open(path, headers or {}, body) as response:
+            with await self.open(path, headers or {}, body) as response:
                 return response.status, await response.read()
         except EngineCrashedError as error:
             raise PeerUnavailableError("the vLLM engine has crashed", where=Where(peer=self.name), why=str(error)) from None

@@ -67,7 +67,7 @@ def build_headers(exchange: Exchange, body_id: object = None) -> dict[str, str]:
     """Return the headers for the engines. ``body_id`` is a request ID in the body, which a header of ours would override."""
     ids = secrets.token_hex(24)
     trace = f"00-{ids[:32]}-{ids[32:]}-01"  # W3C Trace Context, so that both instances share a trace.
-    headers = {"traceparent": trace, **filter_headers(exchange.headers), "accept-encoding": "identity"}
+    headers = {"traceparent": trace, **filter_headers(exchange.headers)}
     if (given := exchange.headers.get("x-request-id")) and given.isascii():
         return headers | {"x-request-id": given}
     if not isinstance(body_id, str):
@@ -153,8 +153,8 @@ def _annotate(request: ProxyRequest[Any], body: dict[str, Any]) -> None:
 
 def _record_usage(request: ProxyRequest[Any], found: dict[str, Any]) -> None:
     """Count the tokens, and make ``found`` describe the prompt as the prefill instance saw it."""
-    if request.prefill_response and (prefilled := usage.find_usage(parse(request.prefill_response))):
-        usage.adopt_prompt_usage(found, prefilled)
+    if request.prefill_usage:
+        usage.adopt_prompt_usage(found, request.prefill_usage)
     run, counts = request.run, usage.count(found)
     if "finish_reason" in found:  # SGLang's /generate reports each sequence on its own.
         run.prompt_tokens, run.completion_tokens = run.prompt_tokens + counts.prompt, run.completion_tokens + counts.output

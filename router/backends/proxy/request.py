@@ -7,12 +7,10 @@ import contextlib
 import math
 import re
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar, Generic, TypeVar
-
-import aiohttp
 
 from kvferry import tracing
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
@@ -20,7 +18,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.router import steps
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.api.folds import Folds
-from kvferry.router.backends.base import Attempt
+from kvferry.router.backends.base import Attempt, Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_set, measure_prompt
 from kvferry.router.backends.proxy.client import filter_headers, quote_response
@@ -28,10 +26,11 @@ from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
+from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.raw import outline
-from kvferry.router.backends.proxy.stream import read_body, read_events
+from kvferry.router.backends.proxy.stream import read_events
 from kvferry.router.blame import EngineError, RolloutError
 from kvferry.router.dispatch import Run
 from kvferry.router.instances import SGLANG, Pair
@@ -54,7 +53,7 @@ _HIT_WEIGHT = 4.0
 _REPORT_WAIT_SECONDS = 0.25
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Call:
     """A client request of ``size`` bytes.
 
@@ -89,7 +88,7 @@ class ProxyRequest(ABC, Generic[B]):
         status: Status of the response to pass on, together with ``headers``.
         refusal: Body of an instance's error response, to pass on if the run ends with InvalidRequestError or EngineError.
         model: The listed name of the model or adapter that it uses.
-        prefill_response: The body that the prefill instance returned for the client's prompt, if any.
+        prefill_usage: The usage that the prefill instance reported for the client's prompt, if any.
         aggregation_reason: Why the last attempt had no hand-off, if it had none.
         forward: Sends a framed HTTP chunk straight to the client, or returns False to receive it as output of the run.
         native: Lends the stream to the native relay, once the response has started.
@@ -114,7 +113,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.headers: dict[str, str] = {}
         self.is_stream = False
         self.refusal: bytes | None = None
-        self.prefill_response = b""
+        self.prefill_usage: dict[str, Any] | None = None
         self.aggregation_reason: str | None = None
         self.forward: Callable[[bytes], bool] = lambda _: False
         self.native: NativeStream | None = None
@@ -135,7 +134,7 @@ class ProxyRequest(ABC, Generic[B]):
             self._backend.history.record(self._prefixes, pair.key)
         self.refusal = None
         if not self.transcript:
-            self.prefill_response = b""
+            self.prefill_usage = None
         if self._backend.max_failovers and not self._obstacle and not self.transcript:
             self.journal = Journal(self.call.body, self.dialect)
         return self._create_attempt(pair)
@@ -239,19 +238,23 @@ class ProxyAttempt(ABC, Generic[M]):
         """Return the headers that the router adds for one instance of the pair."""
         return {}
 
-    async def _relay_decode(self, body: Outgoing | None) -> None:
-        """Send the decode request and emit its response."""
+    async def _relay_decode(self, body: Outgoing | None) -> Ending:
+        """Send the decode request, emit its response as it arrives, and return the end of it."""
         request, self._is_decoding = self._request, True
-        async with self._open(self._decode, body) as response:
+        with await self._open(self._decode, body) as response:
             if not self._continuation:
                 request.status, request.headers = response.status, filter_headers(response.headers)
                 request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
-            output = await (self._relay_events(response) if request.is_stream else read_body(response, self._call.folds))
+            output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
         if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
             raise failure
-        await self._run.emit(steps.Decoded(last=True), await self._inspect(output, last=True))
+        return steps.Decoded(last=True), await self._inspect(output, last=True)
 
-    async def _relay_events(self, response: aiohttp.ClientResponse) -> bytes:
+    async def _read_body(self, response: Response) -> bytes:
+        body = await response.read()
+        return await self._call.folds.fold(body) if self._call.folds else body
+
+    async def _relay_events(self, response: Response) -> bytes:
         """Emit a stream's events, and return the output that ends it."""
         request, events, is_done = self._request, b"", False
         async with contextlib.aclosing(
@@ -340,18 +343,19 @@ class ProxyAttempt(ABC, Generic[M]):
             await asyncio.wait({report}, timeout=_REPORT_WAIT_SECONDS)
             self._run.report = report.result() if report.done() else None
 
-    @contextlib.asynccontextmanager
-    async def _open(self, name: str, body: Outgoing | None) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def _open(self, name: str, body: Outgoing | None) -> Response:
+        """Send the call to an instance. Return a successful response, which the caller must close, or raise its failure."""
         headers = {**self._call.headers, **self._get_headers(name), **tracing.get_headers()}
         client = self._monitors[name].client
-        async with client.open(self._call.path, headers, body, allowed=(500, 501)) as response:
-            if response.status >= 400:
-                refusal = await response.read()
-                self._refusals[name] = refusal, response.status, filter_headers(response.headers)
-                if response.status == 500:
-                    raise client.classify_failure(quote_response(self._call.path, 500, refusal), is_internal=True)
-                raise InvalidRequestError(f"the engine refused the request with HTTP {response.status}")
-            yield response
+        response = await client.open(self._call.path, headers, body, allowed=(500, 501))
+        if response.status < 400:
+            return response
+        with response:
+            refusal = await response.read()
+        self._refusals[name] = refusal, response.status, filter_headers(response.headers)
+        if response.status == 500:
+            raise client.classify_failure(quote_response(self._call.path, 500, refusal), is_internal=True)
+        raise InvalidRequestError(f"the engine refused the request with HTTP {response.status}")
 
 
 def _split_events(events: bytes) -> list[bytes]:

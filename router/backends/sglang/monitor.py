@@ -101,7 +101,7 @@ class Monitor(ProxyMonitor):
             ):
                 if not self._settings:
                     await self._read_settings()
-                async with self.client.open("/ready", {}, allowed=(503,)) as response:
+                with await self.client.open("/ready", {}, allowed=(503,)) as response:
                     is_paused = response.status == 503
                 await self.list_models(self.client.key.get_headers())
                 await self._read_weights()
@@ -132,7 +132,7 @@ class Monitor(ProxyMonitor):
         return self._cluster.clock.now() - self._alive_at >= self._stall_seconds
 
     async def _read_settings(self) -> None:
-        async with self.client.open("/health", {}, allowed=(503,)) as response:
+        with await self.client.open("/health", {}, allowed=(503,)) as response:
             if response.status == 503:  # It is starting, or its forward pass has timed out.
                 kind = HungError if self._is_hung else PeerUnavailableError
                 raise kind("the instance failed", where=self._where, why="/health returned HTTP 503")

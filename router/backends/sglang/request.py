@@ -6,19 +6,18 @@ import asyncio
 import contextlib
 import re
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
-
-import aiohttp
 
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, UnknownModelError, Where
 from kvferry.router import steps
 from kvferry.router.api.bulk import Outgoing
+from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.bodies import find_stream_error, is_set, serialize_prompt, splice
+from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyAttempt, ProxyRequest
-from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.sglang import bodies
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
@@ -109,8 +108,8 @@ class _Attempt(ProxyAttempt[Monitor]):
         try:
             with _attribute_to_pair():
                 try:
-                    async with self._open(self._prefill, body) as response:
-                        answer = await read_body(response, self._call.folds)
+                    with await self._open(self._prefill, body) as response:
+                        answer = await self._read_body(response)
                 finally:
                     self._prefilled.set_result(answer)
                     self.ranks.release(self._prefill)
@@ -123,10 +122,12 @@ class _Attempt(ProxyAttempt[Monitor]):
         else:
             self._feedback.note_prefill(answer)
 
-    async def decode(self) -> None:
+    async def decode(self) -> Ending | None:
         try:
             with _attribute_to_pair():
-                await self._relay_decode(None if self._call.method == "GET" else self._decode_body or splice(self._call.body))
+                return await self._relay_decode(
+                    None if self._call.method == "GET" else self._decode_body or splice(self._call.body)
+                )
         except PeerUnavailableError as error:
             if error.where.stage is not Stage.HANDOFF or self._prefilled is None or self._is_answered:
                 raise
@@ -136,6 +137,7 @@ class _Attempt(ProxyAttempt[Monitor]):
             if not (_ABORT_REASON in error.why and self._prefilled.done() and self._prefilled.result()):
                 raise
             await self._report_abort(self._prefilled.result())
+            return None
 
     def abort(self, why: str) -> None:
         """Only stop counting the attempt, because SGLang aborts a request whose connection has closed."""
@@ -162,12 +164,10 @@ class _Attempt(ProxyAttempt[Monitor]):
             body = {**body, _RANK: ranks[self._prefill], _PREFILL_RANK: ranks[self._prefill]}
         return body, fields
 
-    @contextlib.asynccontextmanager
-    async def _open(self, name: str, body: Outgoing | None) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def _open(self, name: str, body: Outgoing | None) -> Response:
         """Also recognize a failed transfer on ``/v1/responses``, which wraps the scheduler's 500 in a 400."""
         try:
-            async with super()._open(name, body) as response:
-                yield response
+            return await super()._open(name, body)
         except InvalidRequestError:
             if name not in self._refusals or not _WRAPPED_TRANSFER_ERROR.match(refusal := self._refusals[name][0]):
                 raise

@@ -9,8 +9,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import aiohttp
-
 from kvferry.config import Placement, RouterConfig, SharePrompts
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.formats import strip_placement
@@ -19,6 +17,7 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import Overlap
@@ -45,7 +44,7 @@ class VllmBackend(ProxyBackend[Monitor]):
 
     engine = VLLM
 
-    def __init__(self, cluster: Cluster, config: RouterConfig, session: aiohttp.ClientSession) -> None:
+    def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         super().__init__(cluster, config, session)
         self.overlap = Overlap(splits_prefill=config.share_prompts is SharePrompts.IDLE)
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.

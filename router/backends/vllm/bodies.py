@@ -10,6 +10,7 @@ from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, splice
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.raw import Raw, outline
+from kvferry.router.backends.proxy.usage import find_usage
 from kvferry.types import RequestId
 
 __all__ = [
@@ -25,6 +26,7 @@ __all__ = [
     "limit_to_one_token",
     "params_in",
     "read",
+    "read_prefill",
     "serialize_prompt",
 ]
 
@@ -126,13 +128,19 @@ def limit_to_one_token(body: Mapping[str, Any]) -> dict[str, Any]:
     return {**rest, **limits, "stream": False}
 
 
+def read_prefill(answer: bytes) -> tuple[dict[str, Any], dict[str, Any] | None]:
+    """Return a prefill response's ``kv_transfer_params``, which are empty if the instance kept no KV, and its usage."""
+    try:
+        body = parse(answer)
+        params = body.get("kv_transfer_params")
+    except (ValueError, AttributeError):
+        return {}, None
+    return params if isinstance(params, dict) and params.get("do_remote_prefill") is not False else {}, find_usage(body)
+
+
 def params_in(answer: bytes) -> dict[str, Any] | None:
     """Extract ``kv_transfer_params`` from a prefill response, or return None if the instance kept no KV."""
-    try:
-        params = parse(answer)["kv_transfer_params"]
-    except (ValueError, KeyError, TypeError):
-        return None
-    return params if isinstance(params, dict) and params.get("do_remote_prefill") is not False else None
+    return read_prefill(answer)[0] or None
 
 
 def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:

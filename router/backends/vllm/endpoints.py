@@ -6,7 +6,6 @@ import contextlib
 import json
 import re
 import secrets
-from dataclasses import replace
 from functools import partial
 
 from kvferry.errors import InvalidRequestError, NotFoundError
@@ -60,7 +59,7 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     else:
         call = await offload(len(raw), _parse_form if path in _FORM_PATHS else _parse, path, exchange, raw)
     response_id = call.body.get("previous_response_id") if path == "/v1/responses" else None
-    call = replace(call, owner=call.owner or backend.find_response_owner(response_id), folds=exchange.folds)
+    call.owner, call.folds = call.owner or backend.find_response_owner(response_id), exchange.folds
     request = VllmRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
     try:
         await relay.serve(request, exchange)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import secrets
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
@@ -14,12 +13,12 @@ from kvferry.handoff import HandoffReport
 from kvferry.router import steps
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.api.folds import Folds
+from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.bodies import has_final_event
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
 from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyAttempt, ProxyRequest
-from kvferry.router.backends.proxy.stream import read_body
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
 from kvferry.router.backends.vllm.backend import VllmBackend
@@ -93,18 +92,19 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
         self._num_aborted = self._monitors[self._decode].num_aborted
 
-    async def prefill(self) -> None:
+    async def prefill(self) -> Ending | None:
         plan = self._plan_concurrent_dispatch()
         claim = self._held = plan.params if plan else self._name_transfer()
         self._is_prefilling = True
         self._monitors[self._prefill].note_request(request=self)
         sending = asyncio.create_task(self._send_prefill(claim))
         try:
-            async with self._report_crash(Part.PREFILL):
-                if plan and await self._wait_for_turn(plan, sending):
-                    self._params = plan.params
-                    await self._run.emit(steps.DecodeReady())
-                actual = await asyncio.shield(sending)
+            if plan and await self._wait_for_turn(plan, sending):
+                self._params = plan.params
+                await self._run.emit(steps.DecodeReady())
+            actual = await asyncio.shield(sending)
+        except EngineCrashedError as crash:
+            raise await self._report_crash(Part.PREFILL, crash) from None
         finally:
             self._is_prefilling = False
             self._prefilled.set()
@@ -112,24 +112,28 @@ class _Attempt(ProxyAttempt[Monitor]):
             if self._feedback.flight:
                 self._backend.overlap.release(self._feedback.flight)
             self._monitors[self._prefill].note_done(self)
-            sending.add_done_callback(_retrieve_error)
-            if not sending.done():
+            if sending.done():
+                _retrieve_error(sending)
+            else:
+                sending.add_done_callback(_retrieve_error)
                 self._abandon(sending, is_named=claim is not None)
         self._has_kv = bool(actual)
         if self._params is None:
             self._params, self._request.aggregation_reason = actual, None if actual else "not_kept"
-            await self._run.emit(steps.DecodeReady())
-        elif is_at(self._params, actual):
-            self._start_decode_clock()
-        else:
+            return steps.DecodeReady(), None
+        if not is_at(self._params, actual):
             raise StaleGrantError("the KV is not at the predicted address", why="the prefill instance's connector has changed")
+        self._start_decode_clock()
+        return None
 
-    async def decode(self) -> None:
+    async def decode(self) -> Ending:
         await self.reserve()  # An aggregated attempt starts here.
         if not self._is_prefilling:
             self._start_decode_clock()
-        async with self._report_crash(Part.DECODE):
-            await self._relay_decode(self._build_decode_body())
+        try:
+            return await self._relay_decode(self._build_decode_body())
+        except EngineCrashedError as crash:
+            raise await self._report_crash(Part.DECODE, crash) from None
 
     async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
         if isinstance(error, RolloutError):  # A stream has refused its rank.
@@ -216,9 +220,10 @@ class _Attempt(ProxyAttempt[Monitor]):
     async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         body = bodies.for_prefill(self._body, claim, **self._get_prompt_params())
-        async with self._open(self._prefill, body) as response:
-            answer = await read_body(response, Folds())  # Its bulk, such as the prompt's token IDs, is not needed.
-        params = self._held = bodies.params_in(answer) or {}
+        with await self._open(self._prefill, body) as response:
+            answer = await Folds().fold(await response.read())  # Its bulk, such as the prompt's token IDs, is not needed.
+        params, usage = bodies.read_prefill(answer)
+        self._held = params
         self._monitors[self._prefill].note_connector(bodies.keepers(params)[1])
         if self._is_aborted:
             self.abort("the attempt ended during its prefill")
@@ -226,7 +231,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._feedback.note_prefill(answer)
         self._backend.overlap.note_response(self._prefill, params)
         if not self._continuation:  # Its prompt is longer than the call's.
-            self._request.prefill_response = answer
+            self._request.prefill_usage = usage
             self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
         return params
 
@@ -274,18 +279,14 @@ class _Attempt(ProxyAttempt[Monitor]):
             self._held = None  # Output that starts after prefill has finished shows that decode has dealt with the KV.
         return output
 
-    @contextlib.asynccontextmanager
-    async def _report_crash(self, part: Part) -> AsyncIterator[None]:
-        try:
-            yield
-        except EngineCrashedError as crash:
-            where = Where(part.stage, self._prefill if part is Part.PREFILL else self._decode)
-            hint = "The request was not retried, because it may have caused the crash."
-            error = InternalError("the vLLM engine crashed", where=where, why=str(crash), hint=hint)
-            if part is Part.PREFILL:
-                self._backend.overlap.forget(self._prefill)
-            await self._run.emit(steps.Failed(part, error, crashed=True, has_run=part is Part.DECODE and self._has_run()))
-            raise error from None
+    async def _report_crash(self, part: Part, crash: EngineCrashedError) -> InternalError:
+        where = Where(part.stage, self._prefill if part is Part.PREFILL else self._decode)
+        hint = "The request was not retried, because it may have caused the crash."
+        error = InternalError("the vLLM engine crashed", where=where, why=str(crash), hint=hint)
+        if part is Part.PREFILL:
+            self._backend.overlap.forget(self._prefill)
+        await self._run.emit(steps.Failed(part, error, crashed=True, has_run=part is Part.DECODE and self._has_run()))
+        return error
 
 
 async def _linger(sending: asyncio.Task[dict[str, Any]]) -> None:

@@ -5,9 +5,10 @@ import contextlib
 from itertools import pairwise
 from random import Random
 
-import aiohttp
 import pytest
 
+from kvferry.errors import PeerUnavailableError
+from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.stream import read_events
 
 END = b"0\r\n\r\n"
@@ -19,7 +20,7 @@ def frame(payload):
 
 @contextlib.asynccontextmanager
 async def open_response():
-    """Yield a chunked response whose body the test feeds to the connection's protocol."""
+    """Yield a chunked response, and the connection to which the test feeds its body."""
 
     async def respond(reader, writer):
         with contextlib.closing(writer):
@@ -30,11 +31,10 @@ async def open_response():
 
     closed = asyncio.Event()
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
-        async with (
-            aiohttp.ClientSession() as session,
-            session.get(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}") as response,
-        ):
-            yield response
+        connection = Connection("engine", Connection.abort)
+        await asyncio.get_running_loop().create_connection(lambda: connection, *server.sockets[0].getsockname())
+        with await connection.send(b"GET / HTTP/1.1\r\n\r\n", b"") as response:
+            yield response, connection
         await closed.wait()
 
 
@@ -56,16 +56,14 @@ async def relay(packets, rng=None):
             await pause(1)
             outputs.append((events, False))
 
-    async with open_response() as response:
-        transport, protocol = response.connection.transport, response.connection.protocol
+    async with open_response() as (response, connection):
         consuming = asyncio.create_task(consume())
         for packet in packets:
             await pause(3)
-            transport.get_protocol().data_received(packet)
+            connection.data_received(packet)
         if packets[-1] != END:
-            transport.abort()
+            connection.transport.abort()
         await consuming
-        assert transport.get_protocol() is protocol
     return outputs
 
 
@@ -80,30 +78,29 @@ async def test_payload_that_looks_like_a_chunk_is_not_forwarded():
     assert b"".join(events for events, _ in outputs) == b"a\n\nx\n\n" + inner
 
 
-async def test_a_chunk_that_the_parser_holds_after_backpressure_is_not_overtaken():
-    async with open_response() as response:
-        transport, protocol, outputs = response.connection.transport, response.connection.protocol, []
+async def test_a_chunk_that_the_reader_has_yet_to_take_is_not_overtaken():
+    async with open_response() as (response, connection):
+        outputs = []
         batches = read_events(response, lambda chunk: outputs.append(chunk[3:-2]) or True)
         reading = asyncio.ensure_future(anext(batches))
         await asyncio.sleep(0)
-        transport.get_protocol().data_received(frame(b"a\n\n"))
-        await reading
-        protocol.pause_reading()
-        protocol.resume_reading()
-        transport.get_protocol().data_received(frame(b"b\n\n"))
-        reading = asyncio.ensure_future(anext(batches))
-        reading.add_done_callback(lambda done: outputs.append(done.result()[0]))
-        for _ in range(3):
-            await asyncio.sleep(0)
+        for packet in (frame(b"a\n\n"), frame(b"b\n\n")):
+            connection.data_received(packet)
+        outputs.append((await reading)[0])
         for packet in (frame(b"c\n\n"), END):
-            transport.get_protocol().data_received(packet)
-        await asyncio.wait([reading])
+            connection.data_received(packet)
         outputs += [events async for events, _ in batches]
-    assert b"".join(outputs) == b"b\n\nc\n\n"
+    assert b"".join(outputs) == b"a\n\nb\n\nc\n\n"
+
+
+async def test_a_chunk_after_the_start_of_its_size_is_not_forwarded():
+    payload = b"x" * 17 + b"\n\n"
+    outputs = await relay([frame(b"a\n\n") + b"1", frame(b"b\n\n"), payload[5:] + b"\r\n", END])
+    assert outputs == [(b"a\n\n", False), (b"b\n\n", False), (b"\r\n" + payload[5:], False), (b"", False)]
 
 
 async def test_a_lost_connection_raises():
-    with pytest.raises(aiohttp.ClientPayloadError):
+    with pytest.raises(PeerUnavailableError, match="disconnected during its response"):
         await relay([frame(b"a\n\n"), frame(b"b\n\n")])
 
 

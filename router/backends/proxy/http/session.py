@@ -1,0 +1,204 @@
+"""Opens connections to the engines' servers, and keeps idle ones for the next request."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import math
+import socket
+import ssl
+from collections import deque
+from collections.abc import Mapping
+from functools import cache, lru_cache, partial
+from typing import Any
+
+import aiohttp
+from aiohappyeyeballs import start_connection
+from yarl import URL
+
+from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
+from kvferry.open_files import explain_exhaustion
+from kvferry.redact import redact
+from kvferry.router.api.lending import make_lendable
+from kvferry.router.api.spliced import Outgoing
+from kvferry.router.backends.proxy.http.connection import Connection
+from kvferry.router.backends.proxy.http.response import Response
+
+__all__ = ["Session", "create_tls_context"]
+
+_CONNECT_SECONDS = 3.0
+# Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
+_KEEPALIVE_SECONDS = 2.0
+_DNS_SECONDS = 10.0
+_NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305
+
+
+@cache  # Loading the system's certificates takes tens of milliseconds.
+def create_tls_context() -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    context.set_alpn_protocols(["http/1.1"])
+    return make_lendable(context)
+
+
+class Session:
+    """Sends requests to any number of servers. It follows no redirects, keeps no cookies and uses no proxy."""
+
+    def __init__(self) -> None:
+        self._servers: dict[str, _Server] = {}
+        self._sweep: asyncio.TimerHandle | None = None
+        self._websockets: aiohttp.ClientSession | None = None
+        create_tls_context()
+
+    async def request(self, url: str, path: str, headers: Mapping[str, str], body: Outgoing | None) -> Response:
+        """Send a GET, or a POST if there is a body, and return the response once its headers have arrived.
+
+        Args:
+            url: The server's base URL. Credentials in it replace an ``authorization`` header.
+            headers: End-to-end headers with lower-case names.
+
+        Raises:
+            OverloadedError: The router is out of descriptors.
+            PeerUnavailableError: The connection failed.
+        """
+        if (server := self._servers.get(url)) is None:
+            server = self._servers[url] = _Server(url)
+        head = server.build_head(path, headers, body)
+        if connection := server.take_idle():
+            try:
+                return await connection.send(head, body or b"")
+            except PeerUnavailableError:
+                if body is not None:  # A GET is repeated, because the server may just have closed the idle connection.
+                    raise
+        connection = await server.connect(Connection(server.name, partial(self._keep, server)))
+        return await connection.send(head, body or b"")
+
+    async def open_websocket(self, url: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
+        """Open a WebSocket with aiohttp's client. Raises ClientError."""
+        if self._websockets is None:
+            self._websockets = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=0, ssl=create_tls_context()),
+                timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_SECONDS),
+                cookie_jar=aiohttp.DummyCookieJar(),  # Cookies must not leak between clients.
+                skip_auto_headers=("accept", "user-agent"),
+            )
+        return await self._websockets.ws_connect(url, headers=headers)
+
+    def forget(self, url: str) -> None:
+        """Release what is kept for a server that has left."""
+        if server := self._servers.pop(url, None):
+            server.is_forgotten = True
+            server.close_idle(math.inf)
+
+    async def close(self) -> None:
+        """Close the idle connections, and each other one when its response ends."""
+        if self._sweep:
+            self._sweep.cancel()
+        for url in [*self._servers]:
+            self.forget(url)
+        if self._websockets:
+            await self._websockets.close()
+        await asyncio.sleep(0)  # Transports close their sockets in the loop's next iteration.
+
+    def _keep(self, server: _Server, connection: Connection) -> None:
+        if server.is_forgotten:
+            connection.abort()
+            return
+        server.idle.append((server.loop.time() + _KEEPALIVE_SECONDS, connection))
+        if self._sweep is None:
+            self._sweep = server.loop.call_later(_KEEPALIVE_SECONDS, self._close_expired)
+
+    def _close_expired(self) -> None:
+        loop = asyncio.get_running_loop()
+        for server in self._servers.values():
+            server.close_idle(loop.time())
+        has_idle = any(server.idle for server in self._servers.values())
+        self._sweep = loop.call_later(_KEEPALIVE_SECONDS, self._close_expired) if has_idle else None
+
+
+class _Server:
+    """One base URL. ``idle`` has its idle connections with their expiry times, oldest first."""
+
+    def __init__(self, url: str) -> None:
+        self.name = redact(url)
+        self.loop = asyncio.get_running_loop()
+        self.idle: deque[tuple[float, Connection]] = deque()
+        self.is_forgotten = False
+        try:
+            self._url = URL(url)
+        except ValueError:  # Its message may quote a password.
+            raise self._create_error("its URL is not valid") from None
+        if self._url.scheme not in ("http", "https") or not self._url.raw_host:
+            raise self._create_error("its URL needs http:// or https:// and a host")
+        credentials = f"{self._url.user or ''}:{self._url.password or ''}"
+        self._headers = {"host": str(self._url.host_port_subcomponent), "accept-encoding": "identity"}
+        if credentials != ":":
+            self._headers["authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
+        self._prefix = self._url.raw_path.rstrip("/")
+        self._lookup: asyncio.Task[list[Any] | tuple[Any, ...]] | None = None
+        self._looked_up_at = -math.inf
+
+    def build_head(self, path: str, headers: Mapping[str, str], body: Outgoing | None) -> bytes:
+        fields = {**headers, **self._headers}
+        if body is not None:
+            fields["content-length"] = str(len(body))
+        lines = "\r\n".join(map(": ".join, fields.items()))
+        if not lines.count("\r") == lines.count("\n") == len(fields) - 1:
+            raise InvalidRequestError("a header contains a line break")
+        return f"{'GET' if body is None else 'POST'} {self._prefix}{_quote(path)} HTTP/1.1\r\n{lines}\r\n\r\n".encode()
+
+    def take_idle(self) -> Connection | None:
+        while self.idle:
+            expires_at, connection = self.idle.pop()
+            if self.loop.time() < expires_at and not connection.transport.is_closing():
+                return connection
+            connection.abort()
+        return None
+
+    def close_idle(self, now: float) -> None:
+        while self.idle and self.idle[0][0] <= now:
+            self.idle.popleft()[1].abort()
+
+    async def connect(self, connection: Connection) -> Connection:
+        tls = create_tls_context() if self._url.scheme == "https" else None
+        try:
+            async with asyncio.timeout(_CONNECT_SECONDS):
+                sock = await start_connection(await self._find_addresses(), happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
+                name = str(self._url.raw_host).rstrip(".") if tls else None
+                await self.loop.create_connection(lambda: connection, sock=sock, ssl=tls, server_hostname=name)
+        except (OSError, UnicodeError) as error:
+            why = str(error) or (f"no response in {_CONNECT_SECONDS:g} s" if isinstance(error, TimeoutError) else repr(error))
+            raise explain_exhaustion(error, "the router") or self._create_error(f"cannot connect: {why}") from None
+        return connection
+
+    async def _find_addresses(self) -> list[Any]:
+        """Resolve the host once for all the connections of a burst, and start each at another of its addresses."""
+        if self._lookup is None or (self._lookup.done() and self.loop.time() - self._looked_up_at > _DNS_SECONDS):
+            self._lookup = self.loop.create_task(self._look_up())
+        lookup = self._lookup
+        found = lookup.result() if lookup.done() else await asyncio.shield(lookup)
+        if isinstance(found, tuple):
+            raise OSError(*found)
+        addresses = [*found]
+        found.append(found.pop(0))
+        return addresses
+
+    async def _look_up(self) -> list[Any] | tuple[Any, ...]:
+        """Return the addresses, or the arguments of the error. No request may be left to receive an exception."""
+        address, self._looked_up_at = (self._url.raw_host, self._url.port), -math.inf
+        try:
+            try:  # This needs no thread.
+                found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+            except socket.gaierror:
+                found = await self.loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:
+            return error.args if isinstance(error, OSError) else (str(error),)
+        self._looked_up_at = self.loop.time()
+        return [*found]
+
+    def _create_error(self, why: str) -> PeerUnavailableError:
+        return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
+
+
+@lru_cache(maxsize=128)
+def _quote(path: str) -> str:
+    return URL(f"http://host{path}").raw_path_qs
