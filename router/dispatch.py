@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar, assert_never
+from typing import Any, Generic, TypeVar, assert_never
 
 from kvferry import tracing
 from kvferry.errors import KvferryError, Reason, Stage
@@ -27,6 +26,7 @@ from kvferry.router.instances import Pair
 from kvferry.router.lifecycle import Attempts, Rules
 from kvferry.router.request_failures import RequestFailures, locate_error
 from kvferry.router.scheduling.policy import Demand, Progress
+from kvferry.router.step_tasks import Step, StepTasks
 from kvferry.router.steps import Part
 from kvferry.router.timeline import Timeline
 
@@ -43,14 +43,6 @@ _LOST_SECONDS = 2.0
 # Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
 _ENDED: Any = None
 _SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
-
-
-class _Step(NamedTuple):
-    """``done`` is the event that follows ``work`` if that succeeds."""
-
-    part: Part
-    work: Callable[[], Awaitable[Ending | None]]
-    done: steps.Event | None
 
 
 class Run(Generic[T]):
@@ -95,12 +87,8 @@ class Run(Generic[T]):
         self._rules = rules
         self._idle_seconds = idle_seconds
         self._only = only
-        self._context = contextvars.copy_context()  # Steps start each other, but their spans are siblings.
         self._machine = Attempts(rules)
-        self._tasks: dict[Part, asyncio.Task[None]] = {}
-        # The task of a step that is reporting its end, and the step that it runs next. A new task costs more than most steps.
-        self._free_task: asyncio.Task[None] | None = None
-        self._next_step: _Step | None = None
+        self._steps = StepTasks()
         self._outputs: deque[T] = deque()
         self._readable, self._drained = asyncio.Event(), asyncio.Event()
         self.feedback = Feedback(None, self._now)
@@ -171,9 +159,9 @@ class Run(Generic[T]):
 
         Raises CancelledError if the state machine has cancelled the calling task, possibly in response to this event.
         """
-        if self._is_in_step():
+        if self._steps.is_in_step():
             self._report(event, output)
-        if not self._is_in_step():
+        if not self._steps.is_in_step():
             await asyncio.sleep(0)  # Delivers the pending cancellation.
         elif self._rules.streams and len(self._outputs) >= _MAX_BUFFERED:
             self._drained.clear()
@@ -193,10 +181,6 @@ class Run(Generic[T]):
         """Count outputs that went straight to the client, the last of them ``seconds_ago``."""
         self.last_token_at = self._now() - seconds_ago
         self.feedback.num_outputs += num_outputs
-
-    def _is_in_step(self) -> bool:
-        """Return whether the calling task is a live step. Kept in a variable, a cancelled task would be a reference cycle."""
-        return asyncio.current_task() in self._tasks.values()
 
     def _report(self, event: steps.Event, output: T | None = None) -> None:
         self.permit.note_event(event)
@@ -255,7 +239,7 @@ class Run(Generic[T]):
                 case steps.StartTimer(seconds):
                     self._start(Part.CHOICE, partial(asyncio.sleep, seconds), steps.TimerFired())
                 case steps.Cancel(part):
-                    self._cancel(part)
+                    self._steps.cancel(part)
                 case steps.Revoke(why):
                     self._attempt.abort(why)
                 case steps.Blame(part, error):
@@ -275,60 +259,28 @@ class Run(Generic[T]):
                     assert_never(command)
 
     def _start(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.Event | None = None) -> None:
-        step = _Step(part, work, done)
-        if self._free_task and not self._next_step:
-            self._tasks[part], self._next_step = self._free_task, step
-        else:
-            self._tasks[part] = asyncio.create_task(self._run_steps(step), context=self._context.copy())
+        self._steps.start(Step(part, partial(self._run_step, part, work, done), self._report))
 
-    def _cancel(self, part: Part) -> None:
-        if (task := self._tasks.pop(part)) is not self._free_task:
-            task.cancel()
-        elif self._next_step and self._next_step.part is part:
-            self._next_step = None
-
-    async def _run_steps(self, step: _Step | None) -> None:
-        while step:
-            ending, done = None, step.done
-            try:
-                ending = await self._run_step(step.part, step.work)
-            except KvferryError as error:
-                done = steps.Failed(step.part, locate_error(error, step.part, self.pair))
-            step = self._finish_step(step.part, ending, done)
-
-    async def _run_step(self, part: Part, work: Callable[[], Awaitable[Ending | None]]) -> Ending | None:
+    async def _run_step(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.Event | None) -> list[Ending]:
+        """Return the event that ``work`` returns, if any, and then ``done``. If it fails, return only that."""
         span = self.timeline.begin(_SPANS[part], self._now()) if part in _SPANS else None
         try:
             with tracing.start_child(part.value, is_call=part is not Part.CHOICE) if tracing.is_enabled() else tracing.NO_SPAN:
                 tracing.annotate(attempt=self._machine.attempt)
                 try:
-                    return await work()
+                    ending = await work()
                 except KvferryError as error:
                     raise error if part is Part.CHOICE or self._end else await self._attempt.diagnose(part, error) from None
-        except KvferryError:
-            raise
+        except KvferryError as error:
+            ending, done = None, steps.Failed(part, locate_error(error, part, self.pair))
         except Exception as error:
             log.exception("internal error during %s", part.value)
-            raise RouterError(f"{part.value} failed", why=type(error).__name__) from None
+            failure = RouterError(f"{part.value} failed", why=type(error).__name__)
+            ending, done = None, steps.Failed(part, locate_error(failure, part, self.pair))
         finally:
             if span is not None:
                 span.end = self._now()
-
-    def _finish_step(self, part: Part, ending: Ending | None, done: steps.Event | None) -> _Step | None:
-        """Report the last events of the calling step unless it was cancelled, and return a step that they have started."""
-        if not self._is_in_step():
-            return None
-        self._free_task = asyncio.current_task()
-        try:
-            if ending:
-                self._report(*ending)
-            if done and self._tasks.get(part) is self._free_task:
-                self._report(done)
-            if self._tasks.get(part) is self._free_task and not (self._next_step and self._next_step.part is part):
-                del self._tasks[part]
-            return self._next_step
-        finally:
-            self._free_task = self._next_step = None
+        return [*filter(None, (ending, done and (done, None)))]
 
     async def _choose(self) -> Ending:
         pair = self._only
@@ -427,8 +379,7 @@ class Run(Generic[T]):
 
     def _end_attempt(self) -> None:
         self._may_bypass = self._has_decoded = False
-        for part in [*self._tasks]:
-            self._cancel(part)
+        self._steps.cancel_all()
         self.feedback.finish(is_complete=self._end is not None and self._end.error is None)
         if self.pair is not None:
             self._attempt.abort("the attempt ended")

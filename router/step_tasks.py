@@ -1,0 +1,71 @@
+"""Runs the steps of a request as tasks that can be cancelled one by one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, NamedTuple
+
+from kvferry.router.backends.base import Ending
+from kvferry.router.steps import Event, Part
+
+__all__ = ["Step", "StepTasks"]
+
+
+class Step(NamedTuple):
+    """``work`` returns the step's last events. ``report`` receives each of them, unless the step has been cancelled by then."""
+
+    part: Part
+    work: Callable[[], Awaitable[Sequence[Ending]]]
+    report: Callable[[Event, Any], None]
+
+
+class StepTasks:
+    """The live steps of one request. A step that another one's last event starts takes over its task, which saves a new one."""
+
+    def __init__(self) -> None:
+        self._context = contextvars.copy_context()  # Steps start each other, but their spans are siblings.
+        self._tasks: dict[Part, asyncio.Task[None]] = {}
+        self._free: asyncio.Task[None] | None = None  # The task of the step that is reporting its last events.
+        self._next: Step | None = None  # The step that it will run.
+
+    def is_in_step(self) -> bool:
+        """Return whether the calling task is a live step. Kept in a variable, a cancelled task would be a reference cycle."""
+        return asyncio.current_task() in self._tasks.values()
+
+    def start(self, step: Step) -> None:
+        if self._free and not self._next:
+            self._tasks[step.part], self._next = self._free, step
+        else:
+            self._tasks[step.part] = asyncio.create_task(self._run(step), context=self._context.copy())
+
+    def cancel(self, part: Part) -> None:
+        if (task := self._tasks.pop(part)) is not self._free:
+            task.cancel()
+        elif self._next and self._next.part is part:
+            self._next = None
+
+    def cancel_all(self) -> None:
+        for part in [*self._tasks]:
+            self.cancel(part)
+
+    async def _run(self, step: Step | None) -> None:
+        while step:
+            step = self._finish(step, await step.work())
+
+    def _finish(self, step: Step, endings: Sequence[Ending]) -> Step | None:
+        """Report the last events of the calling step, and return the first step that they have started."""
+        self._free = asyncio.current_task()
+        try:
+            for ending in endings:
+                if self._is_live(step):
+                    step.report(*ending)
+            if self._is_live(step):
+                del self._tasks[step.part]
+            return self._next
+        finally:
+            self._free = self._next = None
+
+    def _is_live(self, step: Step) -> bool:
+        return self._tasks.get(step.part) is self._free and not (self._next and self._next.part is step.part)

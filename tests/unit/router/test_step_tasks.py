@@ -1,0 +1,76 @@
+"""Steps that share a task behave as if each had its own."""
+
+import asyncio
+
+from kvferry.router.step_tasks import Step, StepTasks
+from kvferry.router.steps import Part
+
+
+class Request:
+    """Each event is a function, which reporting calls. ``log`` has the starts and cancellations of the steps."""
+
+    def __init__(self):
+        self.steps, self.log, self.tasks, self.proceed = StepTasks(), [], {}, asyncio.Event()
+
+    def start(self, part, *events, waits=False):
+        async def work():
+            self.log.append(part)
+            self.tasks[part] = asyncio.current_task()
+            assert self.steps.is_in_step()
+            try:
+                if waits:
+                    await self.proceed.wait()
+            except asyncio.CancelledError:  # A step may swallow it.
+                self.log.append(("cancelled", part))
+            return [(event, None) for event in events]
+
+        self.steps.start(Step(part, work, lambda event, _: event()))
+
+    async def settle(self):
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return self.log
+
+
+async def test_the_first_step_that_an_ending_starts_takes_over_the_task():
+    request = Request()
+    request.start(Part.GRANT, lambda: (request.start(Part.PREFILL, waits=True), request.start(Part.DECODE, waits=True)))
+    assert await request.settle() == [Part.GRANT, Part.PREFILL, Part.DECODE]
+    assert request.tasks[Part.GRANT] is request.tasks[Part.PREFILL] is not request.tasks[Part.DECODE]
+    request.steps.cancel(Part.PREFILL)
+    assert (await request.settle())[3:] == [("cancelled", Part.PREFILL)]
+    request.steps.cancel_all()
+    assert (await request.settle())[4:] == [("cancelled", Part.DECODE)]
+
+
+async def test_a_retry_outlives_the_cancellation_of_the_step_that_failed():
+    request = Request()
+    request.start(Part.PREFILL, lambda: (request.steps.cancel_all(), request.start(Part.CHOICE, waits=True)), request.log.clear)
+    assert await request.settle() == [Part.PREFILL, Part.CHOICE]
+    request.proceed.set()
+    assert await request.settle() == [Part.PREFILL, Part.CHOICE]
+
+
+async def test_a_step_that_is_cancelled_before_it_begins_never_runs():
+    request = Request()
+    request.start(Part.PREFILL, lambda: request.start(Part.DECODE), request.steps.cancel_all)
+    assert await request.settle() == [Part.PREFILL]
+
+
+async def test_a_step_can_be_followed_by_one_of_the_same_part():
+    request = Request()
+    request.start(Part.CHOICE, lambda: request.start(Part.CHOICE, waits=True))
+    await request.settle()
+    request.steps.cancel(Part.CHOICE)
+    assert await request.settle() == [Part.CHOICE, Part.CHOICE, ("cancelled", Part.CHOICE)]
+
+
+async def test_a_cancelled_step_reports_nothing_even_if_its_part_runs_again():
+    request = Request()
+    request.start(Part.DECODE, request.log.clear, waits=True)
+    await request.settle()
+    request.steps.cancel_all()
+    request.start(Part.DECODE, lambda: request.log.append("reported"), waits=True)
+    await request.settle()
+    request.proceed.set()
+    assert await request.settle() == [Part.DECODE, ("cancelled", Part.DECODE), Part.DECODE, "reported"]
