@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
+from functools import cached_property
 from typing import NewType
 
 __all__ = [
@@ -134,11 +135,11 @@ class Role(Enum):
     STORE = "store"
     """Runs no requests. The node caches blocks for an engine whose own KV cache is elsewhere."""
 
-    @property
+    @cached_property
     def prefills(self) -> bool:
         return self in (Role.PREFILL, Role.BOTH)
 
-    @property
+    @cached_property
     def decodes(self) -> bool:
         return self in (Role.DECODE, Role.BOTH)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import product
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
@@ -75,9 +77,11 @@ class RecordIndex:
 
     def __init__(self) -> None:
         self.groups: dict[tuple[str, str, int], dict[KvFormat, dict[str, Record]]] = {}
+        self._classes: dict[tuple[str, str], list[tuple[Iterable[Record], Iterable[Record]]]] = {}
 
     def update(self, record: Record, side: int, *, include: bool) -> None:
         instance = record.instance
+        self._classes.clear()
         for model in instance.models:
             formats = self.groups.setdefault((instance.kv_format.engine, model, side), {})
             group = formats.setdefault(instance.kv_format, {})
@@ -92,6 +96,15 @@ class RecordIndex:
 
     def find(self, engine: str, model: str, side: int) -> list[tuple[KvFormat, dict[str, Record]]]:
         return [item for name in dict.fromkeys((model, ANY_MODEL)) for item in self.groups.get((engine, name, side), {}).items()]
+
+    def find_classes(self, engine: str, model: str) -> list[tuple[Iterable[Record], Iterable[Record]]]:
+        """Return the prefill and the decode records of each compatible combination of formats. The result is cached."""
+        if (classes := self._classes.get((engine, model))) is None:
+            pairs = product(self.find(engine, model, 0), self.find(engine, model, 1))
+            classes = [(one.values(), other.values()) for (ours, one), (theirs, other) in pairs if not ours.find_mismatch(theirs)]
+            if (engine, model, 0) in self.groups or (engine, model, 1) in self.groups:  # A client can name any model.
+                self._classes[engine, model] = classes
+        return classes
 
     def find_partners(self, instance: Instance, side: int) -> list[Record]:
         groups = self.find(instance.kv_format.engine, instance.models[0], 1 - side)

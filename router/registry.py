@@ -178,9 +178,7 @@ class Registry:
 
     def find_ready(self, model: str, engine: str = REFERENCE) -> Iterator[tuple[Iterable[Record], Iterable[Record]]]:
         """Yield the ready prefill and decode instances of a model for each compatible combination of KV formats."""
-        for (ours, prefills), (theirs, decodes) in product(*(self._table.ready.find(engine, model, side) for side in _SIDES)):
-            if not ours.find_mismatch(theirs):
-                yield prefills.values(), decodes.values()
+        return iter(self._table.ready.find_classes(engine, model))
 
     def list_ready(self, model: str, engine: str, side: int) -> list[str]:
         """Return the names of a model's ready prefill (side 0) or decode (side 1) instances."""

@@ -9,9 +9,10 @@ dictionaries of plain bytes, whereas sets would cost it 0.2 s per million blocks
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import count, groupby
+from itertools import count, groupby, starmap
 
 from kvferry.errors import OverloadedError
 from kvferry.keys import BlockKey
@@ -31,6 +32,7 @@ __all__ = [
 ]
 
 TAG_BYTES = 4
+_TAG = re.compile(b"." * TAG_BYTES, re.DOTALL)
 
 # At 150 bytes per placement, this limits the index to 3 GB.
 _MAX_PLACEMENTS = 20_000_000
@@ -77,7 +79,7 @@ def key_bits(key: BlockKey) -> int:
 
 def split(tags: bytes) -> frozenset[bytes]:
     """Split concatenated inventory tags into a set."""
-    return frozenset(tags[at : at + TAG_BYTES] for at in range(0, len(tags), TAG_BYTES))
+    return frozenset(_TAG.findall(tags))
 
 
 def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
@@ -103,7 +105,7 @@ def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
 def replicas(found: Iterable[tuple[NodeAddress, int]]) -> tuple[Replica, ...]:
     """Convert (node, prefix length) pairs to replicas, longest prefix first."""
     ordered = sorted(found, key=lambda each: (-each[1], each[0].node, each[0].incarnation))
-    return tuple(Replica(address, blocks) for address, blocks in ordered)
+    return tuple(starmap(Replica, ordered))
 
 
 @dataclass(slots=True, eq=False)
@@ -152,8 +154,14 @@ class Placements:
 
     def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         """Return the nodes that store a prefix of ``keys``, longest prefix first. O(keys found * holders)."""
-        found = leading(self._iter_holders(keys))
-        return replicas((self._valid[tag].address, blocks) for tag, blocks in found.items() if tag in self._valid)
+        holders, ends = [], [0]
+        for tags, run in groupby(map(self._holders.get, keys)):  # Consecutive blocks are usually on the same nodes.
+            if tags is None:
+                break
+            holders.append(tags)
+            ends.append(ends[-1] + len(list(run)))
+        num_runs = leading(map(split, holders))
+        return replicas([(self._valid[tag].address, ends[num]) for tag, num in num_runs.items() if tag in self._valid])
 
     def forget(self, address: NodeAddress) -> None:
         """Invalidate a node's inventory. O(1)."""
@@ -185,13 +193,6 @@ class Placements:
             raise AssertionError("each key must have exactly the tags of the inventories that contain it")
         if self._count != sum(len(tags) for tags in self._holders.values()) // TAG_BYTES:
             raise AssertionError("the placement count must match the index")
-
-    def _iter_holders(self, keys: Sequence[BlockKey]) -> Iterator[frozenset[bytes]]:
-        """Yield each key's inventory tags, stopping at the first key that no node stores."""
-        for tags, run in groupby(map(self._holders.get, keys)):  # Consecutive blocks are usually on the same nodes.
-            if tags is None:
-                return
-            yield from [split(tags)] * len(list(run))
 
     def _add(self, inventory: _Inventory, key: BlockKey) -> None:
         others = self._holders.get(key)

@@ -142,13 +142,12 @@ class PrefixFinder:
             return None
         registry = self._cluster.registry
         for side in (0, 1):
-            if not (records := [registry.records[name] for name in registry.list_ready(model, VLLM, side)]):
+            if not (names := registry.list_ready(model, VLLM, side)):
                 continue
-            start = self._cluster.rng.randrange(len(records))
-            rotated = records[start:] + records[:start]
-            tracked = list(islice((each for each in rotated if each.instance.name in self._monitors), _NUM_TOKENIZERS))
-            if tracked and (not needs_choice or records[0].num_ranks > 1 or any(each is not records[0] for each in records)):
-                return self._monitors[min(tracked, key=attrgetter("load")).instance.name]
+            start = self._cluster.rng.randrange(len(names))
+            tracked = list(islice(filter(self._monitors.__contains__, names[start:] + names[:start]), _NUM_TOKENIZERS))
+            if tracked and (not needs_choice or registry.records[names[0]].num_ranks > 1 or names.count(names[0]) < len(names)):
+                return self._monitors[min(map(registry.records.__getitem__, tracked), key=attrgetter("load")).instance.name]
         return None
 
     def _apply_events(self, hits: dict[str, float], root: Hashable, tokens: Tokens) -> dict[int, list[int]]:
