@@ -1,9 +1,8 @@
-"""Parses and hashes a prompt's token IDs as an array. With the native core, each step is one pass without the GIL. Pure."""
+"""Parses and hashes a prompt's token IDs as an array. With the native core, each step is one pass. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import TypeAlias, cast
 
 import msgspec
@@ -22,9 +21,8 @@ HAS_CORE = native.prompts is not None
 
 def to_tokens(value: object) -> Tokens | None:
     """Return a parsed JSON value as token IDs, or None if it is anything else or empty."""
-    if HAS_CORE and isinstance(value, list) and value and type(value[0]) is int:
-        with suppress(ValueError, RecursionError):  # Several times faster than checking each item in Python.
-            return parse_tokens(msgspec.json.encode(value))
+    if HAS_CORE and isinstance(value, list):
+        return np.frombuffer(packed, np.uint32) if (packed := native.prompts.pack_tokens(value)) else None
     is_valid = isinstance(value, list) and set(map(type, value)) == {int} and min(value) >= 0 and max(value) < 1 << 32
     return np.array(value, np.uint32) if is_valid else None
 

@@ -15,7 +15,7 @@ from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.vllm.known_prompts import KnownPrompts, Prompt
 from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.engine_cache import hash_blocks
-from kvferry.router.tokens import hash_keys, parse_tokens
+from kvferry.router.tokens import hash_keys, parse_tokens, to_tokens
 from kvferry.transfer import native
 
 needs_core = pytest.mark.skipif(not native.prompts, reason="needs the native core")
@@ -113,3 +113,9 @@ def test_native_keys_equal_the_stored_format(block_tokens):
 @pytest.mark.parametrize("text", [b"[]", b"[-1]", b"[1.5]", b"[4294967296]", b"[1,]", b"[1", b"[[1]]", b"[true]", b"null"])
 def test_other_values_are_not_tokens(text):
     assert parse_tokens(text) is None
+
+
+@pytest.mark.parametrize("item", [-1, 1 << 32, 1 << 64, -(1 << 64), True, 1.0, "1", None, [1]])
+def test_only_a_list_of_32_bit_integers_becomes_tokens(item):
+    assert to_tokens([0, 7, (1 << 32) - 1]).tolist() == [0, 7, (1 << 32) - 1]
+    assert to_tokens([item]) is to_tokens([1, item]) is to_tokens([]) is None

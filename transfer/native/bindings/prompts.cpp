@@ -1,4 +1,4 @@
-// The submodule `prompts`, with which the router scans bodies and hashes prompts. Every function works without the GIL.
+// The submodule `prompts`, with which the router scans bodies and hashes prompts. All but pack_tokens work without the GIL.
 #include "bindings/support.hpp"
 #include "prompts/hashing.hpp"
 #include "prompts/json.hpp"
@@ -59,6 +59,13 @@ void bind_prompts(nb::module_& parent) {
     });
     m.def("parse_tokens", [](ReadableBytes text) {
         return to_bytes(without_gil([&] { return json::parse_tokens(as_text(text)); }));
+    });
+    m.def("pack_tokens", [](nb::list items) -> nb::object {
+        std::vector<uint32_t> tokens(items.size());
+        uint32_t* next = tokens.data();
+        for (nb::handle item : items)
+            if (!PyLong_CheckExact(item.ptr()) || !nb::try_cast(item, *next++, false)) return nb::none();
+        return to_bytes(tokens);
     });
     m.def("chain_keys", [](nb::bytes root, Tokens tokens, uint32_t block_tokens) {
         require(root.size() == hashing::kKeyBytes, "the root must be a block key");
