@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 _STOP_SECONDS = 1
 _MAX_USER_TIMEOUT_MS = 2**31 - 1
 # With Python's default, most collections would only traverse requests that are about to end.
-_MAX_YOUNG_OBJECTS = 10_000
+MAX_YOUNG_OBJECTS = 10_000
 
 
 class DirectoryService:
@@ -107,7 +107,7 @@ async def _serve(config: RouterConfig) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)
         gc.freeze()  # A full collection would otherwise stop all requests to traverse every module.
-        gc.set_threshold(_MAX_YOUNG_OBJECTS)
+        gc.set_threshold(MAX_YOUNG_OBJECTS)
         await router.serve(listener)
 
 

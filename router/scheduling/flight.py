@@ -20,6 +20,8 @@ _MAX_SIZING_HIT = 0.3
 
 
 class Progress(Enum):
+    __hash__ = object.__hash__  # Enum's own is Python code.
+
     DISPATCHED = "dispatched"
     PREFILL_DONE = "prefill_done"
     TRANSFER_DONE = "transfer_done"

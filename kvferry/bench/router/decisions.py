@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import time
 from collections import deque
@@ -23,6 +24,7 @@ from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import Call, VllmRequest
 from kvferry.router.cluster import Cluster
+from kvferry.router.main import MAX_YOUNG_OBJECTS
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.policy import Failures, Flight
 from kvferry.types import NodeId, Role
@@ -57,7 +59,12 @@ async def measure_decisions(placement: Placement, num_instances: int, num_decisi
     for status in cluster.registry.statuses():
         cluster.registry.record_probe(status.pair, None, clock.now())
         backend.prefixes.update(backend.monitors[status.pair.decode.name])
-    times = sorted(await _time_decisions(backend, clock, num_decisions, has_stores=has_stores))
+    thresholds = gc.get_threshold()
+    gc.set_threshold(MAX_YOUNG_OBJECTS)  # As in a router.
+    try:
+        times = sorted(await _time_decisions(backend, clock, num_decisions, has_stores=has_stores))
+    finally:
+        gc.set_threshold(*thresholds)
     p99 = times[math.ceil(0.99 * num_decisions) - 1]
     return DecisionResult(placement.value, num_instances, has_stores, 1e3 * median(times), 1e3 * p99)
 
