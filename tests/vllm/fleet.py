@@ -3,6 +3,7 @@
 import contextlib
 import json
 import random
+import re
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,10 +19,11 @@ from tests.fakes.vllm import router_process
 from tests.integration.daemons import Daemon, directory_server, eventually
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.engines import POOL_BYTES
-from tests.vllm.servers import fetched, minimal_config, ready, serving
+from tests.vllm.servers import fetched, list_logs, minimal_config, ready, serving
 
 NUM_OUTPUT_TOKENS = 8
 _GREEDY = {"model": "tiny", "max_tokens": NUM_OUTPUT_TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
+_NOTABLE = re.compile(r"WARNING|ERROR|kvferry|weights|hand-off|sidecar")
 _FLAGS = (
     "--enable-prompt-tokens-details",
     "--enable-prompt-embeds",
@@ -115,11 +117,12 @@ class Server:
         if reset:
             await self.reset_prefix_cache()
 
-    async def stream_weights(self, checkpoint, *, reverse=False):
+    async def stream_weights(self, checkpoint, *, reverse=False, reset=True):
         await self.post("/start_weight_update")
         await self.post("/update_weights", update_info={"file": str(checkpoint / "model.safetensors"), "reverse": reverse})
         await self.post("/finish_weight_update")
-        await self.reset_prefix_cache()
+        if reset:
+            await self.reset_prefix_cache()
 
     async def read_counter(self, name):
         return await fetched(str(self.http.base_url).rstrip("/"), name)
@@ -131,9 +134,21 @@ class Server:
         async def read():
             return {name: await self.read_counter(f"kvferry_{name}_prompts") for name in expected}
 
-        before = await read()
+        before, starts = await read(), {log: log.stat().st_size for log in list_logs()}
         yield
-        assert {name: count - before[name] for name, count in (await read()).items()} == expected
+        actual = {name: int(count - before[name]) for name, count in (await read()).items()}
+        assert actual == expected, (
+            f"{self.log or self.http.base_url}: counted {actual}, expected {expected}\n{_quote_logs(starts)}"
+        )
+
+
+def _quote_logs(starts):
+    """Return the connector's lines and all warnings that the logs have gained since the offsets in ``starts``."""
+    lines = []
+    for log, start in sorted(starts.items()):
+        gained = log.read_bytes()[start:].decode(errors="replace").splitlines()
+        lines += [f"{log.name}: {line}" for line in gained if _NOTABLE.search(line)][-20:]
+    return "\n".join(lines)
 
 
 @dataclass
@@ -171,7 +186,7 @@ async def start_fleet(folder):
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(directory)
             log, transfer = folder / f"{name}.serve.log", minimal_config(sidecar)
-            urls[name] = await stack.enter_async_context(serving(model, log, transfer, *_FLAGS, *flags))
+            urls[name] = await stack.enter_async_context(serving(model, log, transfer, *_FLAGS, *flags, forks=True))
             no_reuse = httpx.Limits(max_keepalive_connections=0)  # vLLM closes idle connections, which would race with a request
             http = await stack.enter_async_context(
                 httpx.AsyncClient(base_url=urls[name], timeout=120, trust_env=False, limits=no_reuse)

@@ -77,6 +77,11 @@ def get_pid(url):
     return _running[url][0].pid
 
 
+def list_logs():
+    """Return the logs of all running servers."""
+    return [log for _, log in _running.values()]
+
+
 async def ready(urls):
     """Wait until all servers are healthy. Fail at once, with its log, if a vLLM exits."""
     async with httpx.AsyncClient(trust_env=False, timeout=5) as http:

@@ -164,6 +164,15 @@ async def test_stale_prefix_cache_does_not_spread(fleet):
         assert await split(*fleet.pair, prompts) == expected_tokens(fleet.new, prompts)
 
 
+@pytest.mark.parametrize("way", ["reload", "stream"])
+async def test_first_request_after_update_is_handed_off_without_reset(fleet, way):
+    prompts = make_prompts(f"first {way}", count=1, length=31)  # too short for a store lookup, which may take a step
+    for server in fleet.pair:
+        await (server.reload if way == "reload" else server.stream_weights)(fleet.new, reset=False)
+    async with fleet.decode.counts(received=1, lost=0):
+        assert await split(*fleet.pair, prompts) == expected_tokens(fleet.new, prompts)
+
+
 async def test_request_running_across_update_does_not_spread(fleet):
     [prompt] = make_prompts("in flight", count=1, length=64)
     running = asyncio.create_task(fleet.prefill.generate([prompt], max_tokens=900))

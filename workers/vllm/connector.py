@@ -32,7 +32,7 @@ from kvferry.workers.vllm.compat.caches import (
 )
 from kvferry.workers.vllm.compat.check import check_remapping, check_scheduler
 from kvferry.workers.vllm.compat.polling import StepReaders, pause_between_steps
-from kvferry.workers.vllm.compat.runtime import find_handoff_sibling, find_parent_config, get_process_groups
+from kvferry.workers.vllm.compat.runtime import find_handoff_sibling, find_parent_config, get_process_groups, watch_weight_rpcs
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
 from kvferry.workers.vllm.device_path import find_direct_obstacle, resolve_device_path
 from kvferry.workers.vllm.events import Change, EvictedBlock
@@ -222,6 +222,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 lease_seconds=self._settings.keep_seconds,
                 can_resume=can_resume_prompts(vllm_config),
             )
+            # Ranks report new weights only with a step. A request in that step would lose its hand-off, so new ones wait.
+            watch_weight_rpcs(self._scheduler.weights.request_check)
             if not self._has_handshake:
                 self._scheduler.weights.expect(topology.num_ranks)
             if self.is_on_gpu(vllm_config):

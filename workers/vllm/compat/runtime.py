@@ -31,11 +31,13 @@ __all__ = [
     "is_default_quantization",
     "watch_adapter_loads",
     "watch_prefix_cache_resets",
+    "watch_weight_rpcs",
     "watch_weights",
 ]
 
 # These read and write the same kv_transfer_params as kvferry, which MultiConnector treats as a fatal error.
 _HANDOFF_CONNECTORS = ("Nixl", "MooncakeConnector", "MoRIIO", "P2p")
+_WEIGHT_RPCS = ("reload_weights", "finish_weight_update", "kvferry_set_weight_version", "kvferry_fetch_weights")
 
 Handler = Callable[..., Any]
 
@@ -130,6 +132,18 @@ def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **hand
         if hasattr(worker, method):
             intercept(worker, method, handler)
     intercept(worker.get_model(), "load_weights", load)
+
+
+def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
+    """Call ``on_update`` whenever the engine core that is being created asks its workers to complete a weight update."""
+
+    def call(original: Handler, /, method: object, *args: Any, **kwargs: Any) -> Any:
+        if method in _WEIGHT_RPCS:
+            on_update()
+        return original(method, *args, **kwargs)
+
+    if hasattr(core := find_on_stack("EngineCore"), "collective_rpc"):
+        intercept(core, "collective_rpc", call)
 
 
 def watch_adapter_loads(manager: Any, handler: Handler) -> None:
