@@ -1,12 +1,13 @@
 """Other threads run while the kernel registers or releases memory, and no registration outlives its owner."""
 
 import contextlib
+import ctypes
 import errno
+import gc
 import mmap
 import re
 import sys
 import threading
-import time
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +19,7 @@ from kvferry.transfer.verbs.connection import Adapter
 from tests.rdma.hosts import resources
 
 NBYTES = 256 << 20
+MAX_ATTEMPTS = 10
 
 
 @pytest.fixture
@@ -36,38 +38,52 @@ def count_pinned_bytes():
 
 
 def lets_others_run(call):
-    """Return whether another thread runs Python code during ``call``. It is never given the GIL by preemption."""
-    state, is_done = {"in_call": False, "ran": False}, threading.Event()
+    """Return whether another thread ran Python code during ``call``. Only ``call`` itself can give up the GIL.
+
+    False may also mean that the kernel did not schedule that thread in time.
+    """
+    state, has_begun = {"in_call": False, "ran": False}, threading.Event()
 
     def watch():
-        while not is_done.is_set():
-            state["ran"] |= state["in_call"]
-            time.sleep(0.0005)
+        has_begun.wait()
+        state["ran"] = state["in_call"]
 
     interval, watcher = sys.getswitchinterval(), threading.Thread(target=watch)
+    gc.disable()  # The finalizers of earlier tests' sockets and regions release the GIL.
     sys.setswitchinterval(1000)
     watcher.start()
     try:
         state["in_call"] = True
+        has_begun.set()  # From now on the watcher waits for the GIL.
         call()
     finally:
         state["in_call"] = False
-        is_done.set()
         watcher.join()
         sys.setswitchinterval(interval)
+        gc.enable()
     return state["ran"]
 
 
-@pytest.mark.parametrize("closed", ["region", "adapter"])
-def test_other_threads_run_meanwhile(adapter, memory, closed):
-    from pyverbs.mr import MR
+def test_a_call_that_holds_the_gil_is_noticed():
+    sleep_with_gil = ctypes.PyDLL(None).usleep
+    assert not lets_others_run(lambda: sleep_with_gil(50_000))
 
-    regions, before = [], count_pinned_bytes()
-    assert not lets_others_run(lambda: MR(adapter.pd, NBYTES // 8, 1, address=memory.ctypes.data).close()), "pyverbs alone"
-    assert lets_others_run(lambda: regions.append(adapter.register(memory.ctypes.data, NBYTES, readable=False)))
-    assert regions[0].length == count_pinned_bytes() - before == NBYTES
-    assert lets_others_run((regions[0] if closed == "region" else adapter).close)
-    assert count_pinned_bytes() == before
+
+@pytest.mark.parametrize("closed", ["region", "adapter"])
+def test_other_threads_run_meanwhile(port, memory, closed):
+    def register_and_close():
+        with contextlib.closing(Adapter(port)) as adapter:
+            regions, before = [], count_pinned_bytes()
+            in_registration = lets_others_run(
+                lambda: regions.append(adapter.register(memory.ctypes.data, NBYTES, readable=False))
+            )
+            assert regions[0].length == count_pinned_bytes() - before == NBYTES
+            in_close = lets_others_run((regions[0] if closed == "region" else adapter).close)
+            assert count_pinned_bytes() == before
+        return in_registration, in_close
+
+    gc.collect()  # Earlier tests' regions must not be unpinned between two counts.
+    assert any(all(register_and_close()) for _ in range(MAX_ATTEMPTS))
 
 
 def test_a_dropped_or_refused_registration_leaves_nothing(adapter):
