@@ -26,14 +26,17 @@ SLOW_PATHS = (
     "tests/sim/test_cluster.py",
     "tests/vllm/",
 )
-# CI leaves out the slow tests under these paths: the benchmarks, and the longest ones about the reference engine.
+# CI leaves out the slow tests under these paths: benchmarks, long repetitions, and the longest ones about the reference engine.
 EXTENDED_PATHS = (
     "tests/bench/",
+    "tests/e2e/chaos/",
     "tests/e2e/test_deaths.py",
     "tests/e2e/test_second_turns.py",
     "tests/e2e/test_split_equals_undivided.py",
     "tests/e2e/test_stored_blocks.py",
     "tests/e2e/test_storm.py",
+    "tests/rdma/test_bench_over_rdma.py",
+    "tests/unit/router/test_links.py",
 )
 # RDMA tests reconfigure shared devices and network namespaces, and vLLM instances need several GB of memory each.
 _SERIAL_DIRECTORIES = ("rdma", "vllm")

@@ -54,13 +54,17 @@ def parse_command(argv, environ=()):
     from kvferry.cli import main
 
     output = io.StringIO()
-    with mock.patch.dict(os.environ, environ), contextlib.redirect_stderr(output), contextlib.redirect_stdout(output):
+    os.environ.update(environ)  # mock.patch.dict would rewrite the whole environment, thousands of times.
+    with contextlib.redirect_stderr(output), contextlib.redirect_stdout(output):
         try:
             status = main(argv)
         except Parsed as parsed:
             return parsed.args[0]
         except SystemExit as stop:
             status = stop.code
+        finally:
+            for name, _ in environ:
+                del os.environ[name]
     return f"exit status {status}: {output.getvalue()[-300:]}"
 
 
@@ -193,9 +197,12 @@ SECTIONS = {
 
 
 def main():
+    from kvferry import options
     from kvferry.aliases import MOVED_NAMES
 
     prepare()
+    # Each parse would otherwise repeat this work, which does not depend on the command line.
+    options._resolve, options._build_short_help = functools.cache(options._resolve), lambda *_: None
     targets = [new for names in (*snapshots.load_dissolved().values(), *MOVED_NAMES.values()) for new in names.values()]
     exports = dict.fromkeys(name for release in snapshots.RELEASES for name in snapshots.load("python", release))
     observed = {

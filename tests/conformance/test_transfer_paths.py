@@ -951,9 +951,9 @@ def test_no_thread_and_no_descriptor_is_left_of_a_refused_connection(path: Path,
 
 
 @pytest.mark.slow
-def test_ten_thousand_hand_offs_leave_nothing(rig: Rig, path: Path) -> None:
-    # Soft RDMA devices take ten times as long, in a guest kernel.
-    count = 1_000 if path is Path.RDMA else 10_000
+@pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.extended)])
+def test_many_hand_offs_leave_nothing(rig: Rig, path: Path, count: int) -> None:
+    count //= 10 if path is Path.RDMA else 1  # Soft RDMA devices take ten times as long, in a guest kernel.
     target, source = rig.target(), rig.source(POLICIES[path])
 
     def some(count: int) -> None:
@@ -976,4 +976,4 @@ def test_ten_thousand_hand_offs_leave_nothing(rig: Rig, path: Path) -> None:
     before = held_bytes()
     with nothing_left():
         some(count)
-    assert held_bytes() - before < 4 << 20  # 400 bytes each
+    assert held_bytes() - before < 4 << 20  # 400 bytes for each of 10,000

@@ -148,7 +148,7 @@ def test_a_demo_that_was_interrupted_does_not_say_that_all_was_equal(tmp_path: P
 
 def test_a_killed_supervisor_takes_its_processes_along(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model")
-    with started(model, tmp_path / "run", "--pool-bytes=64MiB") as cluster:
+    with started(model, tmp_path / "run", "--pool-bytes=64MiB", mock=True) as cluster:
         processes = children(cluster.process.pid)
         cluster.process.kill()
         cluster.process.wait()

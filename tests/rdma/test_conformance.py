@@ -22,7 +22,7 @@ def passes(process: subprocess.Popen[str]) -> None:
 @pytest.mark.timeout(600)
 def test_transports_between_two_hosts_and_handoffs_within_one(hosts: tuple[Host, Host]) -> None:
     a, b = hosts
-    passes(a.start(sys.executable, *SUITE, f"--far-host={b.name}={b.ipv4}", TRANSPORTS, HANDOFFS))
+    passes(a.start(sys.executable, *SUITE, "-m", "not extended", f"--far-host={b.name}={b.ipv4}", TRANSPORTS, HANDOFFS))
 
 
 def test_transports_over_ipv6(hosts: tuple[Host, Host]) -> None:
@@ -32,7 +32,7 @@ def test_transports_over_ipv6(hosts: tuple[Host, Host]) -> None:
     passes(a.start(sys.executable, *SUITE, "-k", selection, f"--far-host={b.name}=[{b.ipv6}]", TRANSPORTS))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_a_cluster_s_tokens_equal_the_undivided_model_s() -> None:
     """Router, daemons and workers with a real model. Its device is that of this network namespace, by loopback."""

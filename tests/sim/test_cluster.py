@@ -82,6 +82,7 @@ def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.Mon
     assert any(divided)
 
 
+@pytest.mark.extended
 def test_a_seed_is_the_same_run_each_time() -> None:
     code = "import sys; from tests.sim.world import plan_of, run; print(*run(plan_of(int(sys.argv[1]))).trace, sep='\\n')"
     for seed in (1, 2):
@@ -102,6 +103,7 @@ def found_by(name: str) -> int | None:
         return next((seed for seed in seeds if any(map(said.search, run(plan_of(seed)).violations))), None)
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(900)  # the search takes minutes if the seed in TRIED_FIRST no longer shows the fault
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_fault_is_found(name: str) -> None:

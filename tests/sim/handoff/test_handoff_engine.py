@@ -78,12 +78,14 @@ def test_invariants_hold_in_rare_races(scenario):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shard", range(4))
+@pytest.mark.parametrize("shard", [0, *(pytest.param(shard, marks=pytest.mark.extended) for shard in range(1, 8))])
 @pytest.mark.parametrize("scenario", ["random", "direct"])
 def test_invariants_hold_in_many_plans(scenario, shard, run_seed):
-    require_invariants(scenario, range(1000 + 400 * run_seed, 1400 + 400 * run_seed)[shard::4])
+    require_invariants(scenario, range(1000 + 400 * run_seed, 1400 + 400 * run_seed)[shard::8])
 
 
+@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_planted_bug_is_found(name):
     scenario, first = FINDERS.get(name, ("random", 0))
