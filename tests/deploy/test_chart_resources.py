@@ -1,9 +1,12 @@
 """The resources, flags and ports that the chart derives from its values."""
 
+import json
+
 import pytest
 
 from kvferry.config import RouterConfig
 from kvferry.options import parse
+from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.values import parse_size
 from tests.deploy.helm import HelmError, find_workload, get_container, list_pod_templates, render
 
@@ -35,6 +38,31 @@ def test_each_rank_gets_a_gpu_and_each_publisher_a_port(engine, num_gpus, last_p
     assert get_resources(objects, "engine")["limits"] == {GPU: num_gpus}
     ports = objects["NetworkPolicy", "kvferry-prefill"]["spec"]["ingress"][0]["ports"]
     assert [each.get("endPort", 5557) for each in ports if each["port"] == 5557] == [last_port]
+
+
+@pytest.mark.parametrize(
+    ("engine", "limit"),
+    [
+        ({}, 0),
+        ({"nodes": 2}, 2),
+        ({"gpuResource": ""}, 1),
+        ({"args": ["--distributed-executor-backend", "ray"]}, 1),
+        ({"env": [{"name": "NVIDIA_VISIBLE_DEVICES", "value": "all"}]}, 1),
+    ],
+)
+def test_gpu_limit_below_the_parallel_size_is_kept_where_it_can_work(engine, limit):
+    objects = render({"engine": engine | {"tensorParallelSize": 4, "resources": {"limits": {GPU: limit}}}})
+    assert get_resources(objects, "engine")["limits"] == {GPU: limit}
+
+
+def test_routers_find_the_publishers_of_worker_pods():
+    def resolve(pod_ip, **pod):
+        [flag] = (each for each in get_container(objects, "decode", "engine", **pod)["args"] if "kv-events-config" in each)
+        events = json.loads(flag.partition("=")[2].replace("$(POD_IP)", pod_ip))
+        return resolve_endpoint(events["endpoint"], "http://192.0.2.1:8000", events.get("topic", ""))
+
+    objects = render({"engine": {"dataParallelSize": 2, "nodes": 2}})
+    assert (resolve("192.0.2.1"), resolve("192.0.2.2", is_worker=True)) == ("tcp://192.0.2.1:5557", "tcp://192.0.2.2:5557")
 
 
 @pytest.mark.parametrize(
@@ -136,6 +164,8 @@ def test_sidecar_with_a_secondary_network_is_the_first_regular_container():
         ({"engine": {"connector": {"sidecar": True}}}, "Remove engine.connector.sidecar"),
         ({"engine": {"args": ["-tp", "two"]}}, "--tensor-parallel-size in engine.args must be a positive number"),
         ({"engine": {"args": ["--nnodes=2"]}}, "Set engine.nodes instead"),
+        ({"engine": {"tensorParallelSize": 8, "resources": {"limits": {GPU: 4}}}}, "runs 8 ranks, but .* gives it 4 of nvidia"),
+        ({"decode": {"engine": {"args": ["-dp", 2], "resources": {"limits": {GPU: "1"}}}}}, "decode pool runs 2 ranks"),
         ({"engine": {"args": ["--port=9000"]}}, "Remove --port"),
         ({"engine": {"nodes": 2}}, "cannot divide evenly"),
         ({"engine": {"nodes": 2, "tensorParallelSize": 2, "dataParallelSize": 3}}, "cannot divide evenly"),

@@ -54,7 +54,10 @@ args:
   {{- end }}
   - {{ print "--kv-transfer-config=" (toJson $transfer) | quote }}
   {{- if include "kvferry.addsKvEvents" $engine }}
-  - {{ print "--kv-events-config=" (dict "enable_kv_cache_events" true "endpoint" "tcp://*:5557" | toJson) | quote }}
+  {{- $events := dict "enable_kv_cache_events" true "endpoint" "tcp://*:5557" }}
+  {{- /* Routers read the topic from the leader. With tcp://*:0 vLLM would report the address, but on a port that no policy can name. */}}
+  {{- if not .isLeader }}{{ $_ := set $events "topic" "host=$(POD_IP)" }}{{ end }}
+  - {{ print "--kv-events-config=" (toJson $events) | quote }}
   {{- end }}
   {{- with $values.model.servedName }}
   - {{ print "--served-model-name=" . | quote }}

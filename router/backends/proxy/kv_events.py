@@ -7,6 +7,7 @@ import logging
 import time
 from bisect import bisect_left
 from collections.abc import Sequence
+from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -19,15 +20,30 @@ __all__ = ["CacheMirror", "resolve_endpoint"]
 log = logging.getLogger(__name__)
 
 _MAX_SOCKETS = 1 << 14
+_HOST_TOPIC = "host="
 
 
-def resolve_endpoint(bound: str, url: str) -> str:
-    """Return where to reach a publisher of the instance at ``url``, or "". For TCP its host replaces the bound wildcard."""
-    host = urlsplit(url).hostname or ""
+def resolve_endpoint(bound: str, url: str, topic: str = "") -> str:
+    """Return where to reach a publisher of the instance at ``url``, or "".
+
+    The publisher is on the instance's host, unless it is bound to a routable IP address or its topic is ``host=IP``.
+    """
+    parts, host = urlsplit(bound), urlsplit(url).hostname or ""
+    if parts.scheme == "tcp":
+        named = topic.removeprefix(_HOST_TOPIC) if topic.startswith(_HOST_TOPIC) else ""
+        host = next(filter(_is_routable, (parts.hostname or "", named)), host)
     host = f"[{host}]" if ":" in host else host
-    if bound.startswith("ipc://"):
+    if parts.scheme == "ipc":
         return bound if is_loopback(f"{host}:0") else ""
-    return f"tcp://{host}:{port}" if (port := urlsplit(bound).port) else ""
+    return f"tcp://{host}:{parts.port}" if parts.port else ""
+
+
+def _is_routable(host: str) -> bool:
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return False
+    return not (address.is_unspecified or address.is_loopback or address.is_link_local)
 
 
 class CacheMirror:

@@ -27,5 +27,21 @@ async def test_blocks_are_scoped_by_the_salt_and_survive_host_evictions(pages):
         ("inproc://events", "http://127.0.0.1:30000", ""),
     ],
 )
-def test_publisher_is_reached_only_on_the_host_of_its_instance(bound, url, expected):
+def test_publisher_is_reached_on_the_host_of_its_instance(bound, url, expected):
     assert resolve_endpoint(bound, url) == expected
+
+
+@pytest.mark.parametrize(
+    ("bound", "topic", "expected"),
+    [
+        ("tcp://192.0.2.7:40001", "", "tcp://192.0.2.7:40001"),
+        ("tcp://[2001:db8::7]:40001", "", "tcp://[2001:db8::7]:40001"),
+        ("tcp://*:5558", "host=192.0.2.7", "tcp://192.0.2.7:5558"),
+        ("tcp://*:5558", "192.0.2.7", "tcp://leader:5558"),
+        ("tcp://*:5558", "host=$(POD_IP)", "tcp://leader:5558"),
+        ("tcp://[::]:5558", "host=127.0.0.1", "tcp://leader:5558"),
+        ("ipc:///run/events", "host=192.0.2.7", ""),
+    ],
+)
+def test_publisher_on_another_host_is_reached_at_the_address_that_it_reports(bound, topic, expected):
+    assert resolve_endpoint(bound, "http://leader:8000", topic) == expected
