@@ -13,6 +13,7 @@ import asyncio
 import logging
 import mmap
 import secrets
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
@@ -91,7 +92,7 @@ class Sidecar:
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opening = asyncio.Lock()
-        self._store_ranks = RankGroup()
+        self._store_ranks: defaultdict[int, RankGroup] = defaultdict(RankGroup)  # by engine, unless engines share their pools
         self._shared_stores: dict[str, str] = {}  # the pool that each rank has instead of its own
         self._first_rank: OpenRank | None = None
         self._data_port = stack.enter_context(closing(DataPort(config.data_listen, config.data_advertise)))
@@ -160,7 +161,8 @@ class Sidecar:
                 opened = await self._ensure_store(store, rank, first, request.num_store_ranks or 1, is_only=is_only)
                 self._shared_stores[f"store{request.local_rank}"] = store
                 per_pool = min(request.num_store_ranks or 1, request.tp_size)
-                cast("CachePool", opened.node).links.join(self._store_ranks, first // per_pool, num_ranks // per_pool)
+                engine, index = divmod(first, num_ranks)
+                cast("CachePool", opened.node).links.join(self._store_ranks[engine], index // per_pool, num_ranks // per_pool)
         if transfer == _PRIMARY:
             self._first_rank = request
             if config.store_bytes and request.store_obstacle:

@@ -21,7 +21,7 @@ _MIN_LINKS = 1 << 16
 
 @dataclass(slots=True)
 class RankGroup:
-    """The store pools of one sidecar by local rank, and the key chains that only some of them have reported."""
+    """The store pools of one engine on this host by local rank, and the key chains that only some of them have reported."""
 
     tp_size: int = 1
     members: dict[int, KeyLinks] = field(default_factory=dict)

@@ -26,6 +26,8 @@ _COPY_PREFIXES = ("fetch-", "migration-", "pull-", "read-")
 def describe_instances(members: Sequence[Member], health: Mapping[str, Health], *, with_gone: bool) -> list[pb.Instance]:
     instances = [describe_member(each) for each in members]
     if with_gone:
+        parts = {each.name for each in members if each.is_follower and not each.stores}  # They have nothing of their own to show.
+        instances = [each for each in instances if each.name not in parts or each.state != "ready"]
         instances += [pb.Instance(name=name, state="ready") for name in sorted(health.keys() - {each.name for each in members})]
     for instance in instances:
         if (observed := health.get(instance.name)) is None:

@@ -2,14 +2,19 @@
 
 import asyncio
 import json
+from dataclasses import replace
 
 import pytest
 
 from kvferry.cli import blocks
-from kvferry.config import Common
+from kvferry.config import Common, DaemonConfig
+from kvferry.control import OpenRank
+from kvferry.kvstore.daemon.main import serve
+from kvferry.proto.codec import api
+from kvferry.types import Role
 from tests.fakes.cluster import eventually
-from tests.fakes.stores import STORE_BLOCKS, compute_keys, store_fleet
-from tests.integration.daemons import LAYOUT
+from tests.fakes.stores import STORE_BLOCKS, call, compute_keys, get_stage_fingerprint, store_fleet
+from tests.integration.daemons import LAYOUT, Worker, worker_info
 
 TEXT = ("the quick brown fox " * 9)[: 3 * LAYOUT.block_tokens]
 QUERY, KEY = {"token_ids": list(TEXT.encode())}, compute_keys(TEXT)[-1].hex()
@@ -69,6 +74,51 @@ async def test_each_pipeline_stage_keeps_its_own_pool(tmp_path, capsys):
         await fleet.admin("MigratePrefix", prefix={"key": KEY}, destination="d")
         await run_blocks(capsys, "evict", KEY, f"--daemon={fleet.controls['p']}")
         assert await count_cached(fleet) == {"p.store0": 0, "p.store2": 0, "d.store0": 3, "d.store1": 3}
+
+
+async def attach_ranks(fleet, name, ranks, **options):
+    """Start a sidecar whose ranks each have their own store pool, if any, and return the workers of those pools."""
+    enter, folder, workers = fleet.stack.enter_async_context, fleet.folder / name, []
+    await enter(serve(DaemonConfig(node=name, socket_dir=folder, directory=fleet.target, pool_bytes=64 << 10, **options)))
+    for rank in ranks:
+        pools = await call(f"unix:{folder}/control.sock", api.OPEN_RANK, rank)
+        await enter(Worker(folder / pools.transfer, replace(worker_info(layout=replace(LAYOUT, blocks=9), context=8), target="")))
+        if pools.store:
+            info = worker_info(Role.STORE, fingerprint=get_stage_fingerprint(rank.rank))
+            workers.append(await enter(Worker(folder / pools.store, info)))
+
+    def is_known():
+        nodes = [each for each in fleet.cluster.router.cluster.registry.nodes() if each.sidecar == name]
+        return nodes and sum(bool(each.worker) for each in nodes) == len(workers)
+
+    await eventually(is_known, "the pools are listed", 30)
+    return workers
+
+
+async def test_one_key_reaches_a_later_data_parallel_engine(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        ranks = [OpenRank("vllm", local % 2, local, 2, 1, True, dp_rank=local // 2) for local in range(4)]
+        for name in "pd":
+            fleet.workers[name] = (await attach_ranks(fleet, name, ranks, store_bytes=STORE_BLOCKS * LAYOUT.block_bytes))[2:]
+        await fleet.store("p", TEXT)
+        for query in (QUERY, {"key": KEY}):
+            found = await fleet.admin("LocatePrefix", prefix=query, instance="p")
+            [match] = found["matches"]
+            assert (found["key"], match["numCachedBlocks"], match["tiers"][0]["numBlocks"]) == (KEY, 3, 3)
+        assert (await fleet.admin("PinPrefix", prefix=QUERY))["operation"]["summary"] == "3 blocks pinned on p"
+        await fleet.admin("UnpinPrefix", prefix={"key": KEY})
+        await fleet.admin("MigratePrefix", prefix={"key": KEY}, destination="d", move=True)
+        assert {pool: count for pool, count in (await count_cached(fleet)).items() if count} == {"d.store2": 3, "d.store3": 3}
+        await fleet.admin("EvictPrefix", prefix={"key": KEY})
+        assert not any((await count_cached(fleet)).values())
+
+
+async def test_a_further_host_of_an_engine_is_not_listed_as_an_instance(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", has_store=False)
+        await attach_ranks(fleet, "worker", [OpenRank("vllm", 0, 0, 1, 1, True, dp_rank=1)])
+        assert [each["name"] for each in (await fleet.admin("ListInstances"))["instances"]] == ["p"]
+        assert [each["name"] for each in (await fleet.admin("ListInstances", instance="worker"))["instances"]] == ["worker"]
 
 
 async def test_an_unusable_store_is_a_warning(tmp_path):

@@ -64,7 +64,8 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
     operation.instance, operation.key, operation.num_blocks = source.member.name, keys[0], source.num_in_memory
     _require_all_ranks(source)
     targets = await _find_targets(fleet, source.member, destination)
-    progress = dict.fromkeys(stores, CopyProgress(0, 0, 0))
+    engine = source.best_engine
+    progress = dict.fromkeys(stores[engine], CopyProgress(0, 0, 0))
 
     async def copy(pool: Pool, key: str, target: str) -> None:
         wanted = CopyPrompt(key, NodeId(target), operation.id)
@@ -79,13 +80,17 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
                     f"{operation.num_blocks_copied} copied from {operation.instance}"
                 )
 
+    async def require_movable() -> None:
+        for each in source.member.engines:
+            await _require_movable(fleet, stores[each.start], keys[each.start])
+
     if request.move:
-        await _require_movable(fleet, stores[0], keys[0])
-    for error in await asyncio.gather(*map(copy, stores, keys, targets), return_exceptions=True):
+        await require_movable()
+    for error in await asyncio.gather(*map(copy, stores[engine], keys[engine], targets[engine]), return_exceptions=True):
         if error is not None:
             raise error
     if request.move:
-        await _require_movable(fleet, stores[0], keys[0])  # A request may have extended the prefix during the copy.
+        await require_movable()  # A request may have extended the prefix during the copy.
         evictions = (fleet.call(pool, api.EVICT_PROMPT, key) for pool, key in zip(stores, keys, strict=True))
         operation.num_blocks_evicted = max(await asyncio.gather(*evictions))
         operation.summary += f", {operation.num_blocks_evicted} evicted there"

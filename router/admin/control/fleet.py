@@ -7,6 +7,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import pairwise
 from typing import Any, TypeVar
 
 from kvferry.control import Empty
@@ -73,6 +74,21 @@ class Member:
         return [each for each in usable if "#" not in each.control and self.cache is None]
 
     @cached_property
+    def engines(self) -> list[slice]:
+        """The part of :attr:`stores` that each data-parallel engine uses, or one for all if they share their pools.
+
+        An engine's pools are consecutive, and the next engine starts with a pool that holds the same as the first.
+        """
+        kinds = [each.worker and (each.worker.fingerprint, each.worker.layout.tp_rank) for each in self.stores]
+        starts = [index for index, kind in enumerate(kinds) if kind == kinds[0]] or [0]
+        return [slice(start, end) for start, end in pairwise([*starts, len(kinds)])]
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether the sidecar has only further ranks of an engine that another sidecar announces."""
+        return any(each.status and each.status.info.sidecar == each.node for each in self.pools)
+
+    @cached_property
     def worker(self) -> WorkerInfo | None:
         """The engine as its sidecar announces it, or else the worker of the first store."""
         engines = (each.status.info.engine for each in self.pools if each.status)
@@ -90,7 +106,7 @@ class Member:
     @property
     def block_bytes(self) -> int:
         """The size of a cached block over all ranks."""
-        return sum(each.worker.layout.block_bytes for each in self.stores if each.worker)
+        return sum(each.worker.layout.block_bytes for each in self.stores[self.engines[0]] if each.worker)
 
     @property
     def error(self) -> KvferryError | None:

@@ -41,16 +41,27 @@ class Match:
 
     @property
     def num_cached(self) -> int:
-        """The length of the prefix that all ranks have, as far as their keys are known."""
-        return min((each.num_cached for each in self.ranks if each.keys or each.num_cached), default=0)
+        """The length of the prefix that all ranks of one engine have, as far as their keys are known."""
+        return max(_count_common(self.ranks[each])[1] for each in self.member.engines)
 
     @property
     def num_in_memory(self) -> int:
-        return min((each.num_in_memory for each in self.ranks if each.keys or each.num_cached), default=0)
+        return _count_common(self.ranks[self.best_engine])[0]
+
+    @property
+    def best_engine(self) -> slice:
+        """The ranks of the data-parallel engine with the longest match in memory, or else in any tier."""
+        return max(self.member.engines, key=lambda each: _count_common(self.ranks[each]))
 
     def get_keys(self, num_blocks: int) -> list[str]:
         """Return each rank's key for the first ``num_blocks`` blocks, or "" where it is unknown."""
         return [each.keys[num_blocks - 1].hex() if 0 < num_blocks <= len(each.keys) else "" for each in self.ranks]
+
+
+def _count_common(ranks: Sequence[LocatedBlocks]) -> tuple[int, int]:
+    """Return the number of blocks that all ranks with known keys have in memory, and in any tier."""
+    known = [each for each in ranks if each.keys or each.num_cached]
+    return min((each.num_in_memory for each in known), default=0), min((each.num_cached for each in known), default=0)
 
 
 def parse_digits(key: str) -> str:
@@ -144,10 +155,11 @@ async def _find_by_name(fleet: Fleet, members: Sequence[Member], wanted: LocateB
 
     async def resolve(member: Member) -> list[LocatedBlocks]:
         ranks: list[LocatedBlocks] = []
-        for rank, pool in enumerate(member.stores):
-            linked = ranks[0].rank_keys[rank - 1 :] if rank and wanted.key else ()
-            ranks.append(await _locate(fleet, pool, LocateBlocks(key=linked[0].hex()) if linked else wanted))
-            chains[get_kind(pool)] = max(chains.get(get_kind(pool), ()), ranks[-1].keys, key=len)
+        for engine in member.engines:
+            for rank, pool in enumerate(member.stores[engine]):
+                linked = ranks[engine.start].rank_keys[rank - 1 :] if rank and wanted.key else ()
+                ranks.append(await _locate(fleet, pool, LocateBlocks(key=linked[0].hex()) if linked else wanted))
+                chains[get_kind(pool)] = max(chains.get(get_kind(pool), ()), ranks[-1].keys, key=len)
         return ranks
 
     async def complete(member: Member) -> Match:
@@ -206,7 +218,8 @@ def _select_model(name: str, members: Sequence[Member]) -> str:
 
 
 def _describe(match: Match) -> pb.PrefixMatch:
-    first = match.ranks[0] if match.ranks else LocatedBlocks()
+    index = match.best_engine.start
+    first = match.ranks[index] if match.ranks else LocatedBlocks()
     described = pb.PrefixMatch(
         instance=match.member.name,
         num_blocks=match.num_blocks,
@@ -216,7 +229,8 @@ def _describe(match: Match) -> pb.PrefixMatch:
     )
     for tier, slots in (("engine", match.engine_slots), ("host", first.host_slots), ("disk", first.disk_slots)):
         if slots:
-            ranges = [pb.SlotRange(start=each.start, end=each.stop) for each in merge_slots(slots)]
+            mapped = slots if tier == "engine" or not index else ()  # The block map shows only the first pool.
+            ranges = [pb.SlotRange(start=each.start, end=each.stop) for each in merge_slots(mapped)]
             described.tiers.add(tier=tier, num_blocks=len(slots), ranges=ranges)
     if first.num_in_objects:
         described.tiers.add(tier="object", num_blocks=first.num_in_objects)
