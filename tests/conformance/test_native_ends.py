@@ -220,6 +220,25 @@ def close_fds(fds: list[int]) -> None:
 Sides = tuple[Side, Side, list[int], list[int], list[int]]
 
 
+@pytest.mark.parametrize(("implementations", "path"), [((CORE, CORE), "shm")])
+def test_write_without_a_deadline_ends_if_the_socket_outlives_its_target(sides: Sides) -> None:
+    initiator, target, near, far, ring = sides  # This process keeps ``far`` open, as a child of the target would.
+    child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
+    pair = Pair("shm", initiator, target)
+    try:
+        assert child.line() == "ready"
+        pair.link = initiator.endpoint.connect_shm(near[0], *ring, target.memories)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        child.stop()
+        assert pair.submit(Verb.WRITE, [8], [8], [8], seconds=float("inf")) is Status.OK
+        child.signal(signal.SIGKILL)
+        pair.poll(float("inf"))
+        assert pair.wait(2) == [Status.PEER_LOST]
+        assert pair.link.ended
+    finally:
+        child.close()
+
+
 class TestPeersOfTheirOwn:
     """The peer is a separate process that is stopped or killed."""
 

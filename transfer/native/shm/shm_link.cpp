@@ -17,6 +17,8 @@ constexpr uint64_t kMaxInFlightBytes = 16 << 20;
 // With more bytes outstanding, the poller sleeps and leaves the CPU to the copying threads. One slice takes about as
 // long as a wake-up (60 us).
 constexpr uint64_t kMaxSpinBytes = kSliceBytes;
+// The longest sleep between checks of the target. Its socket stays open after its death if a child has inherited it.
+constexpr double kLivenessSeconds = 1.0;
 
 Status readable(const PeerMemory& source, const std::vector<Extent>& extents) {
     if (!source.readable()) return Status::not_readable;
@@ -265,10 +267,10 @@ void ShmLink::poll(double seconds, std::vector<Completion>& out) {
 
 void ShmLink::sleep(double seconds) {
     pollfd fds[] = {{cq_event_.get(), POLLIN, 0}, {wake_.get(), POLLIN, 0}, {sock_.get(), POLLIN | POLLRDHUP, 0}};
-    if (wait_for(fds, 3, seconds) <= 0) return;
+    bool is_silent = wait_for(fds, 3, std::min(seconds, kLivenessSeconds)) <= 0;
     if (fds[0].revents) clear_event(cq_event_.get());
     if (fds[1].revents) clear_event(wake_.get());
-    if (fds[2].revents) {
+    if (fds[2].revents || (is_silent && !is_target_alive())) {
         take_replies();  // Replies written before the target disconnected are valid.
         end();
     }
