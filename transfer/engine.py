@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from array import array
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
@@ -55,6 +57,9 @@ _MIN_CONCLUSIVE_SECONDS = 1.0
 # Each link costs a thread and, with RDMA, about 1 MB of queues.
 _MAX_LINKS = 1024
 _MAX_BYTES_IN_FLIGHT = 64 << 20
+# A link in use that fell back from RDMA to TCP tries RDMA again after about this time, which doubles up to the maximum.
+_FIRST_RETRY_SECONDS = 30.0
+_MAX_RETRY_SECONDS = 600.0
 _PATH_NAMES = {Path.RDMA: "RDMA", Path.SHM: "shared memory", Path.TCP: "TCP"}
 
 
@@ -106,6 +111,9 @@ class Engine:
         self._links: dict[NodeAddress, Link] = {}
         self._ended: set[Link] = set()
         self._connecting: dict[NodeAddress, Future[Link | None]] = {}  # A None result tells waiters to try for themselves.
+        self._retries: dict[Link, tuple[float, float]] = {}  # when a link that fell back tries RDMA, and the pause before that
+        self._retrying: threading.Thread | None = None
+        self._replaced: set[Link] = set()  # They finish their hand-offs, and close when they have been idle.
         self._closed = False
 
     def open(
@@ -178,9 +186,11 @@ class Engine:
         """Fail all hand-offs, close all links and join their threads. The source blocks may be reused afterwards."""
         with self._lock:
             self._closed = True
-            links = list(self._links.values())
+            links, retrying = [*self._links.values(), *self._replaced], self._retrying
         for link in links:
             link.end(CancelledByCallerError("the sender is shutting down", where=link.where))
+        if retrying is not None:
+            retrying.join()
         with self._lock:
             ended = list(self._ended)
         for link in ended:
@@ -199,6 +209,8 @@ class Engine:
         on_end: OnEnd | None = None,
     ) -> Handoff:
         """Start a hand-off of the source blocks in ``table``. Raises the link's error if it has closed."""
+        if link in self._retries:
+            self._start_retry_if_due(link, ticket)
         layout = self._layout
         if layout.block_tokens != ticket.layout.block_tokens:
             layout = with_token_order(layout, ticket.fingerprint)
@@ -243,7 +255,7 @@ class Engine:
             return (connected, True) if connected is not None else self._get_link(ticket, deadline)
         try:
             self._evict_if_full()
-            link = self._connect(ticket, seconds)
+            link = self._start_link(target, *self._try_paths(ticket, seconds))
         except BaseException as error:
             inconclusive = seconds < _MIN_CONCLUSIVE_SECONDS and isinstance(error, PeerUnavailableError) and unreached(error)
             self._record_connect_failure(target, None if inconclusive else error)
@@ -294,11 +306,44 @@ class Engine:
             else:
                 self._peers.reached(link.target)
                 self._links[link.target] = link
+                failed = self._policy.paths[: self._policy.paths.index(link.path)]
+                if link.path is Path.TCP and Path.RDMA in failed and Path.RDMA in self._transports:
+                    self._schedule_retry(link, _FIRST_RETRY_SECONDS)
             return not self._closed
 
-    def _connect(self, ticket: Ticket, seconds: float) -> Link:
-        target = ticket.target
-        path, conn, failures = self._try_paths(ticket, seconds)
+    def _schedule_retry(self, link: Link, pause: float) -> None:
+        """Set when ``link`` next tries RDMA, with jitter. The caller must hold the lock."""
+        self._retries[link] = self._clock.now() + pause * (0.5 + self._rng.random() / 2), pause
+
+    def _start_retry_if_due(self, link: Link, ticket: Ticket) -> None:
+        """Try RDMA on another thread, for one peer at a time, so that no hand-off waits for it."""
+        with self._lock:
+            due, pause = self._retries.get(link, (math.inf, 0.0))
+            if self._clock.now() < due or self._closed or (self._retrying is not None and self._retrying.is_alive()):
+                return
+            self._schedule_retry(link, min(2 * pause, _MAX_RETRY_SECONDS))
+            thread = threading.Thread(target=self._retry_rdma, args=(link, ticket), name="kvferry-rdma-retry", daemon=True)
+            with suppress(RuntimeError):  # The thread limit was reached.
+                thread.start()
+                self._retrying = thread
+
+    def _retry_rdma(self, fallback: Link, ticket: Ticket) -> None:
+        """Give the hand-offs that start from now on an RDMA link, if the peer can be reached that way."""
+        try:
+            conn = self._transports[Path.RDMA].connect(ticket.endpoint, ticket.target, _CONNECT_SECONDS / 2)
+        except (KvferryError, OSError) as error:
+            log.debug("peer still unreachable over RDMA %s", shown(peer=ticket.target, error=error))
+            return
+        link = self._start_link(ticket.target, Path.RDMA, conn, "")
+        with self._lock:
+            if not (self._closed or link.ended) and self._links.get(link.target) is fallback:
+                self._links[link.target] = link
+                self._replaced.add(fallback)
+                del self._retries[fallback]
+                return
+        link.end(CancelledByCallerError("the link is no longer needed", where=link.where))
+
+    def _start_link(self, target: NodeAddress, path: Path, conn: TransportLink, failures: str) -> Link:
         link = Link(
             conn,
             self._address,
@@ -353,6 +398,8 @@ class Engine:
             if self._links.get(link.target) is link:
                 del self._links[link.target]
                 self._peers.ended(link.target)
+            self._retries.pop(link, None)
+            self._replaced.discard(link)
             self._ended = {other for other in self._ended if other.is_alive} | {link}
 
 

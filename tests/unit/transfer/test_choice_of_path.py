@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 from random import Random
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.send import connect
+from kvferry.transfer.send.link import Handoff, Link
 from kvferry.transfer.transports.fake import FakeLink, FakePeer, FakeTransport
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
 
@@ -53,6 +55,73 @@ def test_a_path_on_which_nobody_answers_leaves_time_for_those_after_it() -> None
     ticket = Ticket(grant, TARGET, DataEndpoint("here", "its.sock", "there:1"), LAYOUT, Fingerprint("m", "r", "f"))
     assert engine.open(ticket, grant.blocks, 5.0).path is Path.TCP
     engine.close()
+
+
+class Repairable(FakeTransport):
+    """Fails until ``is_up`` is set. Each attempt waits for ``gate``."""
+
+    is_up, num_attempts = False, 0
+    gate: threading.Event
+
+    def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> FakeLink:
+        self.num_attempts += 1
+        assert self.gate.wait(60)
+        if not self.is_up:
+            raise PeerUnavailableError("the port is down") from OSError("no route")
+        return super().connect(endpoint, target, seconds)
+
+
+class Fallback:
+    """An engine whose link has fallen back to TCP. ``links`` are all that it has made."""
+
+    def __init__(self) -> None:
+        self.clock, self.links, chance, peers = ManualClock(), list[Link](), Random(1), {TARGET: FakePeer()}
+        self.rdma = Repairable(peers, self.clock, chance)
+        self.rdma.gate = threading.Event()
+        self.rdma.gate.set()
+        paths = {Path.RDMA: self.rdma, Path.TCP: FakeTransport(peers, self.clock, chance)}
+        self.engine = Engine(SOURCE, LAYOUT, paths, PathPolicy.AUTO, "here", self.clock, chance, run=self.links.append)
+        self.first = self.open(after=0)
+
+    def open(self, *, after: float) -> Handoff:
+        self.clock.advance(after)
+        grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (BlockId(0),), tokens=2, cached_tokens=0)
+        ticket = Ticket(grant, TARGET, DataEndpoint("there", "", "there:1"), LAYOUT, Fingerprint("m", "r", "f"))
+        return self.engine.open(ticket, grant.blocks, 3600.0)
+
+    def count_attempts(self) -> int:
+        for thread in threading.enumerate():
+            if thread.name == "kvferry-rdma-retry":
+                thread.join()
+        return self.rdma.num_attempts
+
+
+def test_link_in_use_returns_to_rdma_without_delaying_or_failing_a_handoff() -> None:
+    it = Fallback()
+    for seconds, num_attempts in ((14, 1), (16, 2), (29, 2), (31, 3)):
+        assert (it.open(after=seconds).path, it.count_attempts()) == (Path.TCP, num_attempts)
+    it.rdma.is_up = True
+    it.rdma.gate.clear()
+    assert [it.open(after=600).path for _ in range(2)] == [Path.TCP] * 2
+    it.rdma.gate.set()
+    assert it.count_attempts() == 4
+    upgraded = it.open(after=600)
+    assert (upgraded.path, "down" in upgraded.report().detail, it.count_attempts()) == (Path.RDMA, False, 4)
+    assert not it.first.future.done()
+    it.engine.close()
+    assert [each.ended for each in it.links] == [True, True]
+
+
+def test_rdma_link_is_closed_if_the_link_that_it_replaces_has_ended() -> None:
+    it = Fallback()
+    it.rdma.is_up = True
+    it.rdma.gate.clear()
+    it.open(after=30)
+    it.links[0].end(PeerUnavailableError("the peer has gone"))
+    it.rdma.gate.set()
+    assert it.count_attempts() == 2
+    assert [each.ended for each in it.links] == [True, True]
+    assert not it.engine.is_linked(TARGET)
 
 
 def test_the_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
