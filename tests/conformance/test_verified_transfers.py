@@ -17,8 +17,10 @@ from kvferry.errors import ChecksumMismatchError, DeadlineExceededError, Stage, 
 from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import CROSS_LAYER, HND
 from kvferry.transfer.grants import GrantState, writable
-from kvferry.transfer.protocol.wire import Hello
+from kvferry.transfer.protocol import wire
+from kvferry.transfer.protocol.wire import Hello, Welcome
 from kvferry.transfer.send.link import Handoff
+from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
 from kvferry.types import BlockId, Path
 from tests.conformance.cut_proxy import CutProxy
 from tests.conformance.devices import RDMA
@@ -74,6 +76,32 @@ def test_narrowed_tickets_deliver_the_checksums_of_the_whole_grant(path: Path, r
         handoff = source.engine.open(target.ticket(part), [BlockId(0)] * (first // size) + blocks[first // size :], PATIENCE)
         send(handoff, [PagesReady(0, layout.layers, first, end - first)])
         handoff.finish().result(PATIENCE)
+    target.gate.wait_complete(grant)
+
+
+@pytest.mark.parametrize("every", [1, 3])
+def test_checksums_of_chunks_may_be_repeated_and_reordered(rig: Rig, every: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    notes, send_note, size = [], ReconnectingLink.note, LAYOUT.block_tokens
+    monkeypatch.setattr(ReconnectingLink, "note", lambda link, data: not notes.append((link, data)))
+    target, source = rig.target(), rig.source(PathPolicy.TCP)
+    grant = target.gate.open(10 * size, size, checksum_every=every)
+    blocks = source.blocks(grant.tokens)
+    for first, end in pairwise((1, 4, 7, 10)):
+        part = replace(grant, cached_tokens=first * size, tokens=end * size, blocks=grant.blocks[:end])
+        handoff = source.engine.open(target.ticket(part), blocks, PATIENCE)
+        handoff.send_all()
+        handoff.future.result(PATIENCE)
+    for index in (2, 0, 0, 2, 1):
+        assert send_note(*notes[index])
+    target.gate.wait_complete(grant)
+
+
+def test_a_target_of_an_earlier_version_gets_checksums_without_a_position(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvferry.transfer.receive.inbound.Welcome", lambda *fields, **_: Welcome(*fields[:3]))
+    monkeypatch.delitem(wire._MAX_BODY, wire._FrameType.CHECKSUMS_AT)
+    target, source = rig.target(), rig.source(PathPolicy.TCP)
+    grant = target.gate.open(50, checksum_every=1)
+    arrived(source, target, grant).finish().result(PATIENCE)
     target.gate.wait_complete(grant)
 
 

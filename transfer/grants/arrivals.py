@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import count, takewhile
 
 from msgspec import Struct
 
 from kvferry.errors import ChecksumMismatchError, ProtocolError, Where
 from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import Layout, Shard
-from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, checked_blocks, differing
+from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums, checked_blocks, differing
 from kvferry.transfer.integrity.coverage import Coverage
 from kvferry.transfer.invariants import hold_true
 from kvferry.transfer.plan import Overlap, find_overlap, require_span, span_bytes
@@ -25,7 +26,10 @@ _NOWHERE = Where()
 
 
 class _Writer(Struct):
-    """One writer's progress. ``checked`` holds the indices into the grant's blocks that need a checksum."""
+    """One writer's progress. ``checked`` holds the indices into the grant's blocks that need a checksum.
+
+    ``early`` has the checksums that arrived before their predecessors, by index into ``checked``.
+    """
 
     source: Layout | None
     shard: Shard
@@ -34,6 +38,7 @@ class _Writer(Struct):
     checksums: tuple[int, ...] = ()
     where: Where = _NOWHERE
     is_verified: bool = False
+    early: dict[int, int] | None = None
 
 
 class Arrivals:
@@ -98,10 +103,13 @@ class Arrivals:
         self.num_missing -= num_rows
 
     def add_checksums(self, checksums: Sequence[int] | None, where: Where, source: Layout | None) -> bool:
-        """Record a writer's next checksums, and return False if they are a duplicate. Raises ProtocolError for too many."""
+        """Record a writer's checksums, and return False if they are a duplicate or early. Raises ProtocolError for too many."""
         writer = self._get_writer(source)
         num_missing = len(writer.checked) - len(writer.checksums)
-        if not num_missing or _is_retransmission(checksums or (), writer.checksums):
+        if num_missing and isinstance(checksums, PlacedChecksums):
+            if not (checksums := _take_next(writer, checksums, where)):
+                return False
+        elif not num_missing or _is_retransmission(checksums or (), writer.checksums):
             return False
         if checksums is None:
             writer.checked = writer.checked[: len(writer.checksums)]
@@ -161,6 +169,19 @@ class Arrivals:
             self.num_missing += len(checked)
         self._latest = writer
         return writer
+
+
+def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequence[int]:
+    """Return the checksums that now continue the writer's, and keep those that are early. Raises ProtocolError."""
+    checked, num_received = writer.checked, len(writer.checksums)
+    if placed.first_block not in checked or (first := checked.index(placed.first_block)) + len(placed) > len(checked):
+        why = "they do not match the blocks that the grant checks"
+        raise ProtocolError(f"received {len(placed)} checksums from block {placed.first_block} on", where=where, why=why)
+    if first == num_received and not writer.early:
+        return placed
+    early = writer.early = writer.early or {}
+    early.update((index, value) for index, value in enumerate(placed, first) if index >= num_received)
+    return [early.pop(index) for index in takewhile(early.__contains__, count(num_received))]
 
 
 def _is_retransmission(checksums: Sequence[int], received: tuple[int, ...]) -> bool:

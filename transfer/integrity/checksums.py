@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from kvferry.types import BlockId, Epoch, GrantId, RequestId, Verify
 __all__ = [
     "CHECKSUM_EVERY",
     "MAX_CHECKSUMS",
+    "PlacedChecksums",
     "Summed",
     "checked_blocks",
     "checksummed",
@@ -50,6 +51,17 @@ class Summed(NamedTuple):
     offsets: Offsets
     lengths: Offsets
     ends: Offsets
+
+
+class PlacedChecksums(tuple[int, ...]):  # noqa: SLOT001 - a tuple cannot have a slot for the attribute
+    """The checksums of consecutive checked blocks. ``first_block`` is the index of the first into the grant's blocks."""
+
+    first_block: int
+
+    def __new__(cls, values: Sequence[int], first_block: int) -> Self:
+        placed = super().__new__(cls, values)
+        placed.first_block = first_block
+        return placed
 
 
 def checked_blocks(target: Layout, grant: Grant) -> range:

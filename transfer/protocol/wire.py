@@ -9,18 +9,19 @@ a body. Integers are little-endian. The handshake is::
 
 With mTLS, the initiator first sends STARTTLS, and both ends complete the exchange in ``authentication.py`` before HELLO.
 
-After WELCOME, the native endpoints take over the connection and use their own framing. Two more frame types are sent as payloads
-of native control messages (*notes*)::
+After WELCOME, the native endpoints take over the connection and use their own framing. Three more frame types are sent as
+payloads of native control messages (*notes*)::
 
-    FAIL        grant, epoch, error     →   the initiator aborts its writes to the grant
-    CHECKSUMS   grant, epoch, values    →   checksums of the grant's next checked blocks
+    FAIL          grant, epoch, error           →   the initiator aborts its writes to the grant
+    CHECKSUMS     grant, epoch, values          →   checksums of the grant's next checked blocks
+    CHECKSUMS_AT  grant, epoch, block, values   →   the same from a given block on; they may be repeated or reordered
 
-Bodies are JSON, except for the grant and epoch prefix and the checksum values. Every body has a size limit.
+Bodies are JSON, except for the grant and epoch prefix and the checksum frames. Every body has a size limit.
 
 The last two digits of the magic are the protocol version, and a mismatch is rejected with an error that names both versions.
-Within a version, a body may gain fields that older readers ignore, and HELLO may advertise a new frame type, as it does for
-CHECKSUMS. Any change that the peer must understand, such as to layout fields, fingerprint fields or native frames, needs a new
-version.
+Within a version, a body may gain fields that older readers ignore, and the handshake may advertise a new frame type, as HELLO
+does for CHECKSUMS and WELCOME for CHECKSUMS_AT. Any change that the peer must understand, such as to layout fields, fingerprint
+fields or native frames, needs a new version.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from typing import Any, TypeVar
 from kvferry.errors import KvferryError, ProtocolError, VersionMismatchError, Where, error_class, read_reason, read_stage
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
-from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS
+from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums
 from kvferry.transfer.protocol import json_values as checked
 from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
@@ -72,6 +73,7 @@ _MAGIC = b"KVFY02"
 _HEADER = struct.Struct("<6sHI")
 HEAD_BYTES = _HEADER.size
 _SCOPE = struct.Struct("<QI")  # grant, epoch
+_BLOCK = struct.Struct("<Q")
 _MAX_JSON_BYTES = 64 << 10
 _MAX_TEXT = 1024  # Characters per error field. All fields together fit in _MAX_JSON_BYTES, even when escaped.
 _MAX_SLOTS = 1 << 16
@@ -171,11 +173,13 @@ class Welcome:
     Attributes:
         regions: The target's regions, indexed by region ID. With ``Path.SHM``, descriptors of readable regions are attached.
         rail: The target's end of the rail, for ``Path.RDMA``.
+        checksums_at: Whether the target accepts CHECKSUMS_AT frames. Older versions do not.
     """
 
     identity: Identity
     regions: tuple[RegionInfo, ...]
     rail: RailInfo | None = None
+    checksums_at: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +201,10 @@ class Fail:
 
 @dataclass(frozen=True, slots=True)
 class Checksums:
-    """Control frame with the next 1 to MAX_CHECKSUMS block checksums of a grant, as unsigned 64-bit values in order."""
+    """Control frame with the next 1 to MAX_CHECKSUMS block checksums of a grant, as unsigned 64-bit values in order.
+
+    If ``values`` is a :class:`PlacedChecksums`, the frame is CHECKSUMS_AT.
+    """
 
     grant: GrantId
     epoch: Epoch
@@ -221,6 +228,7 @@ class _FrameType(IntEnum):
     FAIL = 4
     CHECKSUMS = 5
     STARTTLS = 6
+    CHECKSUMS_AT = 7
 
 
 _MAX_BODY = {
@@ -230,6 +238,7 @@ _MAX_BODY = {
     _FrameType.FAIL: _SCOPE.size + _MAX_JSON_BYTES,
     _FrameType.CHECKSUMS: _SCOPE.size + 8 * MAX_CHECKSUMS,
     _FrameType.STARTTLS: _MAX_JSON_BYTES,
+    _FrameType.CHECKSUMS_AT: _SCOPE.size + _BLOCK.size + 8 * MAX_CHECKSUMS,
 }
 
 
@@ -297,8 +306,8 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
             if queue is not None:
                 request["queue"] = asdict(queue)
             return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
-        case Welcome(identity, regions, rail):
-            response: dict[str, Any] = {"regions": _region_fields(regions)}
+        case Welcome(identity, regions, rail, checksums_at):
+            response: dict[str, Any] = {"regions": _region_fields(regions), "checksums_at": checksums_at}
             if rail is not None:
                 response["rail"] = asdict(rail)
             return _FrameType.WELCOME, checked.dump({**_identity_fields(identity), **response})
@@ -307,7 +316,10 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
         case Fail(grant, epoch, error):
             return _FrameType.FAIL, _SCOPE.pack(grant, epoch) + checked.dump(error_fields(error))
         case Checksums(grant, epoch, values):
-            return _FrameType.CHECKSUMS, _SCOPE.pack(grant, epoch) + struct.pack(f"<{len(values)}Q", *values)
+            scope, packed = _SCOPE.pack(grant, epoch), struct.pack(f"<{len(values)}Q", *values)
+            if isinstance(values, PlacedChecksums):
+                return _FrameType.CHECKSUMS_AT, scope + _BLOCK.pack(values.first_block) + packed
+            return _FrameType.CHECKSUMS, scope + packed
         case StartTls(target):
             return _FrameType.STARTTLS, checked.dump({"target": target})
 
@@ -323,6 +335,12 @@ def _read_checksums(body: bytes) -> Checksums:
     if not values:
         raise ValueError("expected at least one checksum")
     return Checksums(GrantId(grant), Epoch(epoch), values)
+
+
+def _read_checksums_at(body: bytes) -> Checksums:
+    (first_block,) = _BLOCK.unpack_from(body, _SCOPE.size)
+    frame = _read_checksums(body[: _SCOPE.size] + body[_SCOPE.size + _BLOCK.size :])
+    return Checksums(frame.grant, frame.epoch, PlacedChecksums(frame.values, first_block))
 
 
 def _read_refuse(body: bytes) -> Refuse:
@@ -346,7 +364,9 @@ def _read_hello(body: bytes) -> Hello:
 def _read_welcome(body: bytes) -> Welcome:
     fields = checked.load(body)
     rail = _read_rail(fields["rail"]) if "rail" in fields else None
-    return Welcome(_read_identity(fields), _read_regions(fields["regions"]), rail)
+    return Welcome(
+        _read_identity(fields), _read_regions(fields["regions"]), rail, checked.flag(fields.get("checksums_at", False))
+    )
 
 
 _READERS: dict[_FrameType, Callable[[bytes], Frame]] = {
@@ -355,6 +375,7 @@ _READERS: dict[_FrameType, Callable[[bytes], Frame]] = {
     _FrameType.REFUSE: _read_refuse,
     _FrameType.FAIL: _read_fail,
     _FrameType.CHECKSUMS: _read_checksums,
+    _FrameType.CHECKSUMS_AT: _read_checksums_at,
     _FrameType.STARTTLS: lambda body: StartTls(checked.name(checked.load(body)["target"])),
 }
 

@@ -284,7 +284,7 @@ class InboundHandshake:
             self._validate_hello(frame, fds)
             rail = self._serve(frame, fds)
             self._is_served = True
-            welcome = encode(Welcome(self._identity, self._regions.told(self._path), rail))
+            welcome = encode(Welcome(self._identity, self._regions.told(self._path), rail, checksums_at=True))
         finally:
             close_all(fds)
         # The peer sends nothing until it reads WELCOME, so the native endpoint is not writing to the socket yet.

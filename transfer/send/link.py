@@ -27,7 +27,7 @@ from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.logs import shown
 from kvferry.transfer.integrity.checksummer import ChecksumCallback, RunningChecksums
-from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS
+from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums, checked_blocks
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans
 from kvferry.transfer.protocol.wire import Checksums, Fail, encode
@@ -449,9 +449,12 @@ class Link:
         with self._lock:
             if not handoff.session.needs_checksums:
                 return
-            scope = handoff.ticket.grant.grant, handoff.ticket.grant.epoch
+            grant = handoff.ticket.grant
             for first in range(0, len(checksums), MAX_CHECKSUMS):
-                self._control_messages.append(encode(Checksums(*scope, tuple(checksums[first : first + MAX_CHECKSUMS]))))
+                values = tuple(checksums[first : first + MAX_CHECKSUMS])
+                if getattr(self.carrier, "needs_placed_checksums", False):  # Only links with several streams have it.
+                    values = PlacedChecksums(values, checked_blocks(handoff.ticket.layout, grant)[first])
+                self._control_messages.append(encode(Checksums(grant.grant, grant.epoch, values)))
             handoff.session.vouched()
             self._send()
             if self._control_messages:

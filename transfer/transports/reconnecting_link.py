@@ -44,7 +44,13 @@ class ReconnectingLink(NativeLink):
 
     ``join(stream, seconds)`` must connect one more stream or raise. Subclasses can override :meth:`left`, :meth:`broke` and
     :meth:`lacks_one` to change how streams are counted.
+
+    Attributes:
+        needs_placed_checksums: Checksums are to carry their position, because notes can be repeated or reordered. Set it if the
+            peer supports that.
     """
+
+    needs_placed_checksums = False
 
     def __init__(
         self,

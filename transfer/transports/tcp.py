@@ -68,8 +68,9 @@ class TcpTransport(NativeTransport):
             hello = Hello(self._identity, Path.TCP, token, stream, ())
             source = sources.choose(stream)
             with dial(resolved.pop(source, endpoint), target, Path.TCP, timeout, source) as sock:
-                _, unexpected_fds = greet(sock, hello, [], target, timeout)
+                welcome, unexpected_fds = greet(sock, hello, [], target, timeout)
                 close_all(unexpected_fds)
+                link.needs_placed_checksums = welcome.checksums_at
                 resolved[source] = reached(endpoint, sock)
                 native_link.add_stream(sock.fileno())
                 sources.add(sock, source)

@@ -122,6 +122,7 @@ class RdmaTransport(NativeTransport):
                     num_attempts = num_attempts % _MAX_ATTEMPT + 1
                     welcome, stray = greet(sock, hello, [], target, timeout)
                     close_all(stray)
+                    link.needs_placed_checksums = welcome.checksums_at
                     last_reached = reached(endpoint, sock)
                     if welcome.rail is None:
                         raise ProtocolError("the peer's handshake response has no queue pair")

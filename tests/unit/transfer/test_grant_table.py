@@ -37,6 +37,7 @@ from kvferry.transfer.grants import (
     OpenWindow,
     writable,
 )
+from kvferry.transfer.integrity.checksums import PlacedChecksums
 from kvferry.transfer.plan import extents, span_bytes
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId, Path, RequestId
 from tests.unit.transfer.layouts import Side, byte_offsets, cells, sides, spans
@@ -292,6 +293,14 @@ def test_checksums_that_are_told_again_are_no_news(monkeypatch: pytest.MonkeyPat
     it.quiet()
     it.check(11, 12)
     assert it.kinds == [OpenWindow, CloseWindow, CheckPages, Completed]
+
+
+@pytest.mark.parametrize(("first_block", "checksums"), [(0, (1,)), (2, (1, 2)), (1 << 63, (1,))])
+def test_checksums_for_blocks_that_are_not_checked_fail_the_grant(first_block: int, checksums: tuple[int, ...]) -> None:
+    it = verified()
+    failed, _ = it.table.vouched(it.grant.grant, EPOCH, PlacedChecksums(checksums, first_block), WRITER, 0.0)
+    assert isinstance(failed, Failed)
+    assert isinstance(failed.error, ProtocolError)
 
 
 def test_checksums_that_come_late_do_not_count() -> None:
