@@ -51,7 +51,8 @@ class Match:
     @property
     def best_engine(self) -> slice:
         """The ranks of the data-parallel engine with the longest match in memory, or else in any tier."""
-        return max(self.member.engines, key=lambda each: _count_common(self.ranks[each]))
+        counts = [_count_common(self.ranks[each]) for each in self.member.engines]
+        return self.member.engines[counts.index(max(counts))]
 
     def get_keys(self, num_blocks: int) -> list[str]:
         """Return each rank's key for the first ``num_blocks`` blocks, or "" where it is unknown."""
