@@ -63,10 +63,11 @@ class StoreFleet(VllmCluster):
         router = self.cluster.router
 
         def is_known():
-            stores = [node for node in router.cluster.registry.nodes() if node.sidecar == name and node.worker]
-            return len(stores) == len(self.workers[name])
+            pools = [node for node in router.cluster.registry.nodes() if name in (node.sidecar, node.address.node)]
+            num_stores = sum(bool(node.sidecar and node.worker) for node in pools)
+            return (num_stores, len(pools) - num_stores) == (len(self.workers[name]), tp_size * pp_size)
 
-        await eventually(is_known, "the stores are listed", 30)
+        await eventually(is_known, "the pools are listed", 30)
         if is_announced:
             await self.until(lambda body: (name, "ready") in [(each["node"], each["state"]) for each in body["instances"]])
             [monitor] = [each for each in router.backend.vllm.monitors.values() if each.instance.label == name]
