@@ -12,8 +12,9 @@ from tests.conformance.native_rig import FALLBACK, IMPLEMENTATIONS, PAIRS, PATHS
 MakePair = Callable[..., Pair]
 
 
-# The quick suite tests only the core against itself.
-_MARKED_PAIRS = [pytest.param(pair, marks=pytest.mark.slow if FALLBACK in pair else ()) for pair in PAIRS]
+# The quick suite tests only the core against itself. CI adds the mixed pairs, which cover both sides of the fallback.
+_MARKS = (pytest.mark.slow, pytest.mark.extended)
+_MARKED_PAIRS = [pytest.param(pair, marks=_MARKS[: pair.count(FALLBACK)]) for pair in PAIRS]
 
 
 @pytest.fixture(params=_MARKED_PAIRS, ids=lambda pair: f"{pair[0]}_to_{pair[1]}")
