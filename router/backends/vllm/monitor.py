@@ -198,7 +198,8 @@ class Monitor(ProxyMonitor):
         endpoints = []
         with contextlib.suppress(ValueError, AttributeError, LookupError, TypeError):
             by_rank = from_json(sources)
-            endpoints = [resolve_endpoint(by_rank[rank]["endpoint"], self.client.name) for rank in sorted(by_rank, key=int)]
+            ranks = [by_rank[rank] for rank in sorted(by_rank, key=int)]
+            endpoints = [resolve_endpoint(each["endpoint"], self.client.name, each.get("topic") or "") for each in ranks]
         self._follow_events(endpoints)
 
     def _read_metrics(self, text: bytes) -> None:
