@@ -203,6 +203,10 @@ async def test_events_follow_the_store(cluster, is_remote):
     assert await engine.load(prompt, [[3, 9, 4]], block_hashes=names) == 3 * SIZE
     await wait_for_counts(cluster.node, 3)
     assert not engine.scheduler.take_changes()
+    engine.scheduler.forget_events()  # After AllBlocksCleared, a hit publishes the blocks again.
+    assert await engine.load(prompt, [[3, 9, 4]], block_hashes=names) == 3 * SIZE
+    assert await take_changes() == list_stored_blocks(names, prompt, SIZE, "")
+    await wait_for_counts(cluster.node, 3)
     assert (
         await call(f"{cluster.node.control}#store0", api.EVICT_PROMPT, block_keys("", FINGERPRINT, SIZE, prompt)[-1].hex()) == 3
     )

@@ -385,7 +385,9 @@ class SchedulerSide:
         """Operators reset the prefix cache around a weight update, including one that the workers could not observe."""
         self.weights.request_check()
         self.store.release_blocks()
-        return reset()
+        if is_cleared := reset():  # vLLM publishes AllBlocksCleared, which subscribers apply to the store's blocks too.
+            self.store.forget_events()
+        return is_cleared
 
     def _isolate_stale_kv(self) -> None:
         """Keep KV of the previous weights from being handed off or stored under the new identity, through vLLM's prefix cache."""

@@ -89,7 +89,7 @@ class Find:
         names: vLLM's hashes of the blocks, if they are to appear in KV events.
         skip_restore: The engine has all the blocks and only writes.
         skip_peer_fetch: The router chose to recompute whatever this host does not store.
-        generation: Increases whenever the scheduler has retracted all KV events.
+        generation: Increases whenever all KV events have been retracted.
     """
 
     request: RequestId

@@ -102,8 +102,12 @@ class StoreScheduler:
         self._planner.reset(self._planner.pools if pools is None else pools)
         self._events.end()
         self._retracted += self._events.take()
-        self._events, self._generation = EventAggregator(len(self._planner.pools)), self._generation + 1
+        self.forget_events()
         self._send_orders()
+
+    def forget_events(self) -> None:
+        """Treat no block as published, so that each is published again when a request next finds it."""
+        self._events, self._generation = EventAggregator(len(self._planner.pools)), self._generation + 1
 
     def release_blocks(self) -> None:
         """Drop the writes that have not started. vLLM resets its prefix cache only if no block is held."""
