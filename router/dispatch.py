@@ -280,7 +280,8 @@ class Run(Generic[T]):
         finally:
             if span is not None:
                 span.end = self._now()
-        return [*filter(None, (ending, done and (done, None)))]
+        endings = [ending] if ending else []
+        return [*endings, (done, None)] if done else endings
 
     async def _choose(self) -> Ending:
         pair = self._only

@@ -92,7 +92,7 @@ async def serving(nodes: Sequence[FakeNode], *, wait_ready: bool = True, **optio
         await task
 
     try:
-        verify = https.create_client_context() or True
+        verify = https.create_client_context() or False  # Plain HTTP needs no CA bundle, which is slow to load.
         async with httpx.AsyncClient(base_url=url, timeout=30, verify=verify, trust_env=False) as http:
             cluster = FakeCluster(url, http, router, directory, stop)
             if wait_ready:

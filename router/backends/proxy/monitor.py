@@ -78,7 +78,8 @@ class ProxyMonitor:
                 self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
                 self.cache.models = tuple(name for name in self.instance.models if name not in self.adapters)
         except (ValueError, KeyError, TypeError):
-            return 502 if status == 200 else status, {}
+            message = f"the instance's /v1/models returned HTTP {status} without a list of models"
+            return 502 if status == 200 else status, {"error": {"message": message, "type": "http_error", "code": status}}
         return status, body
 
     async def diagnose(self, error: PeerUnavailableError) -> PeerUnavailableError:

@@ -92,7 +92,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
             if not exchange.response.prepared:
                 await exchange.start_stream(request.headers)
                 is_typed = request.call.path.startswith(_TYPED_EVENT_PATHS)
-                if transport := None if edited else exchange.get_chunk_transport():
+                if transport := None if edited or not request.is_chunked else exchange.get_chunk_transport():
                     request.forward = partial(_forward, transport, note_sent if is_typed else None)
                 request.native = NativeStream(exchange.request.app[NATIVE_RELAY], request.run, None if is_typed else transport)
             if output:

@@ -86,6 +86,7 @@ class ProxyRequest(ABC, Generic[B]):
 
     Attributes:
         status: Status of the response to pass on, together with ``headers``.
+        is_chunked: Whether that response has HTTP chunks, without which no event can bypass the run.
         refusal: Body of an instance's error response, to pass on if the run ends with InvalidRequestError or EngineError.
         model: The listed name of the model or adapter that it uses.
         prefill_usage: The usage that the prefill instance reported for the client's prompt, if any.
@@ -111,7 +112,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.call = call
         self.status = 200
         self.headers: dict[str, str] = {}
-        self.is_stream = False
+        self.is_stream = self.is_chunked = False
         self.refusal: bytes | None = None
         self.prefill_usage: dict[str, Any] | None = None
         self.aggregation_reason: str | None = None
@@ -245,6 +246,7 @@ class ProxyAttempt(ABC, Generic[M]):
             if not self._continuation:
                 request.status, request.headers = response.status, filter_headers(response.headers)
                 request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
+                request.is_chunked = "transfer-encoding" in response.headers
             output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
         if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
             raise failure

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import hashlib
+import math
 import socket
 
 import pytest
@@ -19,7 +20,8 @@ LARGE = bytes(range(256)) * (96 << 10)  # More than the kernel buffers.
 
 
 @pytest.fixture
-async def session():
+async def session(monkeypatch):
+    monkeypatch.setattr(sessions, "_KEEPALIVE_SECONDS", 600)  # Reuse must not depend on the machine's speed.
     session = Session()
     yield session
     await session.close()
@@ -106,7 +108,7 @@ async def test_credentials_in_the_url_are_sent_but_not_shown(session):
     async with serve(echo) as port:
         url = f"http://Aladdin:open%20sesame@127.0.0.1:{port}"
         assert await fetch(session, url) == (200, b"Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==")  # RFC 7617's example
-    with pytest.raises(PeerUnavailableError, match="cannot connect") as raised:
+    with pytest.raises(PeerUnavailableError, match="cannot connect: connection refused") as raised:
         await fetch(session, url)
     assert "sesame" not in str(raised.value)
 
@@ -159,10 +161,21 @@ async def test_broken_response_names_the_server_and_the_fault(session, reply, wh
         assert await fetch(session, server.url) == (200, b"ok")
 
 
-async def test_only_a_get_is_repeated_when_a_reused_connection_closes(session):
-    async with Script(OK, None, OK, None, OK) as server:
-        assert [await fetch(session, server.url) for _ in range(2)] == [(200, b"ok")] * 2
-        with pytest.raises(PeerUnavailableError):
+async def test_request_that_crosses_the_end_of_an_idle_connection_is_sent_again(session, monkeypatch):
+    monkeypatch.setattr(sessions, "_CROSSING_SECONDS", math.inf)
+    async with Script(OK, None, OK) as server:
+        assert [await fetch(session, server.url, body=b"") for _ in range(2)] == [(200, b"ok")] * 2
+    assert server.num_connections == 2
+
+
+@pytest.mark.parametrize(
+    ("replies", "seconds"), [([None, None], math.inf), ([None], -1), ([[b"HTTP", b""]], math.inf)], ids=["twice", "late", "begun"]
+)
+async def test_other_lost_requests_are_not_sent_again(session, monkeypatch, replies, seconds):
+    monkeypatch.setattr(sessions, "_CROSSING_SECONDS", seconds)
+    async with Script(OK, *replies, OK) as server:
+        await fetch(session, server.url)
+        with pytest.raises(PeerUnavailableError, match="disconnected"):
             await fetch(session, server.url, body=b"")
         assert server.replies == [OK]
 

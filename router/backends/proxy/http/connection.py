@@ -33,14 +33,19 @@ class Connection(asyncio.Protocol):
         self._peer, self._on_idle = peer, on_idle
         self._parser = HttpResponseParser(self)
         self._response: Response | None = None
-        self._num_head_bytes = 0
+        self._num_received = 0
         self._is_between_chunks = self._is_sending = self._is_congested = self._is_reusable = False
         self._is_reading = self._may_lend = True
+
+    @property
+    def has_received(self) -> bool:
+        """Whether any input has arrived since the last request was sent."""
+        return self._num_received > 0
 
     async def send(self, head: bytes, body: Outgoing) -> Response:
         """Send a request, and return its response once the headers have arrived. Raises PeerUnavailableError."""
         response = self._response = Response(self._peer, self)
-        self._num_head_bytes, self._is_between_chunks, self._may_lend = 0, False, True
+        self._num_received, self._is_between_chunks, self._may_lend = 0, False, True
         try:
             if self.transport.is_closing():
                 self.abort("the server disconnected")
@@ -145,6 +150,7 @@ class Connection(asyncio.Protocol):
         if (response := self._response) is None:
             self.abort()
             return
+        self._num_received += len(data)
         self._is_between_chunks = self._is_reusable = False
         try:
             self._parser.feed_data(data)
@@ -153,8 +159,7 @@ class Connection(asyncio.Protocol):
             return
         if not response.has_ended:
             self._is_between_chunks &= data.endswith(b"\n")  # Otherwise the next chunk's size has begun.
-            self._num_head_bytes += len(data)
-            if not response.status and self._num_head_bytes > _MAX_HEAD_BYTES:
+            if not response.status and self._num_received > _MAX_HEAD_BYTES:
                 self.abort(f"the response's headers exceed {_MAX_HEAD_BYTES >> 10} KiB")
         elif self._is_reusable and not (self._is_sending or self.transport.get_write_buffer_size()):
             self.set_reading(is_reading=True)

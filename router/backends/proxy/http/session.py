@@ -29,6 +29,8 @@ __all__ = ["Session", "create_tls_context"]
 _CONNECT_SECONDS = 3.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
 _KEEPALIVE_SECONDS = 2.0
+# A reused connection that ends this soon, without a byte, was closing while the request was on its way. It is sent again.
+_CROSSING_SECONDS = 0.5
 _DNS_SECONDS = 10.0
 _NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305
 
@@ -64,10 +66,11 @@ class Session:
             server = self._servers[url] = _Server(url)
         head = server.build_head(path, headers, body)
         if connection := server.take_idle():
+            sent_at = server.loop.time()
             try:
                 return await connection.send(head, body or b"")
             except PeerUnavailableError:
-                if body is not None:  # A GET is repeated, because the server may just have closed the idle connection.
+                if connection.has_received or server.loop.time() - sent_at > _CROSSING_SECONDS:
                     raise
         connection = await server.connect(Connection(server.name, partial(self._keep, server)))
         return await connection.send(head, body or b"")
@@ -166,8 +169,7 @@ class _Server:
                 name = str(self._url.raw_host).rstrip(".") if tls else None
                 await self.loop.create_connection(lambda: connection, sock=sock, ssl=tls, server_hostname=name)
         except (OSError, UnicodeError) as error:
-            why = str(error) or (f"no response in {_CONNECT_SECONDS:g} s" if isinstance(error, TimeoutError) else repr(error))
-            raise explain_exhaustion(error, "the router") or self._create_error(f"cannot connect: {why}") from None
+            raise explain_exhaustion(error, "the router") or self._create_error(f"cannot connect: {_explain(error)}") from None
         return connection
 
     async def _find_addresses(self) -> list[Any]:
@@ -197,6 +199,14 @@ class _Server:
 
     def _create_error(self, why: str) -> PeerUnavailableError:
         return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
+
+
+def _explain(error: Exception) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"{error.verify_message}; SSL_CERT_FILE names the certificates that the router trusts"
+    if isinstance(error, ConnectionRefusedError):  # asyncio's message does not say so.
+        return "connection refused"
+    return str(error) or (f"no response in {_CONNECT_SECONDS:g} s" if isinstance(error, TimeoutError) else repr(error))
 
 
 @lru_cache(maxsize=128)
