@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
+import uvloop
+
 from kvferry import logs, open_files, security, tracing
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
@@ -90,7 +92,7 @@ def run(config: RouterConfig) -> int:
         raise ConfigError(f"{given} needs {missing}", hint="Pass both flags, or neither if sidecars announce the instances.")
     for warning in list_http_warnings(config):
         log.warning("%s", warning)
-    asyncio.run(_serve(config))
+    uvloop.run(_serve(config))
     return 0
 
 

@@ -1,5 +1,6 @@
 """Options, seeds and fixtures for all tests."""
 
+import asyncio
 import gc
 import logging
 import re
@@ -12,6 +13,7 @@ from tests.conformance import devices
 pytest_plugins = ["tests.skip_guards", "tests.suites"]
 
 _DEFAULT_SEED = 1
+_UVLOOP_PATHS = ("tests/integration/test_router_", "tests/unit/router/")
 
 
 def pytest_addoption(parser):
@@ -51,6 +53,17 @@ def pytest_collection():
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item):
+    """Run the router's tests on uvloop, as its command does. pytest-asyncio's own hook would apply to every test."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.nodeid.startswith(_UVLOOP_PATHS):
+            import uvloop
+
+            patch.setattr(asyncio.events, "new_event_loop", uvloop.new_event_loop)
+        return (yield)
 
 
 @pytest.fixture(scope="session")

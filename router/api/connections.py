@@ -22,6 +22,7 @@ from aiohttp.http import HttpProcessingError
 
 from kvferry import open_files
 from kvferry.router.api.errors import plain_error_response
+from kvferry.router.api.lending import start_protocol
 
 __all__ = ["ClientSite", "count_max_requests"]
 
@@ -108,7 +109,7 @@ class ClientSite(web.BaseSite):
 
     async def _connect(self, connection: _Connection, sock: socket.socket) -> None:
         try:
-            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self._ssl_context)
+            await start_protocol(connection, partial(self._loop.connect_accepted_socket, sock=sock), self._ssl_context)
         except OSError as error:
             log.debug("a client's handshake failed: %s", error)
             self._pool.remove(connection)

@@ -9,12 +9,16 @@ from __future__ import annotations
 import _ssl
 import asyncio
 import ssl
-from collections.abc import Callable
+from asyncio.sslproto import SSLProtocol
+from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 from kvferry.transfer import native
 
-__all__ = ["Lendable", "can_lend_tls", "make_lendable"]
+__all__ = ["Lendable", "can_lend_tls", "make_lendable", "start_protocol"]
+
+Attach = Callable[[Callable[[], Any]], Awaitable[tuple[asyncio.BaseTransport, Any]]]
+"""Takes a protocol factory and opens its transport, as ``loop.create_connection`` does."""
 
 
 def can_lend_tls() -> bool:
@@ -34,6 +38,30 @@ def make_lendable(context: ssl.SSLContext) -> ssl.SSLContext:
         context.sslobject_class = _Session
         context.wrap_bio = wrap_bio  # type: ignore[method-assign]
     return context
+
+
+async def start_protocol(
+    protocol: asyncio.Protocol, attach: Attach, tls: ssl.SSLContext | None, server_name: str | None = None
+) -> None:
+    """Give a protocol a connection, with TLS as the client of ``server_name`` or else as the server. Raises OSError.
+
+    This uses asyncio's TLS layer on any event loop, because uvloop's own hides the transport beneath it.
+    """
+    if tls is None:
+        await attach(lambda: protocol)
+        return
+    loop = asyncio.get_running_loop()
+    handshake, wire = loop.create_future(), None
+    layer = SSLProtocol(loop, protocol, tls, handshake, server_side=server_name is None, server_hostname=server_name)
+    try:
+        wire, _ = await attach(lambda: layer)
+        await handshake
+    except BaseException:
+        if not handshake.cancel() and not handshake.cancelled():
+            handshake.exception()  # Otherwise asyncio would log it.
+        if wire:
+            cast(asyncio.Transport, wire).abort()
+        raise
 
 
 class _Session(ssl.SSLObject):
@@ -58,7 +86,7 @@ class _Session(ssl.SSLObject):
         return super().unwrap()
 
 
-class Lendable(asyncio.Protocol):
+class Lendable(asyncio.BaseProtocol):
     """An open connection. While it is lent, this object replaces the protocol of its socket.
 
     Attributes:
@@ -71,13 +99,13 @@ class Lendable(asyncio.Protocol):
     def __init__(self, transport: asyncio.Transport, wire: asyncio.Transport, session: _Session | None) -> None:
         self.transport, self.wire, self._session = transport, wire, session
 
-    @classmethod
-    def create(cls, transport: asyncio.Transport) -> Lendable | None:
+    @staticmethod
+    def create(transport: asyncio.Transport) -> Lendable | None:
         """Return None if the connection has a TLS session that the core cannot use."""
         if (session := transport.get_extra_info("ssl_object")) is None:
-            return cls(transport, transport, None)
+            return _Plain(transport, transport, None)
         wire = getattr(getattr(transport, "_ssl_protocol", None), "_transport", None)  # asyncio has no public way to it.
-        return cls(transport, wire, session) if wire and isinstance(session, _Session) and session.address else None
+        return _Encrypted(transport, wire, session) if wire and isinstance(session, _Session) and session.address else None
 
     @property
     def is_idle(self) -> bool:
@@ -110,17 +138,6 @@ class Lendable(asyncio.Protocol):
             self.transport.pause_reading()
             self.transport.resume_reading()
 
-    def data_received(self, data: bytes) -> None:
-        self._recall()
-        if not self._session:
-            self._inner.data_received(data)
-            return
-        while data:
-            buffer = self._inner.get_buffer(len(data))
-            size = min(len(buffer), len(data))
-            buffer[:size], data = data[:size], data[size:]
-            self._inner.buffer_updated(size)
-
     def eof_received(self) -> bool | None:
         self._recall()
         return cast("bool | None", self._inner.eof_received())
@@ -128,3 +145,17 @@ class Lendable(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._recall()
         self._inner.connection_lost(exc)
+
+
+class _Plain(Lendable, asyncio.Protocol):
+    def data_received(self, data: bytes) -> None:
+        self._recall()
+        self._inner.data_received(data)
+
+
+class _Encrypted(Lendable, asyncio.BufferedProtocol):
+    """Buffered like the TLS layer that it replaces, because uvloop cannot change the kind of protocol while it reads."""
+
+    def get_buffer(self, sizehint: int) -> Any:
+        self._recall()  # The transport reports the input to the restored protocol.
+        return self._inner.get_buffer(sizehint)

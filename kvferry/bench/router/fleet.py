@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 
+import uvloop
+
 from kvferry.bench.router.engine import build_announcement
 from kvferry.clock import SystemClock
 from kvferry.config import RouterConfig
@@ -103,4 +105,4 @@ def _read_peak_mb() -> float:
 
 
 if __name__ == "__main__":  # Arguments: the result file, the mock engine's URL, and the number of instances.
-    Path(sys.argv[1]).write_text(json.dumps(asdict(asyncio.run(_measure(sys.argv[2], int(sys.argv[3]))))))
+    Path(sys.argv[1]).write_text(json.dumps(asdict(uvloop.run(_measure(sys.argv[2], int(sys.argv[3]))))))

@@ -7,6 +7,7 @@ import math
 import socket
 
 import pytest
+import uvloop
 from aiohttp import web
 
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
@@ -228,18 +229,24 @@ async def test_a_burst_shares_one_lookup_and_skips_a_dead_address(session, monke
     async with Script(*[OK] * 8) as server:
         port, lookups = int(server.url.rpartition(":")[2]), []
 
-        async def look_up(host, *_, **__):
+        def look_up(host, *_, flags=0, **__):
+            if flags & socket.AI_NUMERICHOST:
+                raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
             lookups.append(host)
             if len(lookups) == 1:
                 raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, port)) for each in ("127.0.0.2", "127.0.0.1")]
 
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+        monkeypatch.setattr(socket, "getaddrinfo", look_up)
         url = f"http://engine.test:{port}"
         with pytest.raises(PeerUnavailableError, match="name resolution"):
             await fetch(session, url)
         assert await asyncio.gather(*(fetch(session, url) for _ in range(8))) == [(200, b"ok")] * 8
     assert lookups == ["engine.test"] * 2
+
+
+async def test_these_tests_run_on_the_loop_of_the_router_command():
+    assert isinstance(asyncio.get_running_loop(), uvloop.Loop)
 
 
 @pytest.mark.parametrize("url", ["engine:8000", "ftp://engine", "http://", "http://[", f"http://{'a' * 64}.test"])

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import math
 import socket
 import ssl
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache, lru_cache, partial
 from typing import Any
 
 import aiohttp
-from aiohappyeyeballs import start_connection
 from yarl import URL
 
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
-from kvferry.router.api.lending import make_lendable
+from kvferry.router.api.lending import make_lendable, start_protocol
 from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.http.response import Response
@@ -32,7 +32,7 @@ _KEEPALIVE_SECONDS = 2.0
 # A reused connection that ends this soon, without a byte, was closing while the request was on its way. It is sent again.
 _CROSSING_SECONDS = 0.5
 _DNS_SECONDS = 10.0
-_NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305
+_NEXT_ADDRESS_SECONDS = 0.5
 
 
 @cache  # Loading the system's certificates takes tens of milliseconds.
@@ -72,7 +72,7 @@ class Session:
             except PeerUnavailableError:
                 if connection.has_received or server.loop.time() - sent_at > _CROSSING_SECONDS:
                     raise
-        connection = await server.connect(Connection(server.name, partial(self._keep, server)))
+        connection = await server.connect(partial(self._keep, server))
         return await connection.send(head, body or b"")
 
     async def open_websocket(self, url: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
@@ -132,12 +132,13 @@ class _Server:
             raise self._create_error("its URL is not valid") from None
         if self._url.scheme not in ("http", "https") or not self._url.raw_host:
             raise self._create_error("its URL needs http:// or https:// and a host")
+        self._host, self._port = self._url.raw_host, self._url.port or 0
         credentials = f"{self._url.user or ''}:{self._url.password or ''}"
         self._headers = {"host": str(self._url.host_port_subcomponent), "accept-encoding": "identity"}
         if credentials != ":":
             self._headers["authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
         self._prefix = self._url.raw_path.rstrip("/")
-        self._lookup: asyncio.Task[list[Any] | tuple[Any, ...]] | None = None
+        self._lookup: asyncio.Task[list[str] | tuple[Any, ...]] | None = None
         self._looked_up_at = -math.inf
 
     def build_head(self, path: str, headers: Mapping[str, str], body: Outgoing | None) -> bytes:
@@ -161,41 +162,53 @@ class _Server:
         while self.idle and self.idle[0][0] <= now:
             self.idle.popleft()[1].abort()
 
-    async def connect(self, connection: Connection) -> Connection:
-        tls = create_tls_context() if self._url.scheme == "https" else None
+    async def connect(self, on_idle: Callable[[Connection], None]) -> Connection:
+        """Try the host's addresses in turn. Each connection starts at another, and those that fail are dropped for a while."""
         try:
             async with asyncio.timeout(_CONNECT_SECONDS):
-                sock = await start_connection(await self._find_addresses(), happy_eyeballs_delay=_NEXT_ADDRESS_SECONDS)
-                name = str(self._url.raw_host).rstrip(".") if tls else None
-                await self.loop.create_connection(lambda: connection, sock=sock, ssl=tls, server_hostname=name)
+                known = await self._find_addresses()
+                known.append(known.pop(0))
+                *others, last = known[-1], *known[:-1]
+                for address in others:
+                    with contextlib.suppress(OSError):
+                        return await self._connect_to(address, _NEXT_ADDRESS_SECONDS, on_idle)
+                    if address in known and len(known) > 1:
+                        known.remove(address)
+                return await self._connect_to(last, None, on_idle)
         except (OSError, UnicodeError) as error:
+            self._looked_up_at = -math.inf
             raise explain_exhaustion(error, "the router") or self._create_error(f"cannot connect: {_explain(error)}") from None
+
+    async def _connect_to(self, address: str, seconds: float | None, on_idle: Callable[[Connection], None]) -> Connection:
+        async def attach(factory: Callable[[], Any]) -> tuple[asyncio.BaseTransport, Any]:
+            async with asyncio.timeout(seconds):
+                return await self.loop.create_connection(factory, address, self._port)
+
+        connection, tls = Connection(self.name, on_idle), create_tls_context() if self._url.scheme == "https" else None
+        await start_protocol(connection, attach, tls, self._host.rstrip("."))
         return connection
 
-    async def _find_addresses(self) -> list[Any]:
-        """Resolve the host once for all the connections of a burst, and start each at another of its addresses."""
+    async def _find_addresses(self) -> list[str]:
+        """Resolve the host once for all the connections of a burst."""
         if self._lookup is None or (self._lookup.done() and self.loop.time() - self._looked_up_at > _DNS_SECONDS):
             self._lookup = self.loop.create_task(self._look_up())
-        lookup = self._lookup
-        found = lookup.result() if lookup.done() else await asyncio.shield(lookup)
+        found = self._lookup.result() if self._lookup.done() else await asyncio.shield(self._lookup)
         if isinstance(found, tuple):
             raise OSError(*found)
-        addresses = [*found]
-        found.append(found.pop(0))
-        return addresses
+        return found
 
-    async def _look_up(self) -> list[Any] | tuple[Any, ...]:
+    async def _look_up(self) -> list[str] | tuple[Any, ...]:
         """Return the addresses, or the arguments of the error. No request may be left to receive an exception."""
-        address, self._looked_up_at = (self._url.raw_host, self._url.port), -math.inf
+        self._looked_up_at, look_up = -math.inf, partial(socket.getaddrinfo, self._host, self._port, type=socket.SOCK_STREAM)
         try:
-            try:  # This needs no thread.
-                found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-            except socket.gaierror:
-                found = await self.loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
+            try:
+                found = look_up(flags=socket.AI_NUMERICHOST)
+            except socket.gaierror:  # uvloop's few threads for lookups would be taken by as many dead hosts.
+                found = await asyncio.to_thread(look_up)
         except (OSError, UnicodeError) as error:
             return error.args if isinstance(error, OSError) else (str(error),)
         self._looked_up_at = self.loop.time()
-        return [*found]
+        return [socket.getnameinfo(each[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for each in found]  # type: ignore[arg-type]
 
     def _create_error(self, why: str) -> PeerUnavailableError:
         return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
