@@ -101,7 +101,7 @@ _MAX_WAIT_SECONDS = 1.0
 _REPORT_SECONDS = 0.5
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Rules:
     """The parameters of one request's state machine.
 

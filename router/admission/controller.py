@@ -97,15 +97,15 @@ class Controller:
 
     def submit(self, entry: Entry, now: float) -> Rejection | None:
         """Move a request to ``running`` or ``waiting``, or reject it. In a full queue, it may displace another tenant's."""
-        demand, lane = entry.demand, self._find_lane(entry.demand)
-        is_next = lane not in self.queues or not _has_prompt(demand)
+        demand = entry.demand
+        is_next = not self.queues or self._find_lane(demand) not in self.queues or not _has_prompt(demand)
         may_run = is_next and len(self.running) < self.max_running and not self._must_wait(demand, now)
         if may_run and not self.limits.ttft_objective:
             self.running[entry] = now
             return None
         if prediction := self._predict(demand, now):
             entry.cost, entry.prefill_seconds = max(_MIN_COST, prediction.uncached_tokens), prediction.plan.compute
-        self.waiting[entry] = lane
+        lane = self.waiting[entry] = self._find_lane(demand)
         self.queues.setdefault(lane, TenantQueue(self.limits.weights)).add(entry)
         if prediction and self.limits.ttft_objective and (rejection := self._apply_ttft(entry, prediction, now)):
             return rejection

@@ -9,9 +9,11 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, cast
 
 from aiohttp import HttpVersion11, WSCloseCode, web
+from prometheus_client import Counter, Histogram
 from pydantic_core import to_json
 
 from kvferry import tracing
@@ -58,7 +60,7 @@ def get_idle_seconds(config: RouterConfig) -> float:
     return config.idle_timeout or config.request_timeout or _DEFAULT_IDLE_SECONDS
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Endpoint:
     """A route of a backend. ``handle`` takes the exchange and the body, and responds or raises KvferryError."""
 
@@ -66,7 +68,7 @@ class Endpoint:
     handle: Callable[[Exchange, bytes], Awaitable[None]]
     method: str = "POST"
 
-    @property
+    @cached_property
     def name(self) -> str:
         """The label for metrics and logs, such as ``chat_completions``."""
         return self.path.removeprefix("/v1").strip("/").replace("/", "_").replace("{id}", "id")
@@ -84,11 +86,22 @@ class Admission:
         self.num_inflight_bytes = 0
         self.total_seconds = config.request_timeout or math.inf
         self.idle_seconds = get_idle_seconds(config)
+        self._request_metrics: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         cluster.gate.configure(config)
         cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
         cluster.metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
 
+    def get_request_metrics(self, endpoint: str, outcome: str) -> tuple[Counter, Histogram]:
+        """Return the count and the duration of such requests. They are kept because resolving labels is slow."""
+        if (found := self._request_metrics.get(labels := (endpoint, outcome))) is None:
+            metrics = self.cluster.metrics
+            found = metrics.counter("requests").labels(*labels), metrics.histogram("request_seconds").labels(*labels)
+            self._request_metrics[labels] = found
+        return found
+
     async def serve(self, endpoint: Endpoint, request: web.Request) -> web.StreamResponse:
+        if not tracing.is_enabled():
+            return await self._admit(endpoint, request)
         attributes = {"http.request.method": endpoint.method, "http.route": endpoint.path}
         with tracing.start_server(f"{endpoint.method} {endpoint.path}", request.headers, attributes):
             return await self._admit(endpoint, request)
@@ -251,8 +264,9 @@ class Exchange:
         """Update the metrics and write the access log line."""
         metrics, name, fields = self._admission.cluster.metrics, self._endpoint.name, self.log_fields
         seconds = self._admission.cluster.clock.now() - self.arrived
-        metrics.counter("requests").labels(name, self.outcome).inc()
-        metrics.histogram("request_seconds").labels(name, self.outcome).observe(seconds)
+        count, duration = self._admission.get_request_metrics(name, self.outcome)
+        count.inc()
+        duration.observe(seconds)
         if run := self.run:
             if run.prompt_tokens:
                 metrics.counter("tokens").labels("prompt").inc(run.prompt_tokens)

@@ -176,6 +176,7 @@ async def test_a_disconnect_aborts_the_request_in_the_engine():
         stream.response.close()
         stream.client.close()
         await eventually(lambda: stream.engine.aborted == 1, "the engine has aborted the request")
+        await eventually(lambda: not stream.cluster.router._admission.running, "the request has ended")
         assert 'outcome="cancelled"} 1.0' in await stream.cluster.metrics()
 
 

@@ -120,17 +120,21 @@ def is_set(body: Mapping[str, Any], flag: str) -> bool:
     return value.lower() not in _FALSE if isinstance(value, str) else bool(value)
 
 
-def measure_prompt(body: Mapping[str, Any]) -> tuple[int, int]:
-    """Return (tokens, 0) for a prompt of token IDs, and otherwise (0, bytes of text)."""
-    for name in ("prompt", "token_ids", "input_ids"):
-        if isinstance(tokens := body.get(name), list) and tokens and isinstance(tokens[0], int):
+def measure_prompt(body: Mapping[str, Any], serialized: bytes = b"") -> tuple[int, int]:
+    """Return (tokens, 0) for a prompt of token IDs, and otherwise (0, bytes of text). ``serialized`` saves serializing it."""
+    for tokens in filter(None, map(body.get, ("prompt", "token_ids", "input_ids"))):
+        if isinstance(tokens, list) and isinstance(tokens[0], int):
             return len(tokens), 0
         if type(tokens) is Raw and tokens.num_tokens:
             return tokens.num_tokens, 0
-    parts = [body[name] for name in PROMPT_FIELDS if name in body]
-    text = write([each for each in parts if type(each) is not Raw])
-    size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
-    return 0, size - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
+    text, size = serialized, len(serialized)
+    if not text or Raw in map(type, body.values()):
+        parts = [body[name] for name in PROMPT_FIELDS if name in body]
+        text = write([each for each in parts if type(each) is not Raw])
+        size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
+    if b'"data' in text:
+        size -= sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
+    return 0, size
 
 
 def has_final_event(events: bytes) -> bool:

@@ -126,6 +126,7 @@ class ProxyRequest(ABC, Generic[B]):
         has_adapter = isinstance(adapter, str) and backend.cluster.registry.serves(adapter, SGLANG)
         self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
         self._prefixes: list[tuple[int, float]] = []
+        self._prompt_size: tuple[int, int] | None = None
 
     @abstractmethod
     async def prepare(self) -> Demand: ...
@@ -173,7 +174,7 @@ class ProxyRequest(ABC, Generic[B]):
 
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
         engine, owner = self._backend.engine, self.call.owner
-        num_tokens, num_bytes = measure_prompt(self.call.body) if self.call.needs_prefill else (0, 0)
+        num_tokens, num_bytes = (self._prompt_size or measure_prompt(self.call.body)) if self.call.needs_prefill else (0, 0)
         if self.transcript:
             num_tokens, num_bytes = len(self.transcript.prompt) + len(self.transcript.tokens), 0
         return Demand(

@@ -12,7 +12,7 @@ __all__ = ["Counts", "adopt_prompt_usage", "count", "find_trailing_usage", "find
 _MAX_USAGE_BYTES = 4096
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Counts:
     """The tokens of a request. ``prompt`` includes ``cached``, which is None if the engine does not report it."""
 
@@ -50,7 +50,7 @@ def adopt_prompt_usage(usage: dict[str, Any], prefill: Mapping[str, Any]) -> Non
 
     To the decode instance, the whole prompt was a cache hit, and it wrote nothing to its cache.
     """
-    ours, theirs = (_get_prompt_fields(each) for each in (usage, prefill))
+    ours, theirs = _get_prompt_fields(usage), _get_prompt_fields(prefill)
     if ours != theirs and ours.keys() == theirs.keys() and count(usage).prompt == count(prefill).prompt:
         for name, value in theirs.items():
             if isinstance(value, dict):  # A stream omits the null fields that an unstreamed response has.

@@ -55,6 +55,7 @@ class Monitor(ProxyMonitor):
 
     Attributes:
         connectors: The rank addresses that its recent prefill responses named. One URL may have several engines behind it.
+        has_other_connector: Its last prefill response came from a connector whose KV the router cannot release.
         num_aborted: The requests that the engine itself has aborted, as last seen.
         progressed_after: The engine is known to have run a step after this time.
     """
@@ -63,6 +64,7 @@ class Monitor(ProxyMonitor):
         super().__init__(client, role, cluster, VLLM)
         self.handoffs = HandoffHealth()
         self.connectors: dict[tuple[str, ...], None] = {}
+        self.has_other_connector = False
         self.num_aborted = 0.0
         self.progressed_after = self._scraped_at = -math.inf
         self._requests: set[object] = set()  # Those that wait for this engine alone.
@@ -103,6 +105,7 @@ class Monitor(ProxyMonitor):
         return True
 
     def note_connector(self, addresses: tuple[str, ...]) -> None:
+        self.has_other_connector = not addresses
         if addresses and addresses not in self.connectors:
             self.connectors = dict.fromkeys([*self.connectors, addresses][-_MAX_CONNECTORS:])
 

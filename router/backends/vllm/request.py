@@ -14,7 +14,7 @@ from kvferry.router import steps
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Ending
-from kvferry.router.backends.proxy.bodies import has_final_event
+from kvferry.router.backends.proxy.bodies import has_final_event, measure_prompt
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
 from kvferry.router.backends.proxy.raw import outline
@@ -52,7 +52,8 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         super().__init__(id_, call, backend, arrived, deadline, idle_seconds)
         self._unsplittable = bodies.find_aggregation_reason(call.body) if call.path in SPLIT_PATHS else "endpoint"
         if backend.history is not None and call.path in SPLIT_PATHS:
-            self._hash_prompt(bodies.serialize_prompt(call.body))
+            self._hash_prompt(prompt := bodies.serialize_prompt(call.body))
+            self._prompt_size = measure_prompt(call.body, prompt)
 
     async def prepare(self) -> Demand:
         demand = self._build_demand(await self._estimate_hits(), aggregated=self._unsplittable is not None)
@@ -95,14 +96,13 @@ class _Attempt(ProxyAttempt[Monitor]):
     async def prefill(self) -> Ending | None:
         plan = self._plan_concurrent_dispatch()
         claim = self._held = plan.params if plan else self._name_transfer()
-        self._is_prefilling = True
-        self._monitors[self._prefill].note_request(request=self)
-        sending = asyncio.create_task(self._send_prefill(claim))
+        self._is_prefilling, monitor = True, self._monitors[self._prefill]
+        monitor.note_request(request=self)
         try:
-            if plan and await self._wait_for_turn(plan, sending):
-                self._params = plan.params
-                await self._run.emit(steps.DecodeReady())
-            actual = await asyncio.shield(sending)
+            if plan or not (claim or monitor.has_other_connector):
+                actual = await self._prefill_in_task(plan, claim)
+            else:
+                actual = await self._send_prefill(claim)
         except EngineCrashedError as crash:
             raise await self._report_crash(Part.PREFILL, crash) from None
         finally:
@@ -111,12 +111,7 @@ class _Attempt(ProxyAttempt[Monitor]):
             self.ranks.release(self._prefill)
             if self._feedback.flight:
                 self._backend.overlap.release(self._feedback.flight)
-            self._monitors[self._prefill].note_done(self)
-            if sending.done():
-                _retrieve_error(sending)
-            else:
-                sending.add_done_callback(_retrieve_error)
-                self._abandon(sending, is_named=claim is not None)
+            monitor.note_done(self)
         self._has_kv = bool(actual)
         if self._params is None:
             self._params, self._request.aggregation_reason = actual, None if actual else "not_kept"
@@ -155,6 +150,19 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     def _get_headers(self, name: str) -> dict[str, str]:
         return self.ranks.get_headers(name)
+
+    async def _prefill_in_task(self, plan: DispatchPlan | None, claim: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Run a prefill that overlaps the decode request, or whose response is still needed if the attempt ends."""
+        sending = asyncio.create_task(self._send_prefill(claim))
+        try:
+            if plan and await self._wait_for_turn(plan, sending):
+                self._params = plan.params
+                await self._run.emit(steps.DecodeReady())
+            return await asyncio.shield(sending)
+        finally:
+            sending.add_done_callback(_retrieve_error)
+            if not sending.done():
+                self._abandon(sending, is_named=claim is not None)
 
     def _abandon(self, sending: asyncio.Task[dict[str, Any]], *, is_named: bool) -> None:
         """End a prefill request that has not responded. If decode has managed without it, its instance may be hung."""
@@ -224,7 +232,8 @@ class _Attempt(ProxyAttempt[Monitor]):
             answer = await Folds().fold(await response.read())  # Its bulk, such as the prompt's token IDs, is not needed.
         params, usage = bodies.read_prefill(answer)
         self._held = params
-        self._monitors[self._prefill].note_connector(bodies.keepers(params)[1])
+        if params:
+            self._monitors[self._prefill].note_connector(bodies.keepers(params)[1])
         if self._is_aborted:
             self.abort("the attempt ended during its prefill")
             return params
