@@ -57,7 +57,8 @@ class Router:
         self._stop_seconds = config.stop_seconds
         self._stopping = asyncio.Event()
         cors = Cors(config.allowed_origins)
-        self.application = web.Application(middlewares=[handle_errors, cors.answer_preflight, self.authenticator.check])
+        preflight = [cors.answer_preflight] if config.allowed_origins else []
+        self.application = web.Application(middlewares=[handle_errors, *preflight, self.authenticator.check])
         self.application[NATIVE_RELAY] = NativeRelay(metrics, serves_tls=self._tls is not None)
         self.application.on_response_prepare.append(cors.add_headers)
         for endpoint in self.backend.endpoints:

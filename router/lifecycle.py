@@ -112,6 +112,7 @@ class Rules:
         deadline: Time by which the whole request must finish, on the clock that supplies ``now``. May be infinite.
         max_attempts: The count restarts after each failover.
         max_failovers: How often a stream may continue on other instances.
+        needs_grant: False if the engine allocates its own blocks. GRANTING then only prepares the attempts after a failover.
     """
 
     needs_decode: bool
@@ -119,6 +120,7 @@ class Rules:
     deadline: float
     max_attempts: int = MAX_ATTEMPTS
     max_failovers: int = 0
+    needs_grant: bool = True
 
 
 class Attempts:
@@ -172,7 +174,7 @@ class Attempts:
     def _chosen(self, event: Event, now: float) -> Sequence[Command]:
         if isinstance(event, Chosen) and event.aggregated:
             return self._start_decode(event, now)
-        if self._rules.needs_decode:
+        if self._rules.needs_decode and (self._rules.needs_grant or self.num_failovers):
             self.state = State.GRANTING
             return [OpenGrant()]
         return self._start_prefill()

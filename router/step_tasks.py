@@ -56,16 +56,15 @@ class StepTasks:
 
     def _finish(self, step: Step, endings: Sequence[Ending]) -> Step | None:
         """Report the last events of the calling step, and return the first step that they have started."""
-        self._free = asyncio.current_task()
+        tasks, part, self._free = self._tasks, step.part, asyncio.current_task()
         try:
-            for ending in endings:
-                if self._is_live(step):
+            for ending in (*endings, None):
+                if tasks.get(part) is not self._free or (self._next and self._next.part is part):
+                    break  # It was cancelled, or its part has started again.
+                if ending:
                     step.report(*ending)
-            if self._is_live(step):
-                del self._tasks[step.part]
+                else:
+                    del tasks[part]
             return self._next
         finally:
             self._free = self._next = None
-
-    def _is_live(self, step: Step) -> bool:
-        return self._tasks.get(step.part) is self._free and not (self._next and self._next.part is step.part)

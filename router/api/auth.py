@@ -71,7 +71,7 @@ def list_http_warnings(config: RouterConfig) -> list[str]:
 
 def get_engine_headers(request: web.Request) -> Mapping[str, str]:
     """Return a request's headers with the router's key removed, and the engine's key added if the router has it."""
-    headers = request.get(_ENGINE_HEADERS)
+    headers = None if request.get(_PRINCIPAL) is _ANONYMOUS else request.get(_ENGINE_HEADERS)  # A miss raises internally.
     return request.headers if headers is None else headers
 
 

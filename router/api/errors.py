@@ -161,7 +161,7 @@ def _body(message: str, kind: str, param: str | None, code: str) -> dict[str, An
 async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Convert exceptions from routing and from handlers into JSON error responses, in the format of the route's API."""
     response = await _catch_errors(request, handler)
-    if isinstance(response, web.Response) and (body := response.get(_ERROR_BODY)):
+    if response.status >= 400 and isinstance(response, web.Response) and (body := response.get(_ERROR_BODY)):
         response.body = to_json(_adapt(request.path, response.status, body))
     return response
 

@@ -91,6 +91,11 @@ class Admission:
         cluster.metrics.gauge("requests_running").set_function(lambda: len(self.running))
         cluster.metrics.gauge("inflight_bytes").set_function(lambda: self.num_inflight_bytes)
 
+    @cached_property
+    def token_counters(self) -> tuple[Counter, Counter]:
+        tokens = self.cluster.metrics.counter("tokens")
+        return tokens.labels("prompt"), tokens.labels("completion")
+
     def get_request_metrics(self, endpoint: str, outcome: str) -> tuple[Counter, Histogram]:
         """Return the count and the duration of such requests. They are kept because resolving labels is slow."""
         if (found := self._request_metrics.get(labels := (endpoint, outcome))) is None:
@@ -269,8 +274,9 @@ class Exchange:
         duration.observe(seconds)
         if run := self.run:
             if run.prompt_tokens:
-                metrics.counter("tokens").labels("prompt").inc(run.prompt_tokens)
-                metrics.counter("tokens").labels("completion").inc(run.completion_tokens)
+                prompt, completion = self._admission.token_counters
+                prompt.inc(run.prompt_tokens)
+                completion.inc(run.completion_tokens)
                 fields |= {"prompt_tokens": run.prompt_tokens, "completion_tokens": run.completion_tokens}
             fields |= {"pair": run.pair, "attempts": run.attempts, "path": run.report and run.report.path.value}
             if run.first_token_at is not None:

@@ -17,6 +17,7 @@ from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
 from kvferry.transfer import native
 
 __all__ = [
+    "MAX_PARSED_BYTES",
     "edit_events",
     "find_stream_error",
     "has_final_event",
@@ -29,7 +30,9 @@ __all__ = [
     "write",
 ]
 
-_MAX_PARSED_BYTES = 16 << 10  # A larger request is not parsed as a whole.
+MAX_PARSED_BYTES = 16 << 10
+"""A larger request is not parsed as a whole."""
+
 _MAX_COMPARED_BYTES = 4 << 20
 _FALSE = frozenset({"", "0", "f", "false", "n", "no", "off"})
 _INLINE_MEDIA = re.compile(rb'"data(?::[\w/+.-]{1,64};base64,|":")[^"]*')
@@ -106,7 +109,7 @@ def read(raw: bytes | bytearray) -> dict[str, Any]:
     The long values of a large body stay :class:`Raw`, so call this through ``offload`` and write the result with :func:`splice`.
     """
     try:
-        body = RawReader(parse).read(raw) if len(raw) > _MAX_PARSED_BYTES and native.prompts is not None else parse(raw)
+        body = RawReader(parse).read(raw) if len(raw) > MAX_PARSED_BYTES and native.prompts is not None else parse(raw)
     except ValueError as error:
         raise InvalidRequestError("the body is not valid JSON", why=str(error)) from error
     if not isinstance(body, dict):

@@ -16,7 +16,7 @@ from kvferry import tracing
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
-from kvferry.router.api.bulk import Outgoing
+from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Attempt, Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
@@ -107,6 +107,7 @@ class ProxyRequest(ABC, Generic[B]):
             deadline=deadline,
             max_attempts=self.max_attempts,
             max_failovers=backend.max_failovers,
+            needs_grant=False,
         )
         self.run: Run[bytes] = Run(id_, self, backend.cluster, rules, arrived, idle_seconds)
         self.call = call
@@ -255,7 +256,7 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def _read_body(self, response: Response) -> bytes:
         body = await response.read()
-        return await self._call.folds.fold(body) if self._call.folds else body
+        return await self._call.folds.fold(body) if self._call.folds and len(body) > MAX_INLINE_BYTES else body
 
     async def _relay_events(self, response: Response) -> bytes:
         """Emit a stream's events, and return the output that ends it."""

@@ -145,14 +145,16 @@ def params_in(answer: bytes) -> dict[str, Any] | None:
 
 def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:
     """Return the transfer ID and each rank's connector address. Only kvferry's connector reports addresses."""
-    others = params.get("remote_other_ranks")
-    first = f"{params.get('remote_host')}:{params.get('remote_port')}"
-    return RequestId(str(params.get("remote_request_id"))), (first, *map(str, others)) if isinstance(others, list) else ()
+    name, others = RequestId(str(params.get("remote_request_id"))), params.get("remote_other_ranks")
+    if not isinstance(others, list):
+        return name, ()
+    return name, (f"{params.get('remote_host')}:{params.get('remote_port')}", *map(str, others))
 
 
 def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> Outgoing:
     """Build the decode request, with ``params`` as its only transfer parameters."""
-    rest = {name: value for name, value in body.items() if name != "kv_transfer_params"}
+    rest = {**body}
+    rest.pop("kv_transfer_params", None)
     return splice({**rest, "kv_transfer_params": params} if params else rest)
 
 

@@ -12,6 +12,7 @@ from kvferry.errors import InvalidRequestError, NotFoundError
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
+from kvferry.router.backends.proxy.bodies import MAX_PARSED_BYTES
 from kvferry.router.backends.proxy.raw import outline, release
 from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids
 from kvferry.router.backends.vllm.backend import VllmBackend
@@ -64,7 +65,8 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
     try:
         await relay.serve(request, exchange)
     finally:
-        release(call.body)
+        if call.size > MAX_PARSED_BYTES:
+            release(call.body)
         if request.aggregation_reason and request.refusal is None and path in (*_SALTED_PATHS, *_UNSALTED_PATHS):
             exchange.log_fields["undivided"] = request.aggregation_reason
             backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()

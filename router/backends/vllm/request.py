@@ -11,7 +11,7 @@ from typing import Any
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
-from kvferry.router.api.bulk import Outgoing
+from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.bodies import has_final_event, measure_prompt
@@ -229,7 +229,9 @@ class _Attempt(ProxyAttempt[Monitor]):
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         body = bodies.for_prefill(self._body, claim, **self._get_prompt_params())
         with await self._open(self._prefill, body) as response:
-            answer = await Folds().fold(await response.read())  # Its bulk, such as the prompt's token IDs, is not needed.
+            answer = await response.read()
+        if len(answer) > MAX_INLINE_BYTES:  # Its bulk, such as the prompt's token IDs, is not needed.
+            answer = await Folds().fold(answer)
         params, usage = bodies.read_prefill(answer)
         self._held = params
         if params:
