@@ -6,7 +6,8 @@ Events come from the current attempt, the clock and the client. :mod:`kvferry.ro
         ▲
         └──── WAITING ◀── a retryable failure, or a mid-stream failover
 
-A one-token request to the reference engine only prefills. An aggregated request goes from CHOOSING straight to DECODING.
+A one-token request to the reference engine only prefills. An aggregated request goes from CHOOSING straight to DECODING, and
+one to vLLM or SGLang skips GRANTING unless it continues a stream.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import re
 import socket
@@ -442,22 +443,15 @@ async def test_sigterm_lets_requests_finish() -> None:
         await eventually(lambda: bool(server.asked), "it is being answered")
         stop.set()
 
-        async with httpx.AsyncClient(base_url=http.base_url, trust_env=False) as other, asyncio.timeout(30):
-            while await _takes_connections(other):  # noqa: ASYNC110 - another process ends
-                await asyncio.sleep(0.02)
+        await eventually(lambda: _refuses_connections(http.base_url.port), "the listener is closed", 30)
         await asyncio.sleep(2)  # longer than it gave them once
         server.hold.set()
         assert (await running).json()["text"] == ANSWER
 
 
-async def _takes_connections(http: httpx.AsyncClient) -> bool:
-    try:
-        await http.get("/health", headers={"connection": "close"})
-    except httpx.ConnectError:
-        return False
-    except httpx.TransportError:  # it ends while this one waits to be taken
-        return True
-    return True
+def _refuses_connections(port: int) -> bool:
+    with socket.socket() as sock:
+        return sock.connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED
 
 
 async def test_a_silent_instance_does_not_block_readiness(monkeypatch):

@@ -47,6 +47,15 @@ def test_a_request_that_goes_well() -> None:
     assert attempts.state is State.ENDED
 
 
+def test_an_engine_that_allocates_its_blocks_has_a_grant_step_only_after_a_failover() -> None:
+    attempts = Attempts(Rules(needs_decode=True, streams=True, deadline=100, max_failovers=1, needs_grant=False))
+    assert attempts.handle(steps.Chosen(), 0) == [steps.StartPrefill()]
+    for event in (steps.DecodeReady(), steps.Decoded(last=False), steps.Failed(Part.DECODE, GONE, resumable=True)):
+        attempts.handle(event, 0)
+    assert attempts.handle(steps.TimerFired(), 0) == [steps.Choose()]
+    assert attempts.handle(steps.Chosen(), 0) == [steps.OpenGrant()]
+
+
 def test_one_token_needs_no_grant() -> None:
     attempts = machine(needs_decode=False)
     assert attempts.handle(steps.Chosen(), 0) == [steps.StartPrefill()]

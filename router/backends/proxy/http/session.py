@@ -208,7 +208,7 @@ class _Server:
         except (OSError, UnicodeError) as error:
             return error.args if isinstance(error, OSError) else (str(error),)
         self._looked_up_at = self.loop.time()
-        return [socket.getnameinfo(each[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for each in found]  # type: ignore[arg-type]
+        return [socket.getnameinfo(each[4], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for each in found]
 
     def _create_error(self, why: str) -> PeerUnavailableError:
         return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
