@@ -8,7 +8,7 @@ from kvferry.config import RouterConfig
 from kvferry.options import parse
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.values import parse_size
-from tests.deploy.helm import HelmError, find_workload, get_container, list_pod_templates, render
+from tests.deploy.helm import CHART, HelmError, find_workload, get_container, helm, list_pod_templates, render
 
 GPU = "nvidia.com/gpu"
 SRIOV = {"k8s.v1.cni.cncf.io/networks": "sriov"}
@@ -41,18 +41,23 @@ def test_each_rank_gets_a_gpu_and_each_publisher_a_port(engine, num_gpus, last_p
 
 
 @pytest.mark.parametrize(
-    ("engine", "limit"),
+    ("engine", "limit", "warns"),
     [
-        ({}, 0),
-        ({"nodes": 2}, 2),
-        ({"gpuResource": ""}, 1),
-        ({"args": ["--distributed-executor-backend", "ray"]}, 1),
-        ({"env": [{"name": "NVIDIA_VISIBLE_DEVICES", "value": "all"}]}, 1),
+        ({}, 2, True),
+        ({"args": ["-dp", 2]}, 4, True),
+        ({}, 4, False),
+        ({}, 0, False),
+        ({"nodes": 2}, 2, False),
+        ({"gpuResource": ""}, 1, False),
+        ({"args": ["--distributed-executor-backend", "ray"]}, 1, False),
+        ({"env": [{"name": "NVIDIA_VISIBLE_DEVICES", "value": "all"}]}, 1, False),
     ],
 )
-def test_gpu_limit_below_the_parallel_size_is_kept_where_it_can_work(engine, limit):
-    objects = render({"engine": engine | {"tensorParallelSize": 4, "resources": {"limits": {GPU: limit}}}})
-    assert get_resources(objects, "engine")["limits"] == {GPU: limit}
+def test_gpu_limit_is_kept_with_a_warning_if_ranks_lack_a_gpu(engine, limit, warns):
+    values = {"engine": engine | {"tensorParallelSize": 4, "resources": {"limits": {GPU: limit}}}}
+    assert get_resources(render(values), "engine")["limits"] == {GPU: limit}
+    notes = helm("install", "kvferry", CHART, "--dry-run=client", values=values).partition("NOTES:")[2]
+    assert notes.count(f"gives it {limit} of {GPU}") == 2 * warns
 
 
 def test_routers_find_the_publishers_of_worker_pods():
@@ -164,8 +169,6 @@ def test_sidecar_with_a_secondary_network_is_the_first_regular_container():
         ({"engine": {"connector": {"sidecar": True}}}, "Remove engine.connector.sidecar"),
         ({"engine": {"args": ["-tp", "two"]}}, "--tensor-parallel-size in engine.args must be a positive number"),
         ({"engine": {"args": ["--nnodes=2"]}}, "Set engine.nodes instead"),
-        ({"engine": {"tensorParallelSize": 8, "resources": {"limits": {GPU: 4}}}}, "runs 8 ranks, but .* gives it 4 of nvidia"),
-        ({"decode": {"engine": {"args": ["-dp", 2], "resources": {"limits": {GPU: "1"}}}}}, "decode pool runs 2 ranks"),
         ({"engine": {"args": ["--port=9000"]}}, "Remove --port"),
         ({"engine": {"nodes": 2}}, "cannot divide evenly"),
         ({"engine": {"nodes": 2, "tensorParallelSize": 2, "dataParallelSize": 3}}, "cannot divide evenly"),

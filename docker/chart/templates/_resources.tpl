@@ -98,23 +98,22 @@ sum: {{ quote $sum }}
 {{- end }}
 
 {{/*
-Fails if the engine's limit leaves a rank without a GPU. It receives role, engine, server and nics. The limit proves nothing if
+Warns if the engine's limit leaves a rank without a GPU. It receives role, engine, server and nics. The limit proves nothing if
 it is 0 or counts another kind of device, or if ranks can get GPUs in another way.
 */}}
-{{- define "kvferry.checkGpus" -}}
+{{- define "kvferry.gpuWarning" -}}
 {{- $given := .engine.resources | default dict -}}
 {{- $name := .engine.gpuResource | default "" -}}
 {{- $limit := get ($given.limits | default dict) $name | int -}}
 {{- $hasOthers := or $given.claims .nics.privileged (regexMatch `_VISIBLE_DEVICES"|["=]ray"` (list .engine.env .engine.args | toJson)) -}}
 {{- if and (has $name (list "nvidia.com/gpu" "amd.com/gpu")) (gt $limit 0) (lt $limit (int .server.ranks)) (not $hasOthers) -}}
-{{- $problem := printf "Each pod of the %s pool runs %v ranks, but engine.resources.limits gives it %d of %s." .role .server.ranks $limit $name -}}
-{{- fail (print $problem " Remove that limit, or spread the ranks with engine.nodes. Set engine.gpuResource to \"\" to skip this check.") -}}
+WARNING: Each {{ .role }} pod runs {{ .server.ranks }} ranks, but engine.resources.limits gives it {{ $limit }} of {{ $name }}.
+Its engine will not start. Remove that limit, or spread the ranks with engine.nodes.
 {{- end -}}
 {{- end }}
 
-{{/* It receives role, engine, server and nics. Kubernetes requests the limit of a resource that has no request. */}}
+{{/* It receives engine, server and nics. Kubernetes requests the limit of a resource that has no request. */}}
 {{- define "kvferry.engineResources" -}}
-{{- include "kvferry.checkGpus" . -}}
 {{- $given := .engine.resources | default dict -}}
 {{- $limits := .nics.resources | default dict | deepCopy -}}
 {{- with .engine.gpuResource }}{{ $_ := set $limits . $.server.ranks }}{{ end -}}
