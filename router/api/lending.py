@@ -61,6 +61,7 @@ async def start_protocol(
             handshake.exception()  # Otherwise asyncio would log it.
         if wire:
             cast(asyncio.Transport, wire).abort()
+        layer.connection_lost(None)  # It warns of an unclosed transport even if it never had a connection.
         raise
 
 

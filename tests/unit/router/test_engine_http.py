@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import hashlib
 import math
 import socket
@@ -243,6 +244,16 @@ async def test_a_burst_shares_one_lookup_and_skips_a_dead_address(session, monke
             await fetch(session, url)
         assert await asyncio.gather(*(fetch(session, url) for _ in range(8))) == [(200, b"ok")] * 8
     assert lookups == ["engine.test"] * 2
+
+
+async def test_failed_tls_connections_leave_no_unclosed_transport(session, recwarn):
+    async with Script() as server:
+        pass
+    with pytest.raises(PeerUnavailableError, match="connection refused"):
+        await fetch(session, server.url.replace("http:", "https:"))
+    await asyncio.sleep(0)
+    gc.collect()
+    assert not [each for each in recwarn if "_SSLProtocolTransport" in str(each.message)]
 
 
 async def test_these_tests_run_on_the_loop_of_the_router_command():
