@@ -40,6 +40,8 @@ T = TypeVar("T")
 _MAX_BUFFERED = 64
 # A stream counts as lost after this much silence if its instance is also down. One that still flows is left to finish.
 _LOST_SECONDS = 2.0
+# The run's own timeout must come before that of its wait for instances, although timers are only accurate to milliseconds.
+_TIMER_SLACK_SECONDS = 0.05
 # Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
 _ENDED: Any = None
 _SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
@@ -291,7 +293,7 @@ class Run(Generic[T]):
             lookup.end = self._now()
             avoided = self._failures.find_avoided()
             self._demand = await self.permit.acquire(self._demand, self.seconds_left())
-            flight = await self._cluster.acquire(self._demand, avoided, self._expires_at())
+            flight = await self._cluster.acquire(self._demand, avoided, self._expires_at() + _TIMER_SLACK_SECONDS)
             self.feedback, pair = Feedback(flight, self._now), flight.pair
             self.timeline.note_choice(self._cluster.registry, flight)
             self._failures.check_weights(pair.decode)
