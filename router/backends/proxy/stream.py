@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 
+from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.http.response import Lend, Response, Shortcut
 
 __all__ = ["read_events"]
@@ -28,8 +29,9 @@ async def read_events(
         if not end and rest and rest[-1].endswith(b"\n") and part.startswith(b"\n"):
             end, tail = b"\n", part[1:]
         if end:
-            batch, rest = [b"".join([*rest, head, end])], [tail] if tail else []
-            del part, head  # A variable would keep the prompt's IDs for as long as tokens bypass this loop.
+            parts, rest = [*rest, head, end], [tail] if tail else []
+            batch = [await offload(sum(map(len, parts)), b"".join, parts)]  # A large join releases the GIL.
+            del part, head, parts  # A variable would keep the prompt's IDs for as long as tokens bypass this loop.
             yield batch.pop(), False
         else:
             rest.append(part)
