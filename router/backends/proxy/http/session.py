@@ -29,7 +29,7 @@ __all__ = ["Session", "create_tls_context"]
 _CONNECT_SECONDS = 3.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
 _KEEPALIVE_SECONDS = 2.0
-# A reused connection that ends this soon, without a byte, was closing while the request was on its way. It is sent again.
+# If a reused connection closes this soon without a response, the request raced with a keep-alive close and is retried.
 _CROSSING_SECONDS = 0.5
 _DNS_SECONDS = 10.0
 _NEXT_ADDRESS_SECONDS = 0.5
