@@ -143,7 +143,13 @@ def describe_connector():
     newer = {"socket_dir": "/run/{dp_rank}-{rank}", "max_tp_size": 4, "weight_version": 7, "mtls_dir": "/tls"}
     newer |= {"staging_bytes": "3GiB", "gpudirect": True}
     stages = Source("e", ("p:1", "p:2"), "r", pp_size=2, dp_rank=3)
+    managed = {"reshard": True, "device_path": "nixl", "sidecar": {"store_bytes": "1GiB", "socket_dir": "/run/own"}}
+    sharding = {"tp_size": 2, "pp_size": 1, "pcp_size": 1, "dcp_size": 2, "stages": [0, 0]}
+    packed = source_of(params | {"remote_sharding": sharding})
     return {
+        "settings with a managed sidecar": to_plain(settings_of(managed)),
+        "packed decode request": to_plain(packed),
+        "packed response": told_by(packed, [4]),
         "settings of data-parallel rank 2": to_plain(settings_of(newer, 2).of_rank(1, 2)),
         "pipeline response": told_by(stages, [4]),
         "pipeline decode request": to_plain(source_of(told_by(stages, [4]))),

@@ -8,6 +8,9 @@ from tests.compat import probe, python_api, routes, snapshots
 SAMPLES = {
     "active_parameters": ["3B"],
     "against": ["embedded", "redis", "mooncake", "mooncake_tcp", "kvferry"],
+    "allowed_origins": ["https://app.example"],
+    "path_timeout": ["3m"],
+    "ready_fd": ["7"],
     "bandwidth": ["acme=3,batch=0.5"],
     "directory": ["redis://redis.example:6379/1"],
     "dtype": ["float64", "float32", "float16", "bfloat16"],

@@ -29,9 +29,14 @@ _SERVED = {
         *("/inference/v1/generate", "/v1/chat/completions/batch", "/generative_scoring", "/v1/systemone", "/v1/embeddings"),
         *("/pooling", "/classify", "/score", "/v1/score", "/rerank", "/v1/rerank", "/v2/rerank", "/v2/embed", "/cohere/v2/chat"),
         *("/v1/audio/transcriptions", "/v1/audio/translations", "GET /v1/responses/r", "/v1/responses/r/cancel"),
-        "GET /v1/realtime",
+        *("GET /v1/realtime", "/v1/decisions", "/v1/completions/derender", "/v1/chat/completions/derender"),
+        *("GET /version", "GET /tokenizer_info", "GET /health_generate"),
     ],
-    "sglang": [*_PROXIED, "/generate", "/v1/tokenize", "/v1/detokenize"],
+    "sglang": [
+        *(*_PROXIED, "/generate", "PUT /generate", "/v1/tokenize", "/v1/detokenize"),
+        *("/parse_function_call", "/separate_reasoning", "GET /v1/loads", "GET /health_generate"),
+        *("GET /server_info", "GET /get_server_info", "GET /model_info", "GET /get_model_info"),
+    ],
 }
 _BODIES = {
     "/v1/completions": {"model": "m", "prompt": "Hello"},

@@ -7,14 +7,15 @@ Fix a failure in the code, never in the snapshots. To record a new release, add 
 ``dissolved.toml``. Then run the recorders in an export of that commit, as also after extending them::
 
     checkout=$PWD
-    mkdir ../release && git archive 7078a28 | tar -x -C ../release && cd ../release
+    mkdir ../release && git archive fed1a3c | tar -x -C ../release && cd ../release
     rm -r tests/compat && ln -s "$checkout/tests/compat" tests/compat
     export PYTHONPATH=$PWD
     "$checkout/.venv/bin/python" -m tests.compat.record_interface
     "$checkout/.venv/bin/python" -m tests.compat.record_data
-    "$checkout/.venv/bin/python" -m tests.compat.record_shards 7078a28
+    "$checkout/.venv/bin/python" -m tests.compat.record_stores
 
-``record_shards`` also runs in an export of ``0a052db``, with that release's ``router`` extra installed.
+Also copy each ``unreleased.json`` under ``tests/unit/wire`` to the release's name. Only the first two releases stored each rank's
+heads separately: ``record_shards COMMIT`` runs in their exports, with that release's ``router`` extra installed.
 """
 
 import json
@@ -22,7 +23,15 @@ import tomllib
 from pathlib import Path
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = FIRST, LATEST = ("0a052db", "7078a28")
+RELEASES = ("0a052db", "7078a28", "fed1a3c")
+FIRST, LATEST = RELEASES[0], RELEASES[-1]
+
+
+def list_releases(name):
+    """Return the releases that have the recorded file or directory ``name``."""
+    releases = [release for release in RELEASES if (RELEASED / release / name).exists()]
+    assert releases, f"no release has recorded {name}"
+    return releases
 
 
 def load(name, release=FIRST):

@@ -1,4 +1,4 @@
-"""Derives the block keys of the client and of SGLang, and other hashes that are stored or compared by peers.
+"""Derives the block keys of the client, of SGLang and of hybrid models, and other hashes that are stored or compared by peers.
 
 It configures the placeholders for SGLang, so it runs in the probe's process.
 """
@@ -10,9 +10,13 @@ from unittest import mock
 import numpy as np
 
 from kvferry.digest import Field, hash_values, with_field
-from kvferry.keys import Fingerprint, derive_namespace
+from kvferry.keys import Fingerprint, block_keys, derive_namespace
+from kvferry.layout import FUSED, DType, Layout
 from kvferry.workers.client.manifest import Handle
 from kvferry.workers.client.spec import KeySpace, KVSpec
+from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.sharing import Share
 from tests.compat.snapshots import RELEASED
 
 TOKENS = [7919 * index for index in range(33)]
@@ -41,6 +45,39 @@ SGLANG_CASES = {
     "last rank": {"rank": {"tp_rank": 1, "tp_size": 2, "pp_rank": 1, "pp_size": 2}, "pool": {"start_layer": 2}},
     "page first": {"pool": {"layout": "page_first", "storage_format_tag": "packed"}},
 }
+HYBRID_CASES = {
+    "one group": [Group(4)],
+    "window": [Group(4, window=6), Group(4)],
+    "unequal blocks": [Group(4, window=6), Group(4), Group(8)],
+    "chunks": [Group(4), Group(4, chunk=16)],
+    "states": [Group(8, window=2, is_state=True), Group(8, window=2, is_state=True), Group(8)],
+    "only states": [Group(8, window=2, is_state=True)],
+    "only windows": [Group(4, window=6), Group(4, window=12)],
+    "ring and uncached window": [Group(8), Group(2, is_ring=True), Group(4, window=6, is_cached=False)],
+}
+# The KV heads of the model, its tensor-parallel size, and the number of ranks that share a pool.
+SHARED_CASES = {"gqa": (4, 2, 2), "replicated heads": (2, 4, 4), "one head": (1, 2, 2), "two hosts": (8, 4, 2)}
+
+
+def describe_hybrid(members):
+    """Return the key of each block of a prompt's chain and of its last tail, by group and position."""
+    chains = Chains(Groups.of(members))
+    units = block_keys("acme", Fingerprint("m", "r", "bfloat16"), chains.unit_tokens, TOKENS[:24])
+    entries = chains.list_chain(0, len(units) * chains.blocks_per_unit) + chains.list_tail([len(units)])
+    keys, anchor = chains.derive_keys(units, entries), chains.get_anchor(units, len(units))
+    blocks = [f"{group} {position} {key.hex()}" for (group, position), key in zip(entries, keys, strict=True)]
+    return {"blocks": blocks, "anchor": anchor and anchor.hex()}
+
+
+def describe_shared_pool(num_heads, tp_size, num_ranks):
+    """Return the layout of the last rank's pool in vLLM, and the range of that rank's bytes in each layer's second block."""
+    heads, copies = max(1, num_heads // tp_size), max(1, tp_size // num_heads)
+    layout = Layout(2, 2, heads, 4, DType.BFLOAT16, 4, 3, FUSED, tp_rank=tp_size - 1, tp_size=tp_size, head_copies=copies)
+    share = Share.fit(layout, num_ranks)
+    offsets = np.arange(share.pool_layout.pool_bytes, dtype="<u2")
+    low, high = (share.view_pages(part.astype(np.uint8), share.pool_layout) for part in (offsets, offsets >> 8))
+    ranges = [[int(a[1, at]) + 256 * int(b[1, at]) for at in (0, -1)] for a, b in zip(low, high, strict=True)]
+    return {"layout": share.pool_layout.to_json(), "bytes": ranges}
 
 
 def describe_spec(spec):
@@ -91,6 +128,8 @@ def describe():
     return {
         **{f"client {name}": describe_spec(KVSpec(**shape | case)) for name, case in CLIENT_CASES.items()},
         **{f"sglang {name}": describe_spec(build_sglang_spec(case)) for name, case in SGLANG_CASES.items()},
+        **{f"vllm groups: {name}": describe_hybrid(members) for name, members in HYBRID_CASES.items()},
+        **{f"vllm shared pool: {name}": describe_shared_pool(*case) for name, case in SHARED_CASES.items()},
         "weights": {"handle": str(handle), "keys": [key.hex() for segment in handle.list_segments() for key in segment]},
         "tenant namespace": derive_namespace("a/b", "salt"),
         "vllm hash": hash_values("a", 1, ("b", None)),

@@ -3,7 +3,7 @@
 import sys
 from importlib.machinery import ModuleSpec
 
-PACKAGES = {"sglang", "torch", "transformers", "vllm", "zmq"}
+PACKAGES = {"ray", "sglang", "torch", "transformers", "verl", "vllm", "zmq"}
 CORE = "kvferry.transfer.native._core"  # It is optional, and the pure-Python fallback defines its API.
 
 

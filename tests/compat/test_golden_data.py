@@ -53,8 +53,9 @@ async def test_daemon_restores_blocks(tmp_path, release, engine, tier):
 
 
 @pytest.mark.parametrize("tier", ["disk", "objects"])
-def test_client_restores_blocks(tmp_path, tier):
-    shutil.copytree(snapshots.RELEASED / "7078a28/client" / tier, tmp_path / tier)
+@pytest.mark.parametrize("release", snapshots.list_releases("client"))
+def test_client_restores_blocks(tmp_path, release, tier):
+    shutil.copytree(snapshots.RELEASED / release / "client" / tier, tmp_path / tier)
     deadline = time.monotonic() + 45
     with golden.open_client(tmp_path) as client:
         while client.lookup(golden.TOKENS) < 4 * golden.NUM_BLOCKS:

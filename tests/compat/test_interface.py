@@ -9,11 +9,11 @@ import pytest
 from kvferry import __version__
 from kvferry.cli import main
 from kvferry.options import native_allowed, native_required
-from tests.compat import python_api, routes, snapshots
+from tests.compat import probe, python_api, routes, snapshots
 
 WIRING = (
-    *("cli", "bench", "sim", "launch", "router", "kvstore.daemon", "transfer.staged", "transfer.native"),
-    *("workers.vllm", "workers.sglang", "workers.sidecar", "workers.client.handoff"),
+    *("cli", "bench", "sim", "launch", "router", "kvstore.daemon", "transfer.exchange", "transfer.staged", "transfer.native"),
+    *("workers.vllm", "workers.sglang", "workers.sidecar", "workers.session", "workers.handoff", "workers.client.handoff"),
 )
 ENTRY_POINTS = (
     "kvferry.cli:main",
@@ -21,7 +21,7 @@ ENTRY_POINTS = (
     "kvferry.workers.sglang.hicache:KvferryStorage",
     "kvferry.workers.sglang.plugin:register",
 )
-SNAPSHOTS = [(release, name) for release in snapshots.RELEASES for name in ("rpcs", "metrics", "connector")]
+SNAPSHOTS = [(release, name) for name in probe.SECTIONS for release in snapshots.list_releases(f"{name}.json")]
 each_release = pytest.mark.parametrize("release", snapshots.RELEASES)
 
 
@@ -101,7 +101,7 @@ def test_top_level_flags(flag, capsys):
     assert ("daemon" if "h" in flag else f"kvferry {__version__}") in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("release", "section"), [*SNAPSHOTS, ("7078a28", "deployment"), ("7078a28", "stored_keys")])
+@pytest.mark.parametrize(("release", "section"), SNAPSHOTS)
 def test_snapshot(observed, release, section):
     assert_none(snapshots.find_changes(snapshots.load(section, release), observed[section]))
 

@@ -28,6 +28,7 @@ from tests.compat import sharded, snapshots
 from tests.integration.daemons import Worker, directory_server, eventually, worker_info
 
 GQA, MLA, REPLICATED = sharded.CASES
+RELEASES = snapshots.list_releases("shards")
 PACKED_TOKENS = struct.pack(f"<{len(sharded.TOKENS)}I", *sharded.TOKENS)
 
 
@@ -89,7 +90,7 @@ async def run_engine(folder, case, shards=None):
         yield Engine(case, await stack.enter_async_context(Worker(folder / "n" / pool.name, info)), control)
 
 
-def copy_recorded(folder, case, *tiers, release=snapshots.LATEST):
+def copy_recorded(folder, case, *tiers, release=RELEASES[-1]):
     for tier in tiers:
         shutil.copytree(snapshots.RELEASED / release / "shards" / case / tier, folder / tier)
 
@@ -115,7 +116,7 @@ def record_calls(monkeypatch, owner, name):
     return calls
 
 
-@pytest.mark.parametrize("release", snapshots.RELEASES)
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("case", sharded.CASES)
 @pytest.mark.parametrize(("tier", "num_blocks"), [("disk", 10), ("objects", 8)])
 async def test_ranks_are_joined_into_whole_blocks(tmp_path, release, case, tier, num_blocks):
@@ -124,7 +125,7 @@ async def test_ranks_are_joined_into_whole_blocks(tmp_path, release, case, tier,
         assert await engine.count_hits() == num_blocks
 
 
-@pytest.mark.parametrize("release", snapshots.RELEASES)
+@pytest.mark.parametrize("release", RELEASES)
 def test_recorded_formats_are_those_of_the_vllm_connector(release):
     layout, fingerprint = sharded.describe_ranks(GQA)[1]
     recorded = snapshots.load("keys", release)["vllm second rank"]

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from msgspec import NODEFAULT, inspect, msgpack
 
-from kvferry import __version__
 from kvferry.control import Piece, Receive
 from kvferry.errors import Stage, StaleGrantError, Where
 from kvferry.handoff import DataEndpoint, Grant, HandoffReport, Ticket
@@ -68,7 +67,7 @@ def build_schema():
 
 
 def test_this_version_is_recorded(request):
-    path = FOLDER / f"{__version__}.json"
+    path = FOLDER / "unreleased.json"
     record = {"schema": build_schema(), "frames": {name: encode_frames([each]).hex() for name, each in EXAMPLES.items()}}
     if request.config.getoption("--rewrite"):
         path.write_text(json.dumps(record, indent=1) + "\n")

@@ -1,7 +1,7 @@
 """Messages of each version before, as they were then, still mean what they meant; and what a later one adds does no harm.
 
-``pytest tests/unit/wire --rewrite`` records those of the present version, and touches no other record: that of a release is
-frozen when the version is raised after it. 0.1.0-first is the oldest of all.
+``pytest tests/unit/wire --rewrite`` records the current messages in ``unreleased.json``, which each release copies to its own
+name. 0.1.0-first is the oldest of all.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from kvferry import __version__
 from kvferry.transfer.protocol import wire
 from tests.unit.wire.messages import Kind, has, kinds, plain, schema
 
@@ -27,7 +26,7 @@ each_record = pytest.mark.parametrize("path", RECORDS, ids=lambda path: path.ste
 
 
 def test_this_version_is_recorded(request: pytest.FixtureRequest) -> None:
-    path = FOLDER / f"{__version__}.json"
+    path = FOLDER / "unreleased.json"
     if request.config.getoption("--rewrite"):
         messages = {kind.name: {"bytes": kind.example.hex(), "value": plain(kind.read(kind.example))} for kind in KINDS.values()}
         path.write_text(json.dumps({"schema": schema(), "messages": messages}, indent=1) + "\n")
