@@ -59,7 +59,7 @@ class Router:
         cors = Cors(config.allowed_origins)
         preflight = [cors.answer_preflight] if config.allowed_origins else []
         self.application = web.Application(middlewares=[handle_errors, *preflight, self.authenticator.check])
-        self.application[NATIVE_RELAY] = NativeRelay(metrics, serves_tls=self._tls is not None)
+        self.application[NATIVE_RELAY] = NativeRelay(metrics)
         self.application.on_response_prepare.append(cors.add_headers)
         for endpoint in self.backend.endpoints:
             self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))

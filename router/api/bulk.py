@@ -51,14 +51,16 @@ async def write_in_slices(write: Callable[[Any], Awaitable[None]], body: Outgoin
 
 
 class _SlicedPayload(Payload):
-    _autoclose = True
-
     def __init__(self, body: Spliced) -> None:
         super().__init__(body)
-        self._size = len(body)
+        self._body = body
+
+    @property
+    def size(self) -> int:
+        return len(self._body)
 
     def decode(self, encoding: str = "utf-8", errors: str = "strict") -> str:
-        return bytes(self._value).decode(encoding, errors)
+        return bytes(self._body).decode(encoding, errors)
 
     async def write(self, writer: AbstractStreamWriter) -> None:
-        await write_in_slices(writer.write, self._value)
+        await write_in_slices(writer.write, self._body)

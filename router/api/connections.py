@@ -22,9 +22,8 @@ from aiohttp.http import HttpProcessingError
 
 from kvferry import open_files
 from kvferry.router.api.errors import plain_error_response
-from kvferry.router.api.lending import start_protocol
 
-__all__ = ["ClientSite", "count_max_requests"]
+__all__ = ["ClientConnection", "ClientSite", "count_max_requests"]
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +52,8 @@ class ClientSite(web.BaseSite):
     """
 
     def __init__(self, runner: web.AppRunner, listener: socket.socket, tls: ssl.SSLContext | None) -> None:
-        super().__init__(runner, ssl_context=tls)
+        super().__init__(runner)
+        self._tls = tls
         self._loop = asyncio.get_running_loop()
         self._listener = listener
         self._max_connections = open_files.count_usable() * 4 // 10
@@ -67,7 +67,7 @@ class ClientSite(web.BaseSite):
     @property
     def name(self) -> str:
         host, port = self._listener.getsockname()[:2]
-        return f"{'https' if self._ssl_context else 'http'}://{host}:{port}"
+        return f"{'https' if self._tls else 'http'}://{host}:{port}"
 
     async def start(self) -> None:
         await super().start()
@@ -102,14 +102,14 @@ class ClientSite(web.BaseSite):
             except OSError as error:
                 self._pause(error.strerror or str(error))
                 return
-            connection = _Connection(self._http, self._pool)
+            connection = ClientConnection(self._http, self._pool)
             self._pool.add(connection, sock)
             self._handshakes.add(task := self._loop.create_task(self._connect(connection, sock)))
             task.add_done_callback(self._handshakes.discard)
 
-    async def _connect(self, connection: _Connection, sock: socket.socket) -> None:
+    async def _connect(self, connection: ClientConnection, sock: socket.socket) -> None:
         try:
-            await start_protocol(connection, partial(self._loop.connect_accepted_socket, sock=sock), self._ssl_context)
+            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self._tls)
         except OSError as error:
             log.debug("a client's handshake failed: %s", error)
             self._pool.remove(connection)
@@ -165,8 +165,14 @@ class _Pool:
                     self.sockets[connection].shutdown(socket.SHUT_RDWR)
 
 
-class _Connection(web.RequestHandler):
-    """One client's connection. aiohttp's own would put the lines that it cannot parse into the log and the response."""
+class ClientConnection(web.RequestHandler):
+    """One client's connection. aiohttp's own would put the lines that it cannot parse into the log and the response.
+
+    Attributes:
+        recall: If another thread writes to the socket, this stops it. It is called before the socket closes.
+    """
+
+    recall: Callable[[], None] | None = None
 
     def __init__(self, server: web.Server, pool: _Pool) -> None:
         loop = asyncio.get_running_loop()
@@ -180,6 +186,8 @@ class _Connection(web.RequestHandler):
         self._pool = pool
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        if self.recall:
+            self.recall()
         self._pool.remove(self)
         super().connection_lost(exc)
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from kvferry.errors import ConfigError
 from kvferry.metrics import Metrics
-from kvferry.router.api.lending import make_lendable
 from kvferry.security.reloading import Reloading
 
 __all__ = ["create_server_context"]
@@ -31,7 +30,7 @@ def create_server_context(certificate: Path | None, key: Path | None, metrics: M
 
     context = contexts.get()
     context.sni_callback = select_current  # OpenSSL calls it even if the client sends no server name.
-    return make_lendable(context)
+    return context
 
 
 def _load(certificate: Path, key: Path | None) -> ssl.SSLContext:

@@ -1,6 +1,6 @@
 """A stream that a native thread has borrowed flows without the event loop, and ends as it would on the Python relay.
 
-Without the native core, the same tests run on the Python relay.
+Over HTTPS and without the native core, the same tests run on the Python relay.
 """
 
 import asyncio
@@ -34,7 +34,8 @@ class Stream:
     """A router, a blocking client, and an engine whose next stream the test writes event by event."""
 
     def __init__(self, engine, cluster):
-        self.engine, self.cluster, self.received, self.is_native = engine, cluster, [], native.Relay is not None
+        self.engine, self.cluster, self.received = engine, cluster, []
+        self.is_native = native.Relay is not None and not https.IS_ON
         port, context = cluster.http.base_url.port, https.create_client_context()
         kind, options = (http.client.HTTPSConnection, {"context": context}) if context else (http.client.HTTPConnection, {})
         self.client = kind("127.0.0.1", port, timeout=20, **options)
@@ -101,14 +102,13 @@ class SteppedEngine(TokenEngine):
 
 
 @contextlib.asynccontextmanager
-async def start(*, is_native=True, **options):
+async def start(**options):
     async with (
         listening(engine := SteppedEngine({})) as first,
         listening(engine) as second,
         serving([], prefill=(first,), decode=(first, second), **options) as cluster,
     ):
         stream = Stream(engine, cluster)
-        stream.is_native &= is_native
         with contextlib.closing(stream.client):
             await stream.open()
             yield stream
@@ -139,7 +139,8 @@ async def test_tokens_flow_while_the_loop_is_blocked_and_the_connection_is_reuse
         assert stream.client.sock is connection
         metrics = await stream.cluster.metrics()
         assert f'kvferry_tokens_total{{kind="completion"}} {2 * (len(stream.engine.order) - 2)}.0' in metrics
-        labels = 'reason="",relay="native"' if stream.is_native else 'reason="core",relay="python"'
+        reason = "" if stream.is_native else "tls" if native.Relay else "core"
+        labels = f'reason="{reason}",relay="{"python" if reason else "native"}"'
         assert f"kvferry_relayed_streams_total{{{labels}}} 2.0" in metrics
 
 
@@ -201,14 +202,3 @@ async def test_a_client_that_stops_reading_blocks_the_engine_and_loses_nothing()
             assert len(texts) < 8000
         received = [event["choices"][0]["delta"]["content"] for event in await stream.finish()]
         assert "".join(received) == TEXT.replace(" fox", "".join(texts) + " fox")
-
-
-async def test_tls_sessions_that_the_core_cannot_use_stay_on_the_python_relay(monkeypatch, caplog):
-    if native.Relay:
-        monkeypatch.setattr(native.Relay, "find_session", lambda _: 0)
-    async with start(is_native=not https.IS_ON) as stream:
-        await stream.step(3)
-        assert merge(await stream.finish())["content"] == TEXT
-        falls_back = https.IS_ON and native.Relay is not None
-        assert ('reason="tls",relay="python"} 1.0' in await stream.cluster.metrics()) is falls_back
-        assert caplog.text.count("cannot use this Python's OpenSSL") == falls_back

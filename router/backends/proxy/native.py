@@ -2,6 +2,9 @@
 
 A thread borrows a stream's two connections between two HTTP chunks. It returns them at the first event that needs a decision,
 when a connection ends, and when the client is behind. The Python relay then continues at that byte, and may lend them again.
+
+The thread uses only the sockets' descriptors, so a stream with TLS on either side stays on the Python relay. An event loop calls
+``connection_lost`` before it closes a socket, and both connections recall the stream there.
 """
 
 from __future__ import annotations
@@ -15,8 +18,9 @@ from typing import Any
 from aiohttp import web
 
 from kvferry.metrics import Metrics
-from kvferry.router.api.lending import Lendable, can_lend_tls
+from kvferry.router.api.connections import ClientConnection
 from kvferry.router.backends.proxy.failover.journal import Journal
+from kvferry.router.backends.proxy.http.response import Source
 from kvferry.router.dispatch import Run
 from kvferry.transfer import native
 
@@ -53,15 +57,12 @@ class _Thread:
 class NativeRelay:
     """A router's relay threads, which start on demand."""
 
-    def __init__(self, metrics: Metrics, *, serves_tls: bool) -> None:
+    def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
         self._threads: list[_Thread] = []
         self._max_threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)))
-        self._has_warned = False
         if native.Relay is None:
             log.warning("streams take more CPU time without the native relay: %s", native.describe_implementation())
-        elif serves_tls and not can_lend_tls():
-            self.warn_about_tls()
 
     def choose_thread(self) -> _Thread:
         """Return the thread for another stream. Raises OSError or RuntimeError if it cannot be started."""
@@ -75,11 +76,6 @@ class NativeRelay:
     def count(self, reason: str) -> None:
         """Count a finished stream. ``reason`` says why no thread relayed it, or is empty if one did."""
         self._metrics.counter("relayed_streams").labels("python" if reason else "native", reason).inc()
-
-    def warn_about_tls(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("streams over TLS take more CPU time, because the native relay cannot use this Python's OpenSSL")
 
     def close(self) -> None:
         while self._threads:
@@ -100,24 +96,23 @@ class NativeStream:
         self._end_loan: Callable[[], None] | None = None
         run.recall = self._recall
 
-    def lend(self, transport: asyncio.Transport, feed: Callable[[bytes], None], journal: Journal | None) -> bool:
+    def lend(self, engine: Source, journal: Journal | None) -> bool:
         """Hand the stream to a thread if it is at rest. Return False if that will never be possible.
 
-        Args:
-            transport: The engine's connection. Its response must be between two chunks, with all earlier ones handled.
-            feed: Receives the bytes of that response that the thread has read but not relayed.
+        The engine's response must be between two chunks, with all earlier ones handled.
         """
         if self._obstacle or self._client is None:
             return False
-        if self._end_loan or not self._run.may_bypass or transport.is_closing() or self._client.is_closing():
+        transports = engine.transport, self._client
+        if self._end_loan or not self._run.may_bypass or any(each.is_closing() for each in transports):
             return True
-        engine, client = Lendable.create(transport), Lendable.create(self._client)
-        if engine is None or client is None:
+        if any(each.get_extra_info("ssl_object") for each in transports):
             self._obstacle = "tls"
-            self._relay.warn_about_tls()
-        elif engine.is_idle and client.is_idle:
+        elif not isinstance(owner := self._client.get_protocol(), ClientConnection):
+            self._obstacle = "core"
+        elif not any(each.get_write_buffer_size() for each in transports):
             try:
-                self._start_loan(engine, client, feed, journal)
+                self._start_loan(engine, self._client, owner, journal)
             except (OSError, RuntimeError) as error:
                 log.warning("cannot hand a stream to the native relay: %s", error)
                 self._obstacle = "core"
@@ -128,30 +123,26 @@ class NativeStream:
         self._relay.count("" if self._has_relayed else self._obstacle or "short")
         self._run.recall = lambda: None  # Breaks the reference cycle.
 
-    def _start_loan(self, engine: Lendable, client: Lendable, feed: Callable[[bytes], None], journal: Journal | None) -> None:
+    def _start_loan(self, engine: Source, client: asyncio.Transport, owner: ClientConnection, journal: Journal | None) -> None:
         def end_loan() -> None:
-            unread, unsent, num_sent, seconds_ago, recorded = thread.core.remove(descriptor)
-            del thread.recalls[descriptor]
-            engine.restore()
-            client.restore()
+            unread, unsent, num_sent, seconds_ago, recorded = thread.core.remove(engine_fd)
+            del thread.recalls[engine_fd]
+            engine.recall = owner.recall = None
             if journal:
                 journal.extend(*recorded)
             self._account(num_sent, seconds_ago, is_futile=bool(unread) and not num_sent)
-            if unsent is None:
-                client.wire.abort()
-            elif unsent and not client.wire.is_closing():
-                client.wire.write(unsent)
-            engine.resume_reading()
+            if unsent and not client.is_closing():
+                client.write(unsent)
+            engine.set_reading(is_reading=True)
             if unread:
-                feed(unread)
+                engine.parse(unread)
 
-        thread, handles = self._relay.choose_thread(), engine.handles
-        descriptor = handles[0]
-        thread.core.add(handles, client.handles, journal.describe() if journal else None)
-        self._end_loan, thread.recalls[descriptor] = end_loan, self._recall
-        engine.wire.pause_reading()
-        engine.lend(self._recall)
-        client.lend(self._recall)
+        thread = self._relay.choose_thread()
+        engine_fd, client_fd = (each.get_extra_info("socket").fileno() for each in (engine.transport, client))
+        thread.core.add(engine_fd, client_fd, journal.describe() if journal else None)
+        self._end_loan = end_loan
+        thread.recalls[engine_fd] = engine.recall = owner.recall = self._recall
+        engine.set_reading(is_reading=False)
 
     def _recall(self) -> None:
         if end_loan := self._end_loan:

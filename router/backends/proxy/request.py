@@ -26,7 +26,7 @@ from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
-from kvferry.router.backends.proxy.http.response import Response
+from kvferry.router.backends.proxy.http.response import Response, Source
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.raw import outline
@@ -330,8 +330,8 @@ class ProxyAttempt(ABC, Generic[M]):
             return journal.forward(self._send, chunk)
         return not (self._continuation or _DONE in chunk or has_final_event(chunk)) and self._send(chunk)
 
-    def _lend(self, transport: asyncio.Transport, feed: Callable[[bytes], None]) -> bool:
-        return self._request.native is None or self._request.native.lend(transport, feed, self._journal)
+    def _lend(self, connection: Source) -> bool:
+        return self._request.native is None or self._request.native.lend(connection, self._journal)
 
     def _send(self, chunk: bytes) -> bool:
         return self._run.bypass(self._request.forward, chunk)

@@ -54,7 +54,7 @@ def relay(data, journal=None, read_size=1 << 15):
         for start in range(0, len(data), read_size):
             engine.send(data[start : start + read_size], socket.MSG_DONTWAIT)
         engine.close()
-        thread.add((source.fileno(), 0), (sink.fileno(), 0), journal and journal.describe())
+        thread.add(source.fileno(), sink.fileno(), journal and journal.describe())
         assert select.select([thread], [], [], 30)[0]
         assert thread.take_halted() == [source.fileno()]
         unread, unsent, _, _, recorded = thread.remove(source.fileno())
@@ -93,13 +93,14 @@ def test_output_and_journal_match_the_python_relay(tokens, mutants, settings, re
         frame(TOKENS[0])[:-2] + b"xx",
         frame(TOKENS[0][:-1]),
         frame(TOKENS[0] + b"data: [DONE]\n\n"),
-        frame(b": ping\n\n"),
+        frame(b"id: 1\n" + TOKENS[0]),
+        frame(TOKENS[0][:-1] + b"data: \n\n"),
         frame(b'data: {"choices":[{"finish_reason":"abort"}]}\n\n'),
         frame(b'data: {"choices":[],"usage":{"prompt_tokens":1}}\n\n'),
         frame(b'data: {%b,"usage":{"prompt_tokens_details":{"cached_tokens":1}}}\n\n' % OPEN),
         frame(b"data: {%b}\n\n" % (b" " * 70_000)),
     ],
-    ids=range(12),
+    ids=range(13),
 )
 def test_anything_unusual_is_returned_with_all_that_follows(rest):
     token = frame(TOKENS[0])

@@ -2,6 +2,7 @@
 
 #include <charconv>
 #include <cstring>
+#include <optional>
 
 namespace kvferry::relay {
 namespace {
@@ -9,7 +10,7 @@ namespace {
 using View = std::string_view;
 
 constexpr size_t kMaxSizeDigits = 8;
-constexpr View kEventEnd = "\n\n", kLineEnd = "\r\n";
+constexpr View kData = "data:", kEventEnd = "\n\n", kLineEnd = "\r\n";
 // Quotes inside JSON strings are escaped, so generated text cannot match.
 constexpr View kIds = R"(,"token_ids":[)", kFinishReason = R"("finish_reason":)", kUsage = R"("usage":)";
 constexpr View kEmptyDelta = R"("delta":{},"logprobs":null,"finish_reason":null)";
@@ -33,18 +34,61 @@ std::pair<size_t, size_t> count_values(View event, View key) {
     return {num_null, num_set};
 }
 
-// Removes and returns the first event, or returns nothing if it is incomplete.
-View take_event(View& events) {
-    size_t end = events.find(kEventEnd);
-    View event = events.substr(0, end == View::npos ? 0 : end + kEventEnd.size());
-    events.remove_prefix(event.size());
-    return event;
+// Returns whether an event's data is a token that neither ends the response nor describes the prompt.
+bool is_ordinary(View data) {
+    if (!starts_with(data, "{") || starts_with(data, R"({"error")")) return false;
+    auto [num_unfinished, num_finished] = count_values(data, kFinishReason);
+    if (num_finished || (!num_unfinished && count_values(data, kUsage).second)) return false;
+    if (contains(data, R"("prompt_token_ids":[)") || contains(data, R"("prompt_tokens_details":{)")) return false;
+    size_t ids = find(data, kIds);
+    return ids == View::npos || data.find(']', ids) != View::npos;
 }
 
-bool are_ordinary(View events) {
-    while (!events.empty())
-        if (!is_ordinary(take_event(events))) return false;
+// Removes the first line with its CRLF, LF or CR, and returns it without. Returns nothing if the line has no end yet.
+std::optional<View> take_line(View& text) {
+    View line = text.substr(0, text.find('\n'));
+    line = line.substr(0, line.find('\r'));
+    if (line.size() == text.size()) return std::nullopt;
+    text.remove_prefix(line.size());
+    text.remove_prefix(starts_with(text, kLineEnd) ? 2 : 1);
+    return line;
+}
+
+// The lines up to a blank one. Without data, they are not an event.
+struct Block {
+    View data;
+    View comment;  // the last one, with its colon
+};
+
+// Removes and returns the first block. Returns nothing if it is incomplete, or has another field than one line of JSON data.
+std::optional<Block> take_block(View& text) {
+    Block block;
+    while (std::optional<View> line = take_line(text)) {
+        if (line->empty()) return block;
+        if (line->front() == ':') {
+            block.comment = *line;
+            continue;
+        }
+        if (!starts_with(*line, kData) || !block.data.empty()) break;
+        block.data = line->substr(kData.size() + starts_with(*line, "data: "));
+        if (block.data.empty()) break;
+    }
+    return std::nullopt;
+}
+
+// A chunk may end between the CR and the LF of a blank line. The LF then reads as another blank line, which means nothing.
+bool are_ordinary(View blocks) {
+    while (!blocks.empty()) {
+        std::optional<Block> block = take_block(blocks);
+        if (!block || !(block->data.empty() || is_ordinary(block->data))) return false;
+    }
     return true;
+}
+
+void append_chunk(std::string& output, View head, View middle, View tail) {
+    char size[2 * sizeof(size_t)];
+    output.append(size, std::to_chars(size, size + sizeof size, head.size() + middle.size() + tail.size(), 16).ptr);
+    output.append(kLineEnd).append(head).append(middle).append(tail).append(kLineEnd);
 }
 
 enum class Framing { kWhole, kIncomplete, kOther };
@@ -65,28 +109,25 @@ Framing take_chunk(View& input, View& payload) {
 
 }  // namespace
 
-bool is_ordinary(View event) {
-    if (!starts_with(event, "data: {") || starts_with(event, R"(data: {"error")")) return false;
-    auto [num_unfinished, num_finished] = count_values(event, kFinishReason);
-    if (num_finished || (!num_unfinished && count_values(event, kUsage).second)) return false;
-    if (contains(event, R"("prompt_token_ids":[)") || contains(event, R"("prompt_tokens_details":{)")) return false;
-    size_t ids = find(event, kIds);
-    return ids == View::npos || event.find(']', ids) != View::npos;
-}
-
 bool EventFilter::feed(View input, std::string& output) {
     if (!unread.empty()) input = unread.append(input);
     Framing framing = Framing::kOther;
     View rest = input, payload;
     while (record.ids.size() < kMaxIdBytes && (framing = take_chunk(rest, payload)) == Framing::kWhole && are_ordinary(payload)) {
-        while (!payload.empty()) relay(take_event(payload), output);
+        while (std::optional<Block> block = take_block(payload)) {
+            if (!block->data.empty())
+                relay(block->data, output);
+            else if (!block->comment.empty())
+                append_chunk(output, block->comment, "", kEventEnd);
+        }
         input = rest;
     }
     unread = std::string(input);
     return framing == Framing::kIncomplete;
 }
 
-void EventFilter::relay(View event, std::string& output) {
+void EventFilter::relay(View data, std::string& output) {
+    View event = event_.assign("data: ").append(data).append(kEventEnd);
     View head = event, middle = "", tail = "";
     if (rules_.records) {
         if (record.first.size() < rules_.max_first) record.first.emplace_back(event);
@@ -100,9 +141,7 @@ void EventFilter::relay(View event, std::string& output) {
         // vLLM sends an event for a token that a parser consumed only if token IDs were requested.
         if (rules_.hides_ids && (contains(head, kEmptyDelta) || contains(tail, kEmptyDelta))) return;
     }
-    char size[2 * sizeof(size_t)];
-    output.append(size, std::to_chars(size, size + sizeof size, head.size() + middle.size() + tail.size(), 16).ptr);
-    output.append(kLineEnd).append(head).append(middle).append(tail).append(kLineEnd);
+    append_chunk(output, head, middle, tail);
     ++record.num_sent;
 }
 

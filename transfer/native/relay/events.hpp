@@ -1,6 +1,7 @@
 // Parses a chunked stream of server-sent events, and rewrites and records its ordinary tokens. Pure.
 //
-// It accepts only input whose handling needs no decision. The router's Python code parses the rest, including all errors.
+// It reads lines and fields as the WHATWG standard defines them, and writes the normal form of router/api/sse.py. It accepts only
+// input whose handling needs no decision: comments, and tokens that are one data line. The router's Python code parses the rest.
 #pragma once
 
 #include <deque>
@@ -21,32 +22,30 @@ struct Rules {
     size_t max_first = 0, max_recent = 0;
 };
 
-// The native counterpart of failover/journal.py. Events are kept as the engine sent them.
+// The native counterpart of failover/journal.py. Events are kept in normal form, with their token IDs.
 struct Record {
     std::string ids;  // decimal, each followed by a comma
     std::vector<std::string> first;
     std::deque<std::string> recent;
-    size_t num_sent = 0;
+    size_t num_sent = 0;  // events, not comments
 };
-
-// Returns whether an event, including its blank line, is a token that neither ends the response nor describes the prompt.
-bool is_ordinary(std::string_view event);
 
 class EventFilter {
 public:
     explicit EventFilter(Rules rules) : rules_(std::move(rules)) {}
 
-    // Consumes whole chunks of ordinary events, and appends the client's chunks to `output`. Returns false if the caller must
-    // stop, because the next chunk is anything else or the record is full. `unread` then starts at that chunk.
+    // Consumes whole chunks of ordinary events and comments, and appends the client's chunks to `output`. Returns false if the
+    // caller must stop, because the next chunk is anything else or the record is full. `unread` then starts at that chunk.
     bool feed(std::string_view input, std::string& output);
 
     Record record;
     std::string unread;
 
 private:
-    void relay(std::string_view event, std::string& output);
+    void relay(std::string_view data, std::string& output);
 
     Rules rules_;
+    std::string event_;  // scratch space
 };
 
 }  // namespace kvferry::relay

@@ -36,11 +36,11 @@ void Relay::close() {
     if (thread_.joinable()) thread_.join();
 }
 
-void Relay::add(Connection engine, Connection client, Rules rules) {
-    auto stream = std::make_shared<Stream>(engine, client, std::move(rules));
+void Relay::add(int engine_fd, int client_fd, Rules rules) {
+    auto stream = std::make_shared<Stream>(engine_fd, client_fd, std::move(rules));
     std::lock_guard lock(mutex_);
-    watch(epoll_.get(), engine.fd);
-    streams_[engine.fd] = std::move(stream);
+    watch(epoll_.get(), engine_fd);
+    streams_[engine_fd] = std::move(stream);
 }
 
 std::shared_ptr<Stream> Relay::remove(int engine_fd) {
@@ -96,23 +96,15 @@ void Relay::serve(int engine_fd) {
 // Relays one read, so that no stream delays the others. Returns whether the stream can go on.
 bool Relay::pump(Stream& stream) {
     char buffer[kMaxReadBytes];
-    ssize_t size = recv(stream.engine.fd, buffer, sizeof buffer, MSG_DONTWAIT);
+    ssize_t size = recv(stream.engine_fd, buffer, sizeof buffer, MSG_DONTWAIT);
     if (size <= 0) return size < 0 && (errno == EAGAIN || errno == EINTR);
-    std::string_view input(buffer, size);
-    bool is_open = true;
-    decrypted_.clear(), output_.clear(), encrypted_.clear();
-    if (stream.engine.session) {
-        is_open = tls::decrypt(stream.engine.session, input, decrypted_);
-        input = decrypted_;
-    }
-    is_open &= stream.filter.feed(input, output_);
+    size_t num_sent = stream.filter.record.num_sent;
+    output_.clear();
+    bool is_open = stream.filter.feed({buffer, static_cast<size_t>(size)}, output_);
     if (output_.empty()) return is_open;
-    stream.sent_at = now();
-    stream.is_broken = stream.client.session && !tls::encrypt(stream.client.session, output_, encrypted_);
-    if (stream.is_broken) return false;
-    std::string_view output = stream.client.session ? encrypted_ : output_;
-    size = send(stream.client.fd, output.data(), output.size(), MSG_DONTWAIT | MSG_NOSIGNAL);
-    stream.unsent = output.substr(std::max<ssize_t>(size, 0));
+    if (stream.filter.record.num_sent > num_sent) stream.sent_at = now();  // A comment is not progress.
+    size = send(stream.client_fd, output_.data(), output_.size(), MSG_DONTWAIT | MSG_NOSIGNAL);
+    stream.unsent = output_.substr(std::max<ssize_t>(size, 0));
     return is_open && stream.unsent.empty();
 }
 

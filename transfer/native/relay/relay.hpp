@@ -1,7 +1,7 @@
 // A thread that copies ordinary tokens from engines' sockets to clients' sockets.
 //
-// It only borrows the sockets, and never waits for one. A stream halts at anything unusual, such as its last event, the end of
-// a connection or a client that is behind. The owner then takes it back with the bytes that were left over.
+// It only borrows the sockets, which must not carry TLS, and never waits for one. A stream halts at anything unusual, such as
+// its last event, the end of a connection or a client that is behind. The owner then takes it back with the leftover bytes.
 #pragma once
 
 #include <memory>
@@ -11,25 +11,18 @@
 
 #include "common/system.hpp"
 #include "relay/events.hpp"
-#include "relay/tls.hpp"
 
 namespace kvferry::relay {
 
-struct Connection {
-    int fd;
-    tls::Session* session;  // null without TLS
-};
-
 struct Stream {
-    Stream(Connection engine, Connection client, Rules rules) : engine(engine), client(client), filter(std::move(rules)) {}
+    Stream(int engine_fd, int client_fd, Rules rules) : engine_fd(engine_fd), client_fd(client_fd), filter(std::move(rules)) {}
 
     std::mutex mutex;  // guards the rest
-    Connection engine, client;
+    int engine_fd, client_fd;
     EventFilter filter;
-    std::string unsent;  // for the client's socket, so already encrypted
+    std::string unsent;  // what the client's socket did not accept
     double sent_at = 0;
     bool is_halted = false;
-    bool is_broken = false;  // Encryption failed, so the client's connection is unusable.
 };
 
 class Relay {
@@ -38,7 +31,7 @@ public:
     ~Relay() { close(); }
 
     // Starts relaying. The engine's response must be between two chunks. Streams are named by the engine's descriptor.
-    void add(Connection engine, Connection client, Rules rules);
+    void add(int engine_fd, int client_fd, Rules rules);
     // Forgets a stream and returns it. Its connections are free once the caller has set `is_halted` under its mutex.
     std::shared_ptr<Stream> remove(int engine_fd);
     // Returns the streams that have halted since the last call. halted_fd() is readable while there are any.
@@ -55,7 +48,7 @@ private:
     std::mutex mutex_;  // guards the next two, and is taken after a stream's
     std::unordered_map<int, std::shared_ptr<Stream>> streams_;
     std::vector<int> halted_;
-    std::string decrypted_, output_, encrypted_;  // the thread's scratch space
+    std::string output_;  // the thread's scratch space
     std::thread thread_;
 };
 

@@ -28,6 +28,7 @@ class Connection(asyncio.Protocol):
     """
 
     transport: asyncio.Transport
+    recall: Callable[[], None] | None = None
 
     def __init__(self, peer: str, on_idle: Callable[[Connection], None]) -> None:
         self._peer, self._on_idle = peer, on_idle
@@ -81,6 +82,8 @@ class Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if self.recall:
+            self.recall()
         del self._parser  # It refers to this object.
         response, self._response = self._response, None
         if response is None:
@@ -109,7 +112,7 @@ class Connection(asyncio.Protocol):
             if size == b"%x" % (len(payload) - 2) and shortcut.forward(data):
                 self.offer_soon()
                 return
-        self._parse(data)
+        self.parse(data)
 
     def on_message_begin(self) -> None:
         if self._response is None:
@@ -146,7 +149,7 @@ class Connection(asyncio.Protocol):
             self._response, self._is_reusable = None, self._parser.should_keep_alive()
             response.end()
 
-    def _parse(self, data: bytes) -> None:
+    def parse(self, data: bytes) -> None:
         if (response := self._response) is None:
             self.abort()
             return
@@ -170,7 +173,7 @@ class Connection(asyncio.Protocol):
     def _offer(self) -> None:
         shortcut = self._response.shortcut if self._response and self._is_between_chunks else None
         if shortcut and shortcut.lend and self._may_lend:
-            self._may_lend = shortcut.lend(self.transport, self._parse)
+            self._may_lend = shortcut.lend(self)
 
     async def _write(self, response: Response, part: Piece) -> None:
         """Write a part of the request's body, unless the server has already refused the request."""

@@ -11,7 +11,7 @@ from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 
 __all__ = ["Lend", "Response", "Shortcut", "Source"]
 
-Lend = Callable[[asyncio.Transport, Callable[[bytes], None]], bool]
+Lend = Callable[["Source"], bool]
 
 # With this much of a stream unread, the router stops reading from the engine.
 _MAX_BUFFERED_BYTES = 128 << 10
@@ -22,7 +22,7 @@ class Shortcut(NamedTuple):
 
     Attributes:
         forward: Is offered each chunk that arrives alone and ends an event, with its framing. Returns whether it took the chunk.
-        lend: Is offered the connection and a function that takes the input that it leaves over, until it returns False.
+        lend: Is offered the connection until it returns False.
     """
 
     forward: Callable[[bytes], bool]
@@ -30,7 +30,17 @@ class Shortcut(NamedTuple):
 
 
 class Source(Protocol):
-    """The connection that delivers a response."""
+    """The connection that delivers a response.
+
+    Attributes:
+        recall: If another thread reads the socket, this stops it. It is called before the socket closes.
+    """
+
+    transport: asyncio.Transport
+    recall: Callable[[], None] | None
+
+    def parse(self, data: bytes) -> None:
+        """Continue the response with input from the socket."""
 
     def set_reading(self, *, is_reading: bool) -> None: ...
 

@@ -19,7 +19,6 @@ from yarl import URL
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
-from kvferry.router.api.lending import make_lendable, start_protocol
 from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.http.response import Response
@@ -39,7 +38,7 @@ _NEXT_ADDRESS_SECONDS = 0.5
 def create_tls_context() -> ssl.SSLContext:
     context = ssl.create_default_context()
     context.set_alpn_protocols(["http/1.1"])
-    return make_lendable(context)
+    return context
 
 
 class Session:
@@ -180,12 +179,18 @@ class _Server:
             raise explain_exhaustion(error, "the router") or self._create_error(f"cannot connect: {_explain(error)}") from None
 
     async def _connect_to(self, address: str, seconds: float | None, on_idle: Callable[[Connection], None]) -> Connection:
-        async def attach(factory: Callable[[], Any]) -> tuple[asyncio.BaseTransport, Any]:
-            async with asyncio.timeout(seconds):
-                return await self.loop.create_connection(factory, address, self._port)
-
-        connection, tls = Connection(self.name, on_idle), create_tls_context() if self._url.scheme == "https" else None
-        await start_protocol(connection, attach, tls, self._host.rstrip("."))
+        async with asyncio.timeout(seconds):
+            plain, connection = await self.loop.create_connection(partial(Connection, self.name, on_idle), address, self._port)
+        if self._url.scheme == "https":
+            name = self._host.rstrip(".")
+            try:
+                secure = await self.loop.start_tls(plain, connection, create_tls_context(), server_hostname=name)
+                if secure is None:  # asyncio's own loop returns this if the connection has closed since the handshake.
+                    raise ConnectionResetError("the server disconnected")
+            except BaseException:
+                plain.abort()
+                raise
+            connection.connection_made(secure)
         return connection
 
     async def _find_addresses(self) -> list[str]:
