@@ -12,11 +12,20 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 
-from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, Reason, Stage
+from kvferry.errors import (
+    DeadlineExceededError,
+    InternalError,
+    KvferryError,
+    PeerUnavailableError,
+    Reason,
+    Stage,
+    StaleGrantError,
+)
 
 __all__ = [
     "EngineError",
     "HungError",
+    "LagError",
     "Ledger",
     "RolloutError",
     "RouterError",
@@ -26,6 +35,7 @@ __all__ = [
     "UnexplainedError",
     "apply_health",
     "find_scope",
+    "may_be_lag",
     "recast",
 ]
 
@@ -86,9 +96,18 @@ class RouterError(InternalError):
     """The router's own code failed on a request."""
 
 
+class LagError(PeerUnavailableError):
+    """A call failed because the router did not run in time."""
+
+
+def may_be_lag(error: KvferryError) -> bool:
+    """Return whether a late router can cause such an error: a timeout, or a connection or grant that its peer has dropped."""
+    return type(error) in (DeadlineExceededError, LagError, PeerUnavailableError, StaleGrantError, UnexplainedError)
+
+
 def find_scope(error: KvferryError) -> Scope:
     """Return the narrowest scope that explains a failed attempt."""
-    if isinstance(error, RouterError):
+    if isinstance(error, RouterError | LagError):
         return Scope.REQUEST
     if isinstance(error, UnexplainedError):
         return Scope.UNDECIDED

@@ -29,8 +29,10 @@ from kvferry.proto.codec.channels import Channels
 from kvferry.redact import redact
 from kvferry.router.admission.gate import Gate
 from kvferry.router.backends.base import Backend
+from kvferry.router.blame import may_be_lag
 from kvferry.router.evidence import Evidence
 from kvferry.router.instances import Pair
+from kvferry.router.lag import RunningClock
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.ranks import RankHistory
 from kvferry.router.registry import PairState, Registry
@@ -51,12 +53,14 @@ _MIN_CONCURRENT_PROBES = 4
 _INSTANCES_PER_PROBE = 16
 # How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
 _ABSENCE_SECONDS = 60.0
+_MIN_LOGGED_STALL_SECONDS, _STALL_LOG_INTERVAL_SECONDS = 1.0, 10.0
 
 
 class Cluster:
     """The state and connections that all requests of a router share.
 
     Attributes:
+        running: Tells how much of the time on ``clock`` the router itself has lost.
         stall_listeners: One callback per running request, called with the name of a hung instance and the error.
     """
 
@@ -71,20 +75,23 @@ class Cluster:
         self.directory_error: KvferryError | None = None
         self.channels = channels
         self.clock = clock
+        self.running = RunningClock(clock)
         self.metrics = metrics
-        self.gate = Gate(self.scheduler, clock, metrics)
+        self.gate = Gate(self.scheduler, clock, metrics, self.running)
         self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
         self._listing: tuple[NodeInfo, ...] = ()
         self._listed_at = clock.now()
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._logged_mismatches: set[str] = set()
+        self._logged_stall_at = -math.inf
         self.rng = Random()
 
     async def run(self, backend: Backend) -> None:
         """Poll and probe until cancelled. A slow directory does not delay probes."""
         self.apply_listing((), backend)
         async with asyncio.TaskGroup() as tasks:
+            _ = tasks.create_task(self.running.run(self._log_stall))
             _ = tasks.create_task(self._poll(backend, tasks))
             while True:
                 self._start_probes(backend, tasks)
@@ -113,13 +120,14 @@ class Cluster:
     async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> Flight:
         """Choose a prefill and a decode instance, which the caller must finish as a flight.
 
-        This waits for instances that are restarting, in a long step or changing their weights or adapters.
+        This waits for instances that are restarting, in a long step or changing their weights or adapters. Time that the
+        router loses meanwhile extends ``deadline``.
 
         Raises:
             ContextLengthError: The prompt exceeds the capacity of every current and recent pair.
             NoWorkersError: No instances became available in time.
         """
-        max_absence = self.clock.now() + _ABSENCE_SECONDS
+        started = self.clock.now()
         while (flight := self.scheduler.place(demand, failures, self.clock.now(), self.rng)) is None:
             max_tokens = self.registry.max_tokens(demand.model)
             if max_tokens is not None and demand.num_tokens > max_tokens and any(self.registry.find_ready(demand.model)):
@@ -129,13 +137,16 @@ class Cluster:
                     field="prompt",
                 )
             may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes
-            until = (
-                self.clock.now() + _POLL_SECONDS if self._is_busy(demand, failures) else max_absence if may_return else -math.inf
-            )
-            if self.clock.now() >= min(until, deadline):
+            now, max_absence = started + self.running.count_running(started), started + _ABSENCE_SECONDS
+            until = now + _POLL_SECONDS if self._is_busy(demand, failures) else max_absence if may_return else -math.inf
+            if now >= min(until, deadline):
                 raise self._explain_unavailable(demand, failures)
-            await wait_for_event(self._changed, max(min(until, deadline) - self.clock.now(), 0.001))
+            await wait_for_event(self._changed, max(min(until, deadline) - now, 0.001))
         return flight
+
+    def is_own_fault(self, error: KvferryError, started: float) -> bool:
+        """Return whether a stall of the router explains the failure of a call that began at ``started``."""
+        return may_be_lag(error) and self.running.has_just_stalled(started)
 
     def report_failure(self, pair: Pair, error: KvferryError, model: str = "") -> None:
         """Take out of service whatever a failure on ``pair`` is evidence against."""
@@ -216,9 +227,12 @@ class Cluster:
 
     async def _poll(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
         while True:
+            started = self.clock.now()
             try:
                 listing = await self.directory.nodes()
             except KvferryError as error:  # The directory is soft state, so known instances keep serving.
+                if self.is_own_fault(error, started):
+                    continue
                 if self.directory_error is None:
                     log.warning("the directory is unreachable: %s", redact(str(error)))
                 self.directory_error = error
@@ -240,10 +254,12 @@ class Cluster:
             _ = tasks.create_task(self._probe(backend, pair))
 
     async def _probe(self, backend: Backend, pair: Pair) -> None:
+        started = self.clock.now()
         try:
             result: HandoffReport | KvferryError | None = await backend.probe(pair)
         except KvferryError as error:
-            if isinstance(error, OverloadedError) and pair.decode.standalone:  # The router is out of descriptors.
+            # A health check counts only running time, and is overloaded only if the router is out of descriptors.
+            if isinstance(error, OverloadedError) if pair.decode.standalone else self.is_own_fault(error, started):
                 self.registry.skip_probe(pair, self.clock.now())
                 return
             result = error
@@ -267,6 +283,11 @@ class Cluster:
         for why in current.keys() - self._logged_mismatches:
             log.warning("%s", current[why])
         self._logged_mismatches = set(current)
+
+    def _log_stall(self, seconds: float) -> None:
+        if seconds >= _MIN_LOGGED_STALL_SECONDS and self.clock.now() - self._logged_stall_at >= _STALL_LOG_INTERVAL_SECONDS:
+            self._logged_stall_at = self.clock.now()
+            log.warning("the router did not run for %.1f s; check its CPU limit and the load on its host", seconds)
 
     def _notify(self) -> None:
         self._changed.set()

@@ -18,7 +18,7 @@ from kvferry.logs import shown
 from kvferry.router import steps
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Ending, Request
-from kvferry.router.blame import RouterError, StoppingError
+from kvferry.router.blame import LagError, RouterError, Scope, StoppingError, find_scope, may_be_lag
 from kvferry.router.cluster import Cluster
 from kvferry.router.failover import explain_failure
 from kvferry.router.feedback import Feedback
@@ -52,7 +52,7 @@ class Run(Generic[T]):
 
     Args:
         arrived: Arrival time on the cluster's clock.
-        idle_seconds: Longest wait for the first output and between outputs.
+        idle_seconds: Longest wait for the first output and between outputs, without the time that the router itself loses.
         only: Use this pair instead of consulting the policy, and do not report its failures to the registry.
 
     Attributes:
@@ -265,14 +265,15 @@ class Run(Generic[T]):
 
     async def _run_step(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.Event | None) -> list[Ending]:
         """Return the event that ``work`` returns, if any, and then ``done``. If it fails, return only that."""
-        span = self.timeline.begin(_SPANS[part], self._now()) if part in _SPANS else None
+        started = self._now()
+        span = self.timeline.begin(_SPANS[part], started) if part in _SPANS else None
         try:
             with tracing.start_child(part.value, is_call=part is not Part.CHOICE) if tracing.is_enabled() else tracing.NO_SPAN:
                 tracing.annotate(attempt=self._machine.attempt)
                 try:
                     ending = await work()
                 except KvferryError as error:
-                    raise error if part is Part.CHOICE or self._end else await self._attempt.diagnose(part, error) from None
+                    raise error if part is Part.CHOICE or self._end else await self._diagnose(part, error, started) from None
         except KvferryError as error:
             ending, done = None, steps.Failed(part, locate_error(error, part, self.pair))
         except Exception as error:
@@ -284,6 +285,17 @@ class Run(Generic[T]):
                 span.end = self._now()
         endings = [ending] if ending else []
         return [*endings, (done, None)] if done else endings
+
+    async def _diagnose(self, part: Part, error: KvferryError, started: float) -> KvferryError:
+        """Return the failure of a step that began at ``started``, as the kind of error that says whose fault it is."""
+        has_stalled = self._now() < self._rules.deadline and self._cluster.running.has_just_stalled(started)
+        error = await self._attempt.diagnose(part, error)
+        # The diagnosis blames a standalone instance only if that has failed a health check.
+        is_down = self.pair and self.pair.decode.standalone and find_scope(error) is Scope.INSTANCE
+        if is_down or not (has_stalled and may_be_lag(error)):
+            return error
+        hint = "Check the router's CPU limit and the load on its host."
+        return LagError(f"the router stalled during {part.value}", where=error.where, why=error.why or error.what, hint=hint)
 
     async def _choose(self) -> Ending:
         pair = self._only
@@ -303,7 +315,7 @@ class Run(Generic[T]):
     def _expires_at(self) -> float:
         is_attempting = self.pair and not self._end
         progressed_at = max(self.last_token_at, self._attempt.progressed_at()) if is_attempting else self.last_token_at
-        return min(self._rules.deadline, progressed_at + self._idle_seconds)
+        return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
 
     def _start_timer(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(self.seconds_left(), self._check_timeout)
@@ -323,7 +335,7 @@ class Run(Generic[T]):
             return
         self.recall()
         if is_down and part is Part.DECODE and self._machine.is_mid_stream:
-            if self._now() - self.last_token_at >= _LOST_SECONDS and not self._outputs:
+            if self._cluster.running.count_running(self.last_token_at) >= _LOST_SECONDS and not self._outputs:
                 self._handle(steps.Failed(part, locate_error(error, part, self.pair)))
             return
         streaming_from = None
@@ -361,7 +373,7 @@ class Run(Generic[T]):
             self._failures.report_outliers(flight.pair, self._demand.model)
         elif error.reason is Reason.DEADLINE_EXCEEDED and not is_client_behind:
             since = max(flight.times[Progress.DISPATCHED], self.last_token_at)
-            if self._now() - since >= min(self._idle_seconds, self._rules.deadline - self._arrived) / 2:
+            if self._cluster.running.count_running(since) >= min(self._idle_seconds, self._rules.deadline - self._arrived) / 2:
                 self._cluster.evidence.report_timeout(flight.pair, self._demand, error.where.stage, since)
 
     def _prepare_retry(self, part: Part, error: KvferryError, *, resumes: bool) -> None:

@@ -31,6 +31,7 @@ from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
+from kvferry.router.lag import RunningClock
 from kvferry.types import NodeAddress
 
 __all__ = ["DirectoryService", "Router", "run"]
@@ -131,7 +132,9 @@ async def _open_directory(config: RouterConfig, stack: AsyncExitStack) -> Direct
         shared = RedisDirectory(config.directory)
         stack.push_async_callback(shared.close)
         return shared
-    directory = EmbeddedDirectory(SystemClock())
+    clock = RunningClock(SystemClock())  # Sidecars cannot renew their entries while the router does not run.
+    stack.callback(asyncio.create_task(clock.run()).cancel)
+    directory = EmbeddedDirectory(clock)
     server = await rpc.new_server([DirectoryService(directory).handlers()])
     target = rpc.bind(server, config.directory_listen)
     await server.start()

@@ -13,6 +13,7 @@ from kvferry.metrics import Metrics
 from kvferry.open_files import create_limit_error
 from kvferry.router.admission.controller import Cause, Controller, Entry, Limits, Rejection
 from kvferry.router.admission.pressure import measure_pressure
+from kvferry.router.lag import RunningClock
 from kvferry.router.scheduling.scheduler import Scheduler
 
 __all__ = ["Entry", "Gate"]
@@ -37,11 +38,12 @@ class Gate:
         max_open: The number of open requests, running or waiting, for which the process has descriptors.
     """
 
-    def __init__(self, scheduler: Scheduler, clock: Clock, metrics: Metrics) -> None:
+    def __init__(self, scheduler: Scheduler, clock: Clock, metrics: Metrics, running: RunningClock | None = None) -> None:
         self.controller = Controller(scheduler, Limits())
         self.max_open = math.inf
         self._scheduler = scheduler
         self._now = clock.now
+        self._running = running or RunningClock(clock)
         self._metrics = metrics
         self._waiters: dict[Entry, asyncio.Future[Rejection | None]] = {}
         self._on_upcoming: dict[Entry, Callable[[], None]] = {}
@@ -107,12 +109,18 @@ class Gate:
         result = self._waiters[entry] = asyncio.get_running_loop().create_future()
         self._schedule(0)
         try:
-            await asyncio.wait({result}, timeout=entry.deadline - started if entry.deadline < math.inf else None)
+            while not result.done() and (seconds := self._count_seconds_left(entry, started)) > 0:
+                await asyncio.wait({result}, timeout=max(seconds, 0.001) if seconds < math.inf else None)
         finally:
             self._on_upcoming.pop(entry, None)
             self._metrics.histogram("queue_seconds").observe(self._now() - started)
         self._schedule(0)  # This runs after the caller has placed the request.
         return result.result() if result.done() else self.controller.expire(entry, self._now())
+
+    def _count_seconds_left(self, entry: Entry, started: float) -> float:
+        """Return how much longer a request may wait. The router's own lag counts only against a TTFT objective."""
+        lost = 0.0 if self.controller.limits.ttft_objective else self._running.count_lost(started)
+        return entry.deadline + lost - self._now()
 
     def _schedule(self, seconds: float) -> None:
         if self._poll:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Mapping, Sequence
@@ -13,6 +12,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, Replica
 from kvferry.logs import shown
 from kvferry.redact import redact
+from kvferry.router.lag import running_timeout
 from kvferry.types import NodeAddress
 
 __all__ = ["Index"]
@@ -65,5 +65,5 @@ class Index:
 
 
 async def _limit(lookup: Awaitable[tuple[Replica, ...]], seconds: float) -> tuple[Replica, ...]:
-    async with asyncio.timeout(seconds):
+    async with running_timeout(seconds):
         return await lookup

@@ -198,6 +198,10 @@ class SimLoop(asyncio.BaseEventLoop):
         self.call_later(1e-4 if late < 0.8 else 0.01 if late < 0.98 else 1.0, run)
         return future
 
+    def block(self, seconds: float) -> None:
+        """Let time pass while nothing runs, as a slow callback or SIGSTOP does."""
+        self._now += seconds
+
     def catch_up(self, process: Process) -> None:
         """``process`` does what it has missed."""
         self._soon += process.missed

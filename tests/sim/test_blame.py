@@ -9,8 +9,9 @@ from random import Random
 import pytest
 
 from kvferry.errors import DeadlineExceededError, InvalidRequestError, PeerUnavailableError
-from kvferry.router import blame
-from kvferry.router.backends.vllm.request import _Attempt
+from kvferry.router import blame, lag
+from kvferry.router.admission.controller import Limits
+from kvferry.router.backends.vllm.request import Call, VllmRequest, _Attempt
 from tests.sim.vllm_world import INVALID, simulate
 
 NAMES = ("p0", "p1", "d0", "d1")
@@ -90,6 +91,29 @@ async def check_faulty_instance(seed, world):
     assert not world.list_blamed()
 
 
+async def starve(rng):
+    """Stop the router once for a long time, or slow down each turn of its loop for a while."""
+    loop = asyncio.get_running_loop()
+    await asyncio.sleep(rng.uniform(0, 3))
+    num_stalls, seconds = rng.choice(((1, 8), (1, 40), (1, 600), (100, 1), (40, 4)))
+    for _ in range(num_stalls):
+        loop.block(seconds)
+        await asyncio.sleep(rng.choice((0.0005, 0.01)))
+
+
+async def check_starved_router(seed, world):
+    rng = Random(seed)
+    await warm_up(world)
+    for each in world.engines.values():
+        each.requires_key = seed % 2
+    world.cluster.gate.controller.limits = Limits(max_requests=3, max_queue=8)
+    async with allowing_blame(world):
+        for _ in range(4):
+            requests = (world.complete(f"{number}" * 4, tokens=8, stream=rng.random() < 0.5) for number in range(5))
+            *runs, _ = await asyncio.gather(*requests, starve(rng), return_exceptions=True)
+            assert [getattr(run, "attempts", run) for run in runs] == [1] * 5, "a request paid for the router's lag"
+
+
 async def check_abort(num_earlier, seconds, world):
     for _ in range(num_earlier):
         await world.complete()
@@ -112,7 +136,45 @@ def test_only_the_faulty_instance_is_avoided(seed):
     simulate(partial(check_faulty_instance, seed))
 
 
+@pytest.mark.parametrize("seed", range(8))
+def test_a_starved_router_blames_nobody_and_fails_no_request(seed):
+    simulate(partial(check_starved_router, seed))
+
+
+def test_a_starved_router_still_ejects_a_faulty_instance():
+    async def scenario(world):
+        await warm_up(world)
+        world.engines["d0"].fault, world.engines["p0"].fault = "frozen", "dead"
+        async with allowing_blame(world, "p0", "d0"):
+            for _ in range(400):
+                asyncio.get_running_loop().block(1)
+                await asyncio.sleep(0.01)
+        assert sorted(world.list_unready()) == ["d0", "p0"]
+        world.engines["d0"].fault = world.engines["p0"].fault = None
+
+    simulate(scenario)
+
+
+def test_deadlines_that_pass_while_the_router_is_stopped_count_against_no_instance():
+    async def time_out(world):
+        now = world.clock.now()
+        call = Call("/v1/completions", {}, {"model": "m", "prompt": "abc", "max_tokens": 1}, 100)
+        with pytest.raises(DeadlineExceededError):
+            await anext(VllmRequest("id", call, world.backend, now, now + TIMEOUT_SECONDS, 120).run.pieces())
+
+    async def scenario(world):
+        await warm_up(world)
+        async with allowing_blame(world, "p1"):
+            world.cluster.registry.set_paused("p1", is_paused=True)  # All three requests then wait for p0.
+            asyncio.get_running_loop().call_later(0.1, asyncio.get_running_loop().block, 60)
+            await asyncio.gather(time_out(world), time_out(world), time_out(world))
+            await asyncio.sleep(0.2)
+
+    simulate(scenario)
+
+
 PLANTED = {
+    "lost time is the engines'": (lag.RunningClock, "count_lost", lambda *_: 0.0, check_starved_router, "paid|innocent"),
     "every 500 is the instance's": (
         blame,
         "UnexplainedError",

@@ -21,6 +21,7 @@ from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import ANY_MODEL, Instance, Pair
+from kvferry.router.lag import running_timeout
 from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.types import RequestId, Role
 
@@ -121,7 +122,8 @@ class ProxyBackend(ABC, Generic[M]):
         client = self.monitors[min(serving, key=lambda each: each.load).instance.name].client
         headers = {"content-type": "application/json", **client.key.get_headers()}
         try:
-            _, raw = await asyncio.wait_for(client.fetch("/tokenize", headers, to_json(body)), _TOKENIZE_SECONDS)
+            async with running_timeout(_TOKENIZE_SECONDS):
+                _, raw = await client.fetch("/tokenize", headers, to_json(body))
         except TimeoutError:
             raise PeerUnavailableError("tokenizing the text timed out", where=Where(peer=client.name)) from None
         try:
@@ -154,12 +156,14 @@ class ProxyBackend(ABC, Generic[M]):
         await self._session.close()
 
     async def _get_report(self, prefill: M, name: RequestId, address: str) -> HandoffReport | None:
+        started = self.cluster.clock.now()
         try:
             report = await rpc.call(self.cluster.channels.to(address), api.GET_HANDOFF, name, _CALL_SECONDS, address)
         except KvferryError as error:
             if error.where.stage is not None and error.where.peer != address:  # The hand-off failed, not this call.
                 self.cluster.count_handoff(error)
-            elif not isinstance(error, StaleGrantError):  # Stale means that the decode instance requested no KV.
+            # Stale means that the decode instance requested no KV.
+            elif not (isinstance(error, StaleGrantError) or self.cluster.is_own_fault(error, started)):
                 prefill.reports_paused_until = self.cluster.clock.now() + _REPORT_PAUSE_SECONDS
             return None
         self.cluster.count_handoff(report)
@@ -193,7 +197,7 @@ async def _list_first(monitors: Sequence[M], headers: Mapping[str, str]) -> tupl
     """Return the model list of the first instance that responds."""
     for monitor in monitors:
         try:
-            async with asyncio.timeout(_CALL_SECONDS):
+            async with running_timeout(_CALL_SECONDS):
                 return await monitor.list_models(headers)
         except (PeerUnavailableError, TimeoutError):
             continue

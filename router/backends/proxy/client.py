@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import re
 from collections.abc import Mapping
@@ -19,6 +18,7 @@ from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.blame import EngineError, UnexplainedError
+from kvferry.router.lag import running_timeout
 
 __all__ = ["Client", "EngineCrashedError", "filter_headers", "quote_response"]
 
@@ -88,7 +88,7 @@ class Client:
     async def detokenize(self, headers: Mapping[str, str], fields: Mapping[str, Any], tokens: list[int]) -> str:
         """Return the text of ``tokens``. Raises PeerUnavailableError, or InvalidRequestError if the server refuses."""
         try:
-            async with asyncio.timeout(_DETOKENIZE_SECONDS):
+            async with running_timeout(_DETOKENIZE_SECONDS):
                 status, raw = await self.fetch("/detokenize", headers, write({**fields, "tokens": tokens}))
         except TimeoutError:
             raise PeerUnavailableError("/detokenize timed out", where=Where(peer=self.name)) from None

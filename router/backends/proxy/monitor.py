@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import math
 from collections.abc import Mapping, Sequence
@@ -19,6 +18,7 @@ from kvferry.router.blame import apply_health
 from kvferry.router.cluster import Cluster
 from kvferry.router.engine_cache import EngineCache
 from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.router.lag import running_timeout
 from kvferry.router.ranks import RankLoads
 from kvferry.types import Role
 
@@ -86,7 +86,7 @@ class ProxyMonitor:
         """Reclassify a failure of this instance according to whether it is still alive."""
         is_healthy = None
         try:
-            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+            async with running_timeout(DIAGNOSIS_SECONDS):
                 is_healthy = bool(await self.client.fetch(self.liveness_path))
         except PeerUnavailableError:
             is_healthy = False
@@ -101,7 +101,7 @@ class ProxyMonitor:
     async def has_dropped(self, model: str, headers: Mapping[str, str]) -> bool:
         """List the models again, and return whether ``model`` is no longer among them."""
         with contextlib.suppress(TimeoutError, KvferryError):
-            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+            async with running_timeout(DIAGNOSIS_SECONDS):
                 await self.list_models(headers)
         return model not in self.instance.models
 

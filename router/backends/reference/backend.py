@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
@@ -22,6 +21,7 @@ from kvferry.router.backends.reference.tokenizer import Tokenizers
 from kvferry.router.cluster import Cluster
 from kvferry.router.dispatch import Run
 from kvferry.router.instances import Instance, Pair
+from kvferry.router.lag import running_timeout
 from kvferry.router.scheduling.index import Index
 from kvferry.types import PROBE_PREFIX, Role
 
@@ -132,7 +132,8 @@ class ReferenceBackend:
     async def _load_tokenizer(self, worker: WorkerInfo) -> None:
         try:
             if self._tokenizers is not None:
-                await asyncio.wait_for(self._tokenizers.of(worker), _TOKENIZER_SECONDS)
+                async with running_timeout(_TOKENIZER_SECONDS):
+                    await self._tokenizers.of(worker)
         except TimeoutError:
             what = f"loading the tokenizer in {worker.model_dir} timed out after {_TOKENIZER_SECONDS:g} s"
             raise ModelFilesError(what, hint="Check that the file system is responsive.") from None

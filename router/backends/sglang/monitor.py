@@ -6,7 +6,6 @@ timestamps in ``/v1/loads`` show whether the schedulers are running.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonito
 from kvferry.router.blame import HungError, RolloutError, UnexplainedError, recast
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import SGLANG, Pair
+from kvferry.router.lag import running_timeout
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -78,7 +78,7 @@ class Monitor(ProxyMonitor):
         if _OTHER_WEIGHTS not in error.why:
             return recast(error, RolloutError) if _OTHER_ADAPTER in error.why else error
         with suppress(TimeoutError, KvferryError, ValueError, LookupError, TypeError):
-            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+            async with running_timeout(DIAGNOSIS_SECONDS):
                 for each in monitors:
                     await each._read_weights()
         formats = [each.instance.kv_format for each in monitors]
@@ -96,7 +96,7 @@ class Monitor(ProxyMonitor):
     async def _check(self) -> bool:
         """Return whether the instance is paused."""
         try:
-            async with asyncio.timeout(
+            async with running_timeout(
                 _CHECK_SECONDS if self._settings else min(_FIRST_CHECK_SECONDS, max(_CHECK_SECONDS, self._stall_seconds))
             ):
                 if not self._settings:
@@ -129,7 +129,7 @@ class Monitor(ProxyMonitor):
             registry.note_change(self.instance.models, self._cluster.clock.now())
 
     def _is_stalled(self) -> bool:
-        return self._cluster.clock.now() - self._alive_at >= self._stall_seconds
+        return self._cluster.running.count_running(self._alive_at) >= self._stall_seconds
 
     async def _read_settings(self) -> None:
         with await self.client.open("/health", {}, allowed=(503,)) as response:

@@ -28,6 +28,7 @@ from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.blame import HungError, StoppingError, recast
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import VLLM
+from kvferry.router.lag import running_timeout
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -112,7 +113,7 @@ class Monitor(ProxyMonitor):
     async def has_aborted_since(self, num_aborted: float) -> bool:
         """Return whether the abort counter has passed an earlier value, or the server has gone. Disconnects are not counted."""
         try:
-            async with asyncio.timeout(DIAGNOSIS_SECONDS):
+            async with running_timeout(DIAGNOSIS_SECONDS):
                 self._read_aborts((await self.client.fetch("/metrics?name[]=vllm:request_success_total"))[1])
         except PeerUnavailableError:
             return True
@@ -126,7 +127,7 @@ class Monitor(ProxyMonitor):
         ``/health`` stays 200 until the engine process has exited. Until then, it rejects or ignores whatever it is sent.
         """
         try:
-            async with asyncio.timeout(_CANARY_SECONDS):
+            async with running_timeout(_CANARY_SECONDS):
                 if self._can_pause and _PAUSED.search((await self.client.fetch("/is_paused"))[1]):
                     return False
                 return not await self._run_canary(headers)
@@ -140,13 +141,13 @@ class Monitor(ProxyMonitor):
         if self._can_pause or next_scrape == -math.inf:
             await self._check_paused()
         is_silent = self._cluster.registry.ledger.is_silent(self.client.name, now())
-        is_overdue = is_silent or now() - self._pending_since >= self._stall_seconds / 2
+        is_overdue = is_silent or self._count_pending_seconds() >= self._stall_seconds / 2
         is_frozen, was_down, self._is_frozen, self._is_down = self._is_frozen, self._is_down, False, False
         if is_overdue and not (self._is_paused or is_frozen or was_down):
             with contextlib.suppress(PeerUnavailableError):
                 await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
         try:
-            async with asyncio.timeout(_CHECK_SECONDS):
+            async with running_timeout(_CHECK_SECONDS):
                 (health, _), (listing, _) = (
                     await self.client.fetch("/health"),
                     await self.list_models(self.client.key.get_headers()),
@@ -170,11 +171,11 @@ class Monitor(ProxyMonitor):
         except TimeoutError:
             self._is_frozen = True
             error = PeerUnavailableError("the health check timed out", where=where, why=f"no response in {_CHECK_SECONDS:g} s")
-            if now() - self._pending_since >= self._stall_seconds:
+            if self._count_pending_seconds() >= self._stall_seconds:
                 self._cluster.report_stall(self.client.name, error)
             raise error from None
         self._next_scrape = next_scrape
-        is_stalled = now() - self._pending_since >= self._stall_seconds
+        is_stalled = self._count_pending_seconds() >= self._stall_seconds
         if self._is_paused:
             if is_stalled or not self.instance.role.decodes:  # Moving a decode request discards the tokens generated so far.
                 self._cluster.report_stall(self.client.name, PeerUnavailableError("the vLLM engine is paused", where=where))
@@ -195,6 +196,10 @@ class Monitor(ProxyMonitor):
         is_idle = self._pending_since == math.inf and not (self._is_paused or self.requires_key)
         if is_idle and self._cluster.clock.now() - self.progressed_at >= _FINGERPRINT_REFRESH_SECONDS:
             await self._send_canary()
+
+    def _count_pending_seconds(self) -> float:
+        """Return how long the router has seen no progress on the engine's work, or minus infinity if it has none."""
+        return self._cluster.running.count_running(self._pending_since)
 
     def _subscribe(self, sources: bytes) -> None:
         """Follow the KV events of each rank. Under hybrid load balancing, their numbers need not start at 0."""
@@ -238,7 +243,7 @@ class Monitor(ProxyMonitor):
     async def _check_paused(self) -> None:
         """Read ``/is_paused``, which exists wherever ``/pause`` does. An engine that is too busy to respond keeps its state."""
         with contextlib.suppress(TimeoutError, PeerUnavailableError):
-            async with asyncio.timeout(_PAUSE_CHECK_SECONDS):
+            async with running_timeout(_PAUSE_CHECK_SECONDS):
                 found = _PAUSED.search((await self.client.fetch("/is_paused"))[1])
             was_paused, self._is_paused, self._can_pause = self._is_paused, bool(found and found[1] == b"true"), bool(found)
             if was_paused and not self._is_paused:
@@ -248,9 +253,9 @@ class Monitor(ProxyMonitor):
     async def _send_canary(self) -> None:
         started = self._cluster.clock.now()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CANARY_SECONDS):
+            async with running_timeout(_CANARY_SECONDS):
                 has_run = await self._run_canary(self.client.key.get_headers())
-            overdue = self._cluster.clock.now() - self._pending_since - self._stall_seconds
+            overdue = self._count_pending_seconds() - self._stall_seconds
             if has_run:
                 self._note_progress(started)
             elif overdue >= _EJECTION_SECONDS or (overdue < 0 and not self._requests):

@@ -34,6 +34,7 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
     while True:
         flight = await backend.cluster.acquire(Demand(model, aggregated=True, engine=VLLM), failures, exchange.deadline)
         name = exchange.log_fields["decode"] = flight.pair.decode.name
+        started = backend.cluster.clock.now()
         try:
             async with await backend.monitors[name].client.open_websocket(PATH, headers) as engine:
                 client = await exchange.start_websocket()
@@ -43,8 +44,9 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
             exchange.respond(plain_error_response(refusal.status, "vLLM refused the session", "http_error"), "refused")
             return
         except PeerUnavailableError as error:
-            backend.cluster.report_failure(flight.pair, error)
-            failures.decodes[name] = error
+            if not backend.cluster.is_own_fault(error, started):
+                backend.cluster.report_failure(flight.pair, error)
+                failures.decodes[name] = error
         finally:
             flight.finish(backend.cluster.clock.now())
 

@@ -41,6 +41,8 @@ SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages", "/inference/v
 _USAGE_WAIT_SECONDS = 0.5
 # How long an abandoned prefill may still respond, if nothing else can name the KV that it leaves behind.
 _LINGER_SECONDS = 1.0
+# If the router loses more time during an attempt, the KV may have expired before the decode instance was told about it.
+_MAX_LOST_SECONDS = 5.0
 
 
 class VllmRequest(ProxyRequest[VllmBackend]):
@@ -90,6 +92,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
         self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
         self._prefilled = asyncio.Event()
+        self._started = backend.cluster.clock.now()
         self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
         self._num_aborted = self._monitors[self._decode].num_aborted
 
@@ -248,7 +251,8 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None
-        self._monitors[self._decode].handoffs.note_end(self._prefill, is_confirmed=is_confirmed, model=self._request.model)
+        if is_confirmed or self._backend.cluster.running.count_lost(self._started) < _MAX_LOST_SECONDS:
+            self._monitors[self._decode].handoffs.note_end(self._prefill, is_confirmed=is_confirmed, model=self._request.model)
 
     async def _cut_at_failure(self, output: bytes) -> tuple[bytes, Exception | None]:
         monitor, path, is_stream = self._monitors[self._decode], self._call.path, self._request.is_stream

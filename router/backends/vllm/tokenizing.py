@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import Mapping
 from typing import Any
@@ -14,6 +13,7 @@ from kvferry.router.backends.proxy.bodies import splice
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.raw import Raw, outline
 from kvferry.router.backends.vllm.known_prompts import KnownPrompts, Prompt, cut_excerpts, replace_end
+from kvferry.router.lag import running_timeout
 from kvferry.router.tokens import Tokens, parse_tokens, to_tokens
 
 __all__ = ["NotTokenizedError", "Tokenizer"]
@@ -53,7 +53,7 @@ class Tokenizer:
         if (size := len(splice(fields))) > _MAX_BYTES:
             raise NotTokenizedError("too_long")
         try:
-            async with asyncio.timeout(seconds + min(size * _SECONDS_PER_BYTE, _MAX_EXTRA_SECONDS)):
+            async with running_timeout(seconds + min(size * _SECONDS_PER_BYTE, _MAX_EXTRA_SECONDS)):
                 if type(value := fields.get(name)) is Raw and len(value.text) >= _MIN_KNOWN_BYTES:
                     return await self._tokenize_long(client, headers, fields, name, body.get("cache_salt"))
                 tokens = await _fetch(client, headers, fields)

@@ -1,0 +1,115 @@
+"""Separates the time that the router has waited for a peer from the time in which the router itself did not run.
+
+A router that is stopped, throttled or blocked neither sends requests nor reads responses, so that time is no evidence against any
+peer. Timeouts therefore count only running time. Latency metrics and ``--request-timeout`` describe what a client sees, and keep
+to the real time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Callable
+from operator import itemgetter
+
+from kvferry.clock import Clock
+
+__all__ = ["Countdown", "RunningClock", "running_timeout"]
+
+_TICK_SECONDS = 0.1
+# Of a longer gap between two ticks, only this much counts as running time.
+_MAX_GAP_SECONDS = 0.2
+_MAX_STALLS = 8192
+# A call that fails is the router's fault if the router lost this much of the call's last seconds.
+_MIN_STALL_SECONDS, _RECENT_SECONDS = 1.0, 5.0
+_MIN_STEPS = 10
+
+
+class RunningClock:
+    """A clock that stands still while the event loop does not run. It notices that only while :meth:`run` is running.
+
+    The arguments called ``since`` are readings of the real ``clock``.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._ticked_at = 0.0  # On the loop's clock.
+        self._lost_seconds = 0.0
+        self._stalls: list[tuple[float, float, float]] = []  # The start, the end and the time lost before the start.
+
+    def now(self) -> float:
+        return self._clock.now() - self._lost_seconds - self._measure_stall()
+
+    def count_lost(self, since: float) -> float:
+        """Return the seconds after ``since`` in which the router did not run."""
+        lost = min(self._measure_stall(), max(0.0, self._clock.now() - since))
+        if (index := bisect_right(self._stalls, since, key=itemgetter(1))) < len(self._stalls):
+            start, _, lost_before = self._stalls[index]
+            lost += self._lost_seconds - lost_before - max(0.0, since - start)
+        return lost
+
+    def count_running(self, since: float) -> float:
+        """Return the seconds after ``since`` in which the router ran."""
+        return self._clock.now() - since - self.count_lost(since)
+
+    def has_just_stalled(self, since: float) -> bool:
+        """Return whether a stall of the router may be why a call that began at ``since`` has just failed.
+
+        This is for the timeouts that the router cannot extend, such as gRPC's deadlines and a peer's keepalives.
+        """
+        return self.count_lost(max(since, self._clock.now() - _RECENT_SECONDS)) >= _MIN_STALL_SECONDS
+
+    async def run(self, on_stall: Callable[[float], None] = lambda _: None) -> None:
+        """Watch the event loop until cancelled. ``on_stall`` receives the seconds lost in each stall."""
+        loop = self._loop = asyncio.get_running_loop()
+        try:
+            while True:
+                self._ticked_at = loop.time()
+                await asyncio.sleep(_TICK_SECONDS)
+                if not (seconds := self._measure_stall()):
+                    continue
+                now = self._clock.now()
+                self._stalls.append((now - seconds, now, self._lost_seconds))
+                del self._stalls[:-_MAX_STALLS]
+                self._lost_seconds += seconds
+                on_stall(seconds)
+        finally:
+            self._loop = None
+
+    def _measure_stall(self) -> float:
+        """Return the time lost since the last tick. After a stall, other callbacks may run before the next tick."""
+        return max(0.0, self._loop.time() - self._ticked_at - _MAX_GAP_SECONDS) if self._loop else 0.0
+
+
+class Countdown:
+    """Calls ``on_expiry`` once the event loop has run for ``seconds``. It counts short steps, so a stall costs only one."""
+
+    def __init__(self, seconds: float, on_expiry: Callable[[], None]) -> None:
+        self._num_steps = max(_MIN_STEPS, seconds // _TICK_SECONDS)
+        self._step_seconds = seconds / self._num_steps
+        self._on_expiry = on_expiry
+        self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._step)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+    def _step(self) -> None:
+        self._num_steps -= 1
+        if self._num_steps > 0:
+            self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._step)
+        else:
+            self._on_expiry()
+
+
+@contextlib.asynccontextmanager
+async def running_timeout(seconds: float | None) -> AsyncIterator[None]:
+    """Work like ``asyncio.timeout``, but count only the time in which the event loop runs."""
+    async with asyncio.timeout(None) as timeout:
+        countdown = None if seconds is None else Countdown(seconds, lambda: timeout.reschedule(0))
+        try:
+            yield
+        finally:
+            if countdown:
+                countdown.cancel()
