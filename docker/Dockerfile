@@ -9,7 +9,7 @@ ARG MICROMAMBA_IMAGE=docker.io/mambaorg/micromamba:2
 
 FROM scratch AS source
 COPY pyproject.toml setup.py constraints.txt README.md LICENSE /
-COPY scripts/build-wheel scripts/install-tool /scripts/
+COPY scripts/build-wheel scripts/install-tool scripts/version.py /scripts/
 COPY kvferry /kvferry
 COPY proto /proto
 COPY kvstore /kvstore
@@ -40,6 +40,7 @@ RUN apt-get update \
 RUN python3 -m venv /opt/kvferry
 WORKDIR /src
 COPY --from=source / ./
+ARG KVFERRY_BUILD_VERSION
 RUN /opt/kvferry/bin/pip wheel --no-cache-dir --no-deps --wheel-dir /dist .
 
 FROM build AS build-router
@@ -63,6 +64,7 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 COPY --from=micromamba /bin/micromamba /usr/local/bin/
 COPY --from=source / /src/
+ARG KVFERRY_BUILD_VERSION
 RUN /src/scripts/build-wheel python3 /dist
 
 # vLLM with the connector. It keeps the base image's user and entry point, and also runs as user 10001.

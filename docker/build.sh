@@ -21,6 +21,13 @@ else
   exit 2
 fi
 
+# The build context has no Git history. Without this argument, the version follows from the files alone.
+if version=$(python3 scripts/version.py 2>/dev/null); then
+  build+=(--build-arg "KVFERRY_BUILD_VERSION=$version")
+else
+  echo 'The version of the images will not name the commit, because that needs python3 3.11 or newer.' >&2
+fi
+
 for target in ${TARGETS:-router daemon worker}; do
   image=${REGISTRY:+${REGISTRY%/}/}kvferry-$target:${TAG:-latest}
   "${build[@]}" --file docker/Dockerfile --target "$target" --tag "$image" "$@" .

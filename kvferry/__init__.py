@@ -22,9 +22,13 @@ if TYPE_CHECKING:
         PagedCache,
         Weights,
     )
+
+    __version__: str
 else:
 
     def __getattr__(name: str) -> object:
+        if name == "__version__":
+            return globals().setdefault(name, _read_version())
         if name not in __all__:
             raise AttributeError(f"module 'kvferry' has no attribute {name!r}")
         return getattr(importlib.import_module("kvferry.errors" if name == "KvferryError" else "kvferry.workers.client"), name)
@@ -43,7 +47,15 @@ __all__ = [
     "__version__",
 ]
 
-__version__ = "0.2.0.dev0"
+
+def _read_version() -> str:
+    from importlib import metadata  # It is slow to import.
+
+    try:
+        return metadata.version("kvferry")
+    except metadata.PackageNotFoundError:
+        return "0+unknown"
+
 
 # The hook goes first. Otherwise the path finder would load a second copy of a moved package's submodules under their old names.
 sys.meta_path.insert(0, AliasFinder(MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS))

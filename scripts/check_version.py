@@ -23,7 +23,6 @@ def list_problems(tag: str, root: Path) -> list[str]:
     problems = []
     for file, key, expected in (
         ("pyproject.toml", "version", version),
-        ("kvferry/__init__.py", "__version__", version),
         ("docker/chart/Chart.yaml", "appVersion", version),
         ("docker/chart/Chart.yaml", "version", semantic),
     ):

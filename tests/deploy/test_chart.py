@@ -99,7 +99,7 @@ def test_chart_knows_the_settings_of_both_connectors():
 
 def test_chart_is_clean_and_has_the_package_version():
     helm("lint", "--strict", CHART, values={})
-    version = tomllib.loads((CHART.parents[1] / "pyproject.toml").read_text())["project"]["version"]
+    version = tomllib.loads((CHART.parents[1] / "pyproject.toml").read_text())["tool"]["kvferry"]["version"]
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
 
 

@@ -3,11 +3,10 @@
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
-
-import kvferry
 
 ROOT = Path(__file__).parents[2]
 
@@ -19,7 +18,8 @@ def check(root, tag):
 
 
 def test_the_package_and_the_chart_have_one_version():
-    assert check(ROOT, f"v{kvferry.__version__}") == []
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["kvferry"]["version"]
+    assert check(ROOT, f"v{version}") == []
 
 
 @pytest.mark.parametrize(
@@ -27,15 +27,14 @@ def test_the_package_and_the_chart_have_one_version():
     [
         ("v1.2.0rc1", "1.2.0-rc.1", []),
         ("v1.2.0rc1", "1.2.0", ["version is 1.2.0, but the tag v1.2.0rc1 needs 1.2.0-rc.1"]),
-        ("v1.2.0", "1.2.0", ["pyproject.toml: version is 1.2.0rc1", "__version__ is 1.2.0rc1", "appVersion is 1.2.0rc1"]),
+        ("v1.2.0", "1.2.0", ["pyproject.toml: version is 1.2.0rc1", "appVersion is 1.2.0rc1"]),
         ("v1.2.0rc1-final", "1.2.0-rc.1", ["is not a release tag"]),
     ],
 )
 def test_each_version_that_differs_from_the_tag_is_named(tmp_path, tag, chart_version, problems):
-    for folder in ("scripts", "kvferry", "docker/chart"):
+    for folder in ("scripts", "docker/chart"):
         (tmp_path / folder).mkdir(parents=True)
     shutil.copy(ROOT / "scripts/check_version.py", tmp_path / "scripts")
-    (tmp_path / "pyproject.toml").write_text('[project]\nversion = "1.2.0rc1"\n')
-    (tmp_path / "kvferry/__init__.py").write_text('__version__ = "1.2.0rc1"\n')
+    (tmp_path / "pyproject.toml").write_text('[tool.kvferry]\nversion = "1.2.0rc1"\n')
     (tmp_path / "docker/chart/Chart.yaml").write_text(f'apiVersion: v2\nversion: {chart_version}\nappVersion: "1.2.0rc1"\n')
     assert all(problem in line for problem, line in zip(problems, check(tmp_path, tag), strict=True))

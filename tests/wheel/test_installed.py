@@ -154,3 +154,7 @@ def test_certs_and_sim_commands(installed, tmp_path):
     assert "BEGIN CERTIFICATE" in (tmp_path / "certs/sidecar/tls.crt").read_text()
     installed["full"].run("kvferry", "sim", "plan", "--rate=1", "--requests=50", f"--plot={tmp_path}/plan.svg")
     assert "<svg" in (tmp_path / "plan.svg").read_text()
+
+
+def test_command_reports_the_version_of_the_wheel(installed, wheel):
+    assert installed["base"].run("kvferry", "--version") == f"kvferry {wheel.name.split('-')[1]}\n"
