@@ -46,10 +46,10 @@ class Raw:
         self.text, self.num_tokens, self.num_media_bytes = text, num_tokens, num_media_bytes
         self.outline: Any = None
 
-    def drop(self, name: str) -> None:
-        """Remove a field from this object or the objects in this array, and from those in their content."""
+    def drop(self, name: str, through: tuple[str, ...] = ()) -> None:
+        """Remove a field from this object or the objects in this array, or else from the objects in their fields ``through``."""
         if not self.num_tokens and self.text[0] in b"[{":
-            self.text = self.text[: native.prompts.drop_members(self.text, name, _NESTING)]
+            self.text = self.text[: native.prompts.drop_members(self.text, name, through)]
 
 
 def outline(body: Mapping[str, Any]) -> Mapping[str, Any]:

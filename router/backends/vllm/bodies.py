@@ -55,6 +55,13 @@ _COMMON = ("transfer_id", "may_share")
 # The prefill instance's one token is discarded. vLLM refuses the first two fields for one unstreamed token, a grammar would delay
 # it, and a seed that crashes the sampler would cost both instances.
 _NOT_FOR_ONE_TOKEN = ("stream_options", "min_tokens", "structured_outputs", "seed")
+# The fields of a message, a tool result or a document to score from which vLLM reads content parts.
+_PART_FIELDS = ("content", "output", "reasoning")
+# vLLM reads no content parts from these, nor from *args. Any other field may hold them on one of its routes, now or later.
+_DATA_FIELDS = (
+    *("prompt", "token_ids", "metadata", "tools", "response_format", "structured_outputs", "sampling_params"),
+    *("state", "questions", "data"),
+)
 
 
 def is_transfer_field(name: str) -> bool:
@@ -68,23 +75,20 @@ def drop_transfer_params(body: dict[str, Any]) -> None:
     vLLM reads them from the body and from its bags of extra arguments. Elsewhere, as in a tool's schema, they are only data.
     """
     holders = (body, _get_sampling(body))
-    bags = [value for each in holders for name, value in each.items() if name.endswith("args") and name != "chat_template_kwargs"]
+    bags = [value for each in holders for name, value in each.items() if name.endswith("args") and not name.endswith("kwargs")]
     for fields in (*holders, *bags):
         for name in [*filter(is_transfer_field, fields)] if isinstance(fields, dict) else ():
             del fields[name]
 
 
 def drop_cache_ids(body: dict[str, Any]) -> None:
-    """Remove the client-chosen IDs of media. vLLM does not salt them, so they could be another tenant's."""
-    pending = [value for name, value in body.items() if name not in ("prompt", "token_ids", "metadata")]
-    while pending:
-        if isinstance(item := pending.pop(), dict):
-            item.pop("uuid", None)
-            pending += (item.get("content"), item.get("output"))
-        elif isinstance(item, list):
-            pending += item
-        elif isinstance(item, Raw):
-            item.drop("uuid")
+    """Remove the client-chosen IDs of media. vLLM does not salt them, so they could be another tenant's.
+
+    Such an ID is the ``uuid`` of a content part. Anywhere else, as in a message, a document or a schema, that is the user's data.
+    """
+    for name, value in body.items():
+        if name not in _DATA_FIELDS and not name.endswith("args"):
+            _drop_field(value, "uuid", () if name == "content_parts" else _PART_FIELDS)
     if body.get("features"):
         raise InvalidRequestError("features: needs an API key that is not confined to a tenant", field="features")
 
@@ -156,6 +160,20 @@ def for_decode(body: Mapping[str, Any], params: Mapping[str, Any] | None) -> Out
     rest = {**body}
     rest.pop("kv_transfer_params", None)
     return splice({**rest, "kv_transfer_params": params} if params else rest)
+
+
+def _drop_field(value: object, name: str, through: tuple[str, ...]) -> None:
+    """Do what :meth:`Raw.drop` does, whether or not the value was parsed."""
+    pending = [value]
+    while pending:
+        if isinstance(item := pending.pop(), list):
+            pending += item
+        elif isinstance(item, Raw):
+            item.drop(name, through)
+        elif isinstance(item, dict) and through:
+            _drop_field([*map(item.get, through)], name, ())
+        elif isinstance(item, dict):
+            item.pop(name, None)
 
 
 def _get_sampling(body: Mapping[str, Any]) -> dict[str, Any]:

@@ -295,20 +295,20 @@ private:
 struct Dropper : Rewriter {
     using Rewriter::finish;
 
-    void value(int depth) {
+    void value(int depth, bool is_target) {
         check_depth(depth);
-        if (peek() == '[') return rewrite_each(']', [&] { value(depth + 1); });
-        if (peek() == '{') return rewrite_each('}', [&] { member(depth); });
+        if (peek() == '[') return rewrite_each(']', [&] { value(depth + 1, is_target); });
+        if (peek() == '{') return rewrite_each('}', [&] { member(depth, is_target); });
         size_t start = at_;
         skip_value();
         keep(start);
     }
 
-    void member(int depth) {
+    void member(int depth, bool is_target) {
         size_t start = at_;
         std::string_view name = skip_name();
-        if (name == dropped) return skip_value();
-        if (has(through, name)) return keep(start), value(depth + 1);
+        if (is_target && name == dropped) return skip_value();
+        if (!is_target && has(through, name)) return keep(start), value(depth + 1, true);
         skip_value();
         keep(start);
     }
@@ -433,7 +433,7 @@ size_t normalize(char* data, size_t size, std::vector<Member>* members, size_t m
 
 size_t drop_members(char* data, size_t size, std::string_view name, const Names& through) {
     Dropper dropper{{data, size}, name, through};
-    dropper.value(0);
+    dropper.value(0, through.empty());
     return dropper.finish();
 }
 

@@ -26,8 +26,8 @@ struct Member {
 // If `members` is given, it receives up to `max_members` + 1 of them.
 size_t normalize(char* data, size_t size, std::vector<Member>* members, size_t max_members);
 
-// Removes the members called `name` from the objects that are reached through arrays and through the members in `through`.
-// Works in place on normalized text, and returns the new size.
+// Removes the members called `name` from the outermost objects or, if `through` has names, from the outermost objects inside
+// their members of those names. Works in place on normalized text, and returns the new size.
 size_t drop_members(char* data, size_t size, std::string_view name, const Names& through);
 
 // Returns the shape of normalized text, or nothing if that exceeds `max_bytes`. Strings become "" and numbers 0. An array omits
