@@ -14,12 +14,15 @@ _MAX_BYTES = 4 << 20
 
 
 def read_file(path: Path) -> bytes:
-    """Return a file's content. Raises ValueError if it cannot be read or exceeds 4 MiB."""
+    """Return a file's content. Raises ValueError if it cannot be read or exceeds 4 MiB.
+
+    In the first case, the exception's cause is the OSError.
+    """
     try:
         with path.open("rb") as file:
             content = file.read(_MAX_BYTES + 1)
     except OSError as error:
-        raise ValueError(error.strerror) from None
+        raise ValueError(error.strerror) from error
     if len(content) > _MAX_BYTES:
         raise ValueError("the file is larger than 4 MiB")
     return content

@@ -82,6 +82,7 @@ class Router:
     async def watch_cluster(self) -> None:
         """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
         async with asyncio.TaskGroup() as tasks:
+            _ = tasks.create_task(self.authenticator.watch_keys())
             _ = tasks.create_task(self.admin.run())
             _ = tasks.create_task(self.admin.links.run())
             await self.cluster.run(self.backend)

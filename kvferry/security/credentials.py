@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from kvferry.errors import ConfigError, PermissionDeniedError
-from kvferry.security.reloading import Reloading
+from kvferry.security.reloading import Reloading, TransientError
 from kvferry.security.roles import PeerRole, Principal
 
 __all__ = ["CA_FILE", "CERT_FILE", "KEY_FILE", "Bundle", "Credentials", "configure", "describe_tls_error", "get_credentials"]
@@ -19,6 +19,7 @@ __all__ = ["CA_FILE", "CERT_FILE", "KEY_FILE", "Bundle", "Credentials", "configu
 CA_FILE, CERT_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
 
 _MAX_FILE_BYTES = 1 << 20
+_NOT_YET_VALID = 9  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID.
 _PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z ]{1,32})-----([\w\s+/=]+)-----END \1-----")
 _HINT = f"The directory needs {CA_FILE}, {CERT_FILE} and an unencrypted {KEY_FILE} in PEM format; `kvferry certs` creates them."
 
@@ -103,7 +104,8 @@ def _load(directory: Path, role: PeerRole | None) -> Bundle:
         principal.require([role] if role else list(PeerRole), "this process")
     except ssl.SSLError as error:
         hint = f"{CERT_FILE} must be current, match {KEY_FILE}, chain to a root in {CA_FILE}, and allow client and server auth."
-        raise ConfigError(what, why=describe_tls_error(error), hint=hint) from error
+        is_early = isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == _NOT_YET_VALID
+        raise (TransientError if is_early else ConfigError)(what, why=describe_tls_error(error), hint=hint) from error
     except PermissionDeniedError as error:
         raise ConfigError(what, why=f"{error.what}, but {error.why}", hint=error.hint) from None
     valid_from, expires_at = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from collections.abc import Callable, Mapping
@@ -10,14 +11,16 @@ from typing import TypeVar
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
+from multidict import CIMultiDict
 
 from kvferry.config import RouterConfig
 from kvferry.errors import ConfigError
 from kvferry.metrics import Metrics
 from kvferry.router.api.errors import access_error_response
+from kvferry.router.api.headers import build_inbound
 from kvferry.router.api.keys import AccessError, KeyRole, Principal, check_key, hash_key, parse_keys
 from kvferry.security import is_loopback
-from kvferry.security.reloading import Reloading
+from kvferry.security.reloading import Reloading, TransientError
 from kvferry.text_files import parse_secret, parse_toml, read_file
 
 __all__ = [
@@ -41,6 +44,9 @@ _ROUTER_HEADER = "x-kvferry-key"
 _KEY_HEADERS = (_ROUTER_HEADER, "authorization", "x-api-key")
 # Probes, Prometheus and the dashboard's static files need no key.
 _PUBLIC_PATH = re.compile(r"/(health|ready|metrics|admin|admin/[\w.-]+\.(js|css|svg|png|ico|txt|woff2))/?")
+# About 200 keys, which take a few milliseconds to parse.
+_MAX_INLINE_BYTES = 16 << 10
+_POLL_SECONDS = 0.5
 _ANONYMOUS = Principal()
 _ADMIN = Principal("admin", KeyRole.ADMIN)
 _PRINCIPAL = web.RequestKey("principal", Principal)
@@ -70,9 +76,9 @@ def list_http_warnings(config: RouterConfig) -> list[str]:
 
 
 def get_engine_headers(request: web.Request) -> Mapping[str, str]:
-    """Return a request's headers with the router's key removed, and the engine's key added if the router has it."""
+    """Return a request's inbound headers with the router's key removed, and the engine's key added if the router has it."""
     headers = None if request.get(_PRINCIPAL) is _ANONYMOUS else request.get(_ENGINE_HEADERS)  # A miss raises internally.
-    return request.headers if headers is None else headers
+    return _copy_inbound(request) if headers is None else headers
 
 
 class EngineKey:
@@ -117,6 +123,12 @@ class Authenticator:
             raise AccessError(401, "the API key is not valid")
         raise AccessError(401, "this request needs an API key; send it as Authorization: Bearer KEY")
 
+    async def watch_keys(self) -> None:
+        """Check the key file until cancelled. A large one is reloaded in the background, which must not wait for a request."""
+        while self._keys:
+            self._keys.get()
+            await asyncio.sleep(_POLL_SECONDS)
+
     @web.middleware
     async def check(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Refuse a request, before its body is read, unless its key has the role that its route needs."""
@@ -138,8 +150,8 @@ class Authenticator:
         if principal is _ANONYMOUS or _is_public(request):
             return
         principal.require(KeyRole.VIEWER if request.path.startswith("/admin/") else KeyRole.USER)
-        headers = request[_ENGINE_HEADERS] = request.headers.copy()
-        for name in (_ROUTER_HEADER,) if self._find(headers.get(_ROUTER_HEADER, "")) else _KEY_HEADERS:
+        headers = request[_ENGINE_HEADERS] = _copy_inbound(request)
+        for name in (_ROUTER_HEADER,) if self._find(request.headers.get(_ROUTER_HEADER, "")) else _KEY_HEADERS:
             headers.popall(name, None)
         if self.is_enforced:
             headers.update(self._engine_key.get_headers())
@@ -150,6 +162,10 @@ class Authenticator:
         if digest == self._admin_digest or (self._admin_file and digest == self._admin_file.get()):
             return _ADMIN
         return self._keys.get().get(digest) if self._keys and header else None
+
+
+def _copy_inbound(request: web.Request) -> CIMultiDict[str]:
+    return build_inbound(request.headers.copy(), f"{request.version.major}.{request.version.minor}")
 
 
 def _is_public(request: web.Request) -> bool:
@@ -168,6 +184,7 @@ def _watch(path: Path | None, flag: str, parse: Callable[[bytes], T]) -> Reloadi
         try:
             return parse(read_file(path))
         except ValueError as error:
-            raise ConfigError(f"cannot use {flag} {path}", why=str(error)) from None
+            kind = TransientError if isinstance(error.__cause__, OSError) else ConfigError
+            raise kind(f"cannot use {flag} {path}", why=str(error)) from None
 
-    return Reloading([path], load)
+    return Reloading([path], load, max_inline_bytes=_MAX_INLINE_BYTES)

@@ -1,0 +1,62 @@
+"""Decides which HTTP header fields pass through the router, as RFC 9110 requires of a gateway. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from multidict import CIMultiDict
+
+__all__ = ["add_field", "build_inbound", "filter_headers", "is_utf8"]
+
+_NOT_FORWARDED = frozenset(
+    {
+        # These describe one connection (7.6.1), or authenticate to one proxy (11.7).
+        *("connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"),
+        *("proxy-authenticate", "proxy-authentication-info", "proxy-authorization"),
+        # The router sets its own, or handles them itself.
+        *("accept-encoding", "date", "expect", "host", "server", "trailer", "x-request-id"),
+        # These describe the bytes of a body, which the router decodes and edits.
+        *("content-digest", "content-encoding", "content-length", "content-md5", "digest", "repr-digest"),
+    }
+)
+
+
+def add_field(headers: CIMultiDict[str], name: str, value: str) -> None:
+    """Add a field with a lower-case name, and join it to an earlier one. Set-Cookie cannot be joined (5.3), so it is repeated."""
+    if name in headers and name != "set-cookie":
+        headers[name] += ("; " if name == "cookie" else ", ") + value
+    else:
+        headers.add(name, value)
+
+
+def build_inbound(headers: CIMultiDict[str], http_version: str) -> CIMultiDict[str]:
+    """Remove the fields that a request's Connection field names, and add the router to its Via field (7.6.3), in place.
+
+    Do this before adding any field of the router's own, which a client could otherwise remove.
+    """
+    for name in _list_connection_options(headers):
+        headers.popall(name, None)
+    headers.popall("connection", None)
+    headers.add("via", f"{http_version} kvferry")
+    return headers
+
+
+def is_utf8(value: str) -> bool:
+    """Return whether aiohttp can send a value. It writes only UTF-8, and reads each other byte as a surrogate."""
+    return value.isascii() or not any("\ud800" <= each <= "\udfff" for each in value)
+
+
+def filter_headers(headers: Mapping[str, str]) -> CIMultiDict[str]:
+    """Return the fields of a request or response to forward, by lower-case name."""
+    kept, options = CIMultiDict[str](), _list_connection_options(headers)
+    for given, value in headers.items():
+        if (name := given.lower()) not in _NOT_FORWARDED and name not in options:
+            add_field(kept, name, value)
+    return kept
+
+
+def _list_connection_options(headers: Mapping[str, str]) -> set[str]:
+    if "connection" not in headers:
+        return set()
+    values = [value for name, value in headers.items() if name.lower() == "connection"]
+    return {option.strip(" \t").lower() for value in values for option in value.split(",")}
