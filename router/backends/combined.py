@@ -40,8 +40,8 @@ class CombinedBackend:
     def __init__(self, cluster: Cluster, config: RouterConfig) -> None:
         tokenizers = self._tokenizers = Tokenizers()
         self.reference = ReferenceBackend(cluster, config.placement, tokenizers, config.max_failovers)
-        self.vllm = VllmBackend(cluster, config, Session())
-        self.sglang = SglangBackend(cluster, config, Session())
+        self.vllm = VllmBackend(cluster, config, Session(cluster.running))
+        self.sglang = SglangBackend(cluster, config, Session(cluster.running))
         self._registry = cluster.registry
         self._proxies: dict[str, ProxyBackend[Any]] = {VLLM: self.vllm, SGLANG: self.sglang}
         routes: dict[tuple[str, str], dict[str, Endpoint]] = {}

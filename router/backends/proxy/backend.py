@@ -16,7 +16,8 @@ from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.router.api.auth import EngineKey
-from kvferry.router.backends.proxy.client import Client, filter_headers
+from kvferry.router.api.headers import filter_headers
+from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.cluster import Cluster

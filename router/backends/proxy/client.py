@@ -14,9 +14,10 @@ from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
 from kvferry.router.api.auth import EngineKey
 from kvferry.router.api.bulk import Outgoing
+from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.http.response import Response
-from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.http.session import Session, WebSocket
 from kvferry.router.blame import EngineError, UnexplainedError
 from kvferry.router.lag import running_timeout
 
@@ -28,23 +29,10 @@ _MAX_QUOTED_BYTES = 1000
 _ENGINE_DEAD = re.compile(
     r'(?:^|"message": ?")(?:EngineCore encountered an issue|The server had an error while processing your request)'
 )
-_PER_HOP_HEADERS = {
-    *("connection", "expect", "host", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "upgrade"),
-    *("accept-encoding", "content-encoding", "content-length", "transfer-encoding", "date", "server", "x-request-id"),
-}
 
 
 class EngineCrashedError(Exception):
     """vLLM reported that its engine process has died."""
-
-
-def filter_headers(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return the end-to-end headers, joining repeated ones (RFC 9110, 5.3). Non-ASCII values are ambiguous and dropped."""
-    kept: dict[str, str] = {}
-    for given, value in headers.items():
-        if (name := given.lower()) not in _PER_HOP_HEADERS and value.isascii():
-            kept[name] = f"{kept[name]}, {value}" if name in kept else value
-    return kept
 
 
 def quote_response(path: str, status: int, body: bytes) -> str:
@@ -98,7 +86,7 @@ class Client:
         except (ValueError, LookupError, TypeError):
             raise InvalidRequestError(f"/detokenize returned no text (HTTP {status})") from None
 
-    async def open_websocket(self, path: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
+    async def open_websocket(self, path: str, headers: Mapping[str, str]) -> WebSocket:
         """Open a WebSocket. Raises WSServerHandshakeError for a 4xx response, and PeerUnavailableError for other failures."""
         try:
             return await self._session.open_websocket(self.url + path, headers)

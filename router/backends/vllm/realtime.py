@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Mapping
 
 from aiohttp import ClientWebSocketResponse, WSCloseCode, WSMsgType, WSServerHandshakeError, web
+from multidict import CIMultiDict
 
 from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Exchange
-from kvferry.router.backends.proxy.client import filter_headers
+from kvferry.router.api.headers import filter_headers, is_utf8
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.instances import VLLM
 from kvferry.router.scheduling.policy import Demand, Failures
@@ -18,6 +20,9 @@ from kvferry.router.scheduling.policy import Demand, Failures
 __all__ = ["PATH", "relay"]
 
 PATH = "/v1/realtime"
+
+# Each of the two connections negotiates these by itself, and the body of a refusal is the router's.
+_OWN_HEADERS = ("content-type", *(f"sec-websocket-{name}" for name in ("accept", "extensions", "key", "version")))
 
 _Socket = web.WebSocketResponse | ClientWebSocketResponse
 
@@ -28,7 +33,7 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
         raise InvalidRequestError(f"{PATH} requires a WebSocket connection")
     if exchange.parse_tenant(None, None).name:
         raise InvalidRequestError(f"{PATH} does not support namespaces", why="vLLM has no cache_salt for it")
-    headers = {name: value for name, value in filter_headers(exchange.headers).items() if not name.startswith("sec-websocket-")}
+    headers = _filter_handshake(exchange.headers)
     model, failures = backend.resolve_model(exchange.request.query.get("model", "")), Failures()
     await backend.refresh_models(model, headers)
     while True:
@@ -36,12 +41,15 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
         name = exchange.log_fields["decode"] = flight.pair.decode.name
         started = backend.cluster.clock.now()
         try:
-            async with await backend.monitors[name].client.open_websocket(PATH, headers) as engine:
+            engine, _accepted = await backend.monitors[name].client.open_websocket(PATH, headers)
+            async with engine:
                 client = await exchange.start_websocket()
                 await asyncio.gather(_copy(client, engine), _copy(engine, client))
             return
         except WSServerHandshakeError as refusal:
-            exchange.respond(plain_error_response(refusal.status, "vLLM refused the session", "http_error"), "refused")
+            response = plain_error_response(refusal.status, "vLLM refused the session", "http_error")
+            response.headers.update(_filter_handshake(refusal.headers or {}))
+            exchange.respond(response, "refused")
             return
         except PeerUnavailableError as error:
             if not backend.cluster.is_own_fault(error, started):
@@ -49,6 +57,12 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
                 failures.decodes[name] = error
         finally:
             flight.finish(backend.cluster.clock.now())
+
+
+def _filter_handshake(headers: Mapping[str, str]) -> CIMultiDict[str]:
+    """Return the end-to-end headers of a handshake's request or response."""
+    kept = filter_headers(headers).items()
+    return CIMultiDict((name, value) for name, value in kept if name not in _OWN_HEADERS and is_utf8(value))
 
 
 async def _copy(source: _Socket, target: _Socket) -> None:

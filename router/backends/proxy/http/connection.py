@@ -10,6 +10,7 @@ from typing import cast
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from kvferry.router.api.bulk import write_in_slices
+from kvferry.router.api.headers import add_field, is_utf8
 from kvferry.router.api.spliced import MAX_COPIED_BYTES, Outgoing, Piece
 from kvferry.router.backends.proxy.http.response import Response
 
@@ -120,8 +121,9 @@ class Connection(asyncio.Protocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if self._response and not self._response.status:  # Trailers are ignored.
-            headers, key, text = self._response.headers, name.decode("latin-1").lower(), value.decode("latin-1").rstrip()
-            headers[key] = f"{headers[key]}, {text}" if key in headers else text
+            text = value.rstrip().decode(errors="surrogateescape")
+            if is_utf8(text):
+                add_field(self._response.headers, name.decode("latin-1").lower(), text)
 
     def on_headers_complete(self) -> None:
         if (response := self._response) is None:

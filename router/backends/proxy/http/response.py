@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple, Protocol, Self
 
+from multidict import CIMultiDict
+
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, offload
 
@@ -57,7 +59,7 @@ class Response:
 
     Attributes:
         status: 0 until the headers have arrived.
-        headers: By lower-case name. Repeated headers are joined (RFC 9110, 5.3).
+        headers: By lower-case name. Repeated headers are joined, except Set-Cookie.
     """
 
     __slots__ = (
@@ -75,7 +77,7 @@ class Response:
 
     def __init__(self, peer: str, source: Source) -> None:
         self.status = 0
-        self.headers: dict[str, str] = {}
+        self.headers = CIMultiDict[str]()
         self._peer, self._failure = peer, ""
         self._source: Source | None = source  # None once the response has ended.
         self._parts: list[bytes] = []
@@ -159,6 +161,9 @@ class Response:
         self._source, self._failure = None, failure
         self.wake()
 
+    def create_error(self, why: str) -> PeerUnavailableError:
+        return PeerUnavailableError("the instance failed", where=Where(peer=self._peer), why=why)
+
     def _check(self) -> None:
         if self._failure:
-            raise PeerUnavailableError("the instance failed", where=Where(peer=self._peer), why=self._failure)
+            raise self.create_error(self._failure)

@@ -10,20 +10,23 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from functools import cache, lru_cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
 from yarl import URL
 
+from kvferry.clock import Clock, SystemClock
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
 from kvferry.open_files import explain_exhaustion
 from kvferry.redact import redact
 from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.http.response import Response
+from kvferry.router.lag import running_timeout
 
-__all__ = ["Session", "create_tls_context"]
+__all__ = ["Session", "WebSocket", "create_tls_context"]
 
 _CONNECT_SECONDS = 3.0
 # Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
@@ -32,6 +35,7 @@ _KEEPALIVE_SECONDS = 2.0
 _CROSSING_SECONDS = 0.5
 _DNS_SECONDS = 10.0
 _NEXT_ADDRESS_SECONDS = 0.5
+_handshake_headers: ContextVar[Mapping[str, str]] = ContextVar("handshake_headers")
 
 
 @cache  # Loading the system's certificates takes tens of milliseconds.
@@ -41,10 +45,22 @@ def create_tls_context() -> ssl.SSLContext:
     return context
 
 
-class Session:
-    """Sends requests to any number of servers. It follows no redirects, keeps no cookies and uses no proxy."""
+class WebSocket(NamedTuple):
+    """An open WebSocket, and the headers of the server's handshake."""
 
-    def __init__(self) -> None:
+    socket: aiohttp.ClientWebSocketResponse
+    headers: Mapping[str, str]
+
+
+class Session:
+    """Sends requests to any number of servers. It follows no redirects, keeps no cookies and uses no proxy.
+
+    Args:
+        running: A clock that omits the time in which the router did not run.
+    """
+
+    def __init__(self, running: Clock | None = None) -> None:
+        self._running = running or SystemClock()
         self._servers: dict[str, _Server] = {}
         self._sweep: asyncio.TimerHandle | None = None
         self._websockets: aiohttp.ClientSession | None = None
@@ -65,16 +81,16 @@ class Session:
             server = self._servers[url] = _Server(url)
         head = server.build_head(path, headers, body)
         if connection := server.take_idle():
-            sent_at = server.loop.time()
+            sent_at = self._running.now()
             try:
                 return await connection.send(head, body or b"")
             except PeerUnavailableError:
-                if connection.has_received or server.loop.time() - sent_at > _CROSSING_SECONDS:
+                if connection.has_received or self._running.now() - sent_at > _CROSSING_SECONDS:
                     raise
         connection = await server.connect(partial(self._keep, server))
         return await connection.send(head, body or b"")
 
-    async def open_websocket(self, url: str, headers: Mapping[str, str]) -> aiohttp.ClientWebSocketResponse:
+    async def open_websocket(self, url: str, headers: Mapping[str, str]) -> WebSocket:
         """Open a WebSocket with aiohttp's client. Raises ClientError."""
         if self._websockets is None:
             self._websockets = aiohttp.ClientSession(
@@ -82,8 +98,9 @@ class Session:
                 timeout=aiohttp.ClientTimeout(total=None, connect=_CONNECT_SECONDS),
                 cookie_jar=aiohttp.DummyCookieJar(),  # Cookies must not leak between clients.
                 skip_auto_headers=("accept", "user-agent"),
+                middlewares=(_inspect_handshake,),
             )
-        return await self._websockets.ws_connect(url, headers=headers)
+        return WebSocket(await self._websockets.ws_connect(url, headers=headers), _handshake_headers.get())
 
     def forget(self, url: str) -> None:
         """Release what is kept for a server that has left."""
@@ -147,7 +164,9 @@ class _Server:
         lines = "\r\n".join(map(": ".join, fields.items()))
         if not lines.count("\r") == lines.count("\n") == len(fields) - 1:
             raise InvalidRequestError("a header contains a line break")
-        return f"{'GET' if body is None else 'POST'} {self._prefix}{_quote(path)} HTTP/1.1\r\n{lines}\r\n\r\n".encode()
+        return f"{'GET' if body is None else 'POST'} {self._prefix}{_quote(path)} HTTP/1.1\r\n{lines}\r\n\r\n".encode(
+            errors="surrogateescape"
+        )
 
     def take_idle(self) -> Connection | None:
         while self.idle:
@@ -164,7 +183,7 @@ class _Server:
     async def connect(self, on_idle: Callable[[Connection], None]) -> Connection:
         """Try the host's addresses in turn. Each connection starts at another, and those that fail are dropped for a while."""
         try:
-            async with asyncio.timeout(_CONNECT_SECONDS):
+            async with running_timeout(_CONNECT_SECONDS):
                 known = await self._find_addresses()
                 known.append(known.pop(0))
                 *others, last = known[-1], *known[:-1]
@@ -179,7 +198,7 @@ class _Server:
             raise explain_exhaustion(error, "the router") or self._create_error(f"cannot connect: {_explain(error)}") from None
 
     async def _connect_to(self, address: str, seconds: float | None, on_idle: Callable[[Connection], None]) -> Connection:
-        async with asyncio.timeout(seconds):
+        async with running_timeout(seconds):
             plain, connection = await self.loop.create_connection(partial(Connection, self.name, on_idle), address, self._port)
         if self._url.scheme == "https":
             name = self._host.rstrip(".")
@@ -217,6 +236,16 @@ class _Server:
 
     def _create_error(self, why: str) -> PeerUnavailableError:
         return PeerUnavailableError("the instance failed", where=Where(peer=self.name), why=why)
+
+
+async def _inspect_handshake(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Keep the response's headers, which ``ws_connect`` does not return, and stop it from following a redirect."""
+    response = await send(request)
+    if 300 <= response.status < 400:
+        response.close()
+        raise aiohttp.ClientError(f"the handshake was redirected with HTTP {response.status}")
+    _handshake_headers.set(response.headers)
+    return response
 
 
 def _explain(error: Exception) -> str:
