@@ -22,9 +22,11 @@ from pathlib import Path
 
 from kvferry.config import DaemonConfig, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError, KvferryError
+from kvferry.launch.leftovers import end_group, redirect_temp_files
 from kvferry.launch.restart import GiveUp, RestartPolicy
 from kvferry.options import environment_of_children, to_arguments
 from kvferry.types import Role
+from kvferry.workers.session.guard import remove_dead_socket
 
 __all__ = [
     "ROUTER_STOP_SECONDS",
@@ -43,6 +45,7 @@ _GRACE_SECONDS = 5.0
 _MAX_RUN_DIR_BYTES = 107 - len("/decode-999/control.sock")
 _TEMP_PREFIX = "kvferry-"
 _LOCK = "run.lock"
+_DIRECTORY_SOCKET = "directory.sock"
 # The workers stop together with the router, so a longer grace period would not let any request finish.
 ROUTER_STOP_SECONDS = 1
 # How much of the end of a log is searched for an error message.
@@ -89,7 +92,7 @@ def processes(config: UpConfig, run_dir: Path, model_dir: Path, port: int) -> li
 
 def directory_of(run_dir: Path) -> str:
     """Return the address of the embedded directory of the cluster that runs in ``run_dir``."""
-    return f"unix:{run_dir / 'directory.sock'}"
+    return f"unix:{run_dir / _DIRECTORY_SOCKET}"
 
 
 def daemon_of(config: UpConfig, node: str, role: Role, run_dir: Path) -> ProcessSpec:
@@ -228,6 +231,7 @@ class Cluster:
         self._run_dir = run_dir
         self._events = events
         self._running: dict[str, asyncio.subprocess.Process] = {}
+        self._temp_dirs: dict[str, Path] = {}
         self._supervisors: list[asyncio.Task[None]] = []
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -247,7 +251,10 @@ class Cluster:
         await asyncio.shield(self._failure)
 
     async def stop(self, impatient: asyncio.Event) -> None:
-        """Stop all processes with SIGTERM, followed by SIGKILL after a grace period or as soon as ``impatient`` is set."""
+        """Stop all processes with SIGTERM, followed by SIGKILL after a grace period or as soon as ``impatient`` is set.
+
+        Their temporary files and sockets are removed, whichever way they ended.
+        """
         for task in self._supervisors:
             task.cancel()
         await asyncio.gather(*self._supervisors, return_exceptions=True)
@@ -262,18 +269,34 @@ class Cluster:
             if process.returncode is None:
                 _signal(process, signal.SIGKILL)
         await ended
-        for process in alive:
-            _kill_group(process)
+        await asyncio.gather(*map(self._clean_up, list(self._temp_dirs)))
+        for path in self._list_sockets():
+            remove_dead_socket(path)
+
+    def _list_sockets(self) -> Iterator[Path]:
+        """Yield the sockets of the directory, of each sidecar and of each engine's events. The user may keep others there."""
+        yield self._run_dir / _DIRECTORY_SOCKET
+        for node in (spec.name.removesuffix("-daemon") for spec in self._specs if spec.name.endswith("-daemon")):
+            yield from self._run_dir.glob(f"{node}.events*")
+            yield from (self._run_dir / node).rglob("*.sock")
+
+    async def _clean_up(self, name: str) -> None:
+        """End the descendants of a process that has exited, and remove their temporary files."""
+        if name in self._running:
+            await end_group(self._running[name].pid)
+            del self._running[name]
+        shutil.rmtree(self._temp_dirs.pop(name), ignore_errors=True)
 
     async def _supervise(self, spec: ProcessSpec) -> None:
         policy = RestartPolicy()
         while True:
             started = time.monotonic()
+            temp_dir = self._temp_dirs[spec.name] = Path(tempfile.mkdtemp(prefix=".", dir=self._run_dir))
             with self.log_path(spec.name).open("ab") as log:
                 log_start = log.tell()
                 process = await asyncio.create_subprocess_exec(
                     *(sys.executable, "-P", "-m", spec.module, *spec.arguments),  # -P: do not import from the working directory.
-                    env=environment_of_children() | dict(spec.environment),
+                    env=environment_of_children() | redirect_temp_files(temp_dir) | dict(spec.environment),
                     stdin=asyncio.subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -281,7 +304,7 @@ class Cluster:
                 )
             self._running[spec.name] = process
             status = await process.wait()
-            _kill_group(process)
+            await self._clean_up(spec.name)
             outcome = policy.ended(status, time.monotonic() - started)
             error = _read_last_error(self.log_path(spec.name), log_start)
             if isinstance(outcome, GiveUp):
@@ -300,12 +323,6 @@ class Cluster:
 async def _wait_for_all(alive: Sequence[asyncio.subprocess.Process]) -> None:
     for process in alive:
         await process.wait()
-
-
-def _kill_group(process: asyncio.subprocess.Process) -> None:
-    """Kill the descendants of an exited process. vLLM's engine process would otherwise outlive a killed API server."""
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
 
 
 def _signal(process: asyncio.subprocess.Process, number: signal.Signals) -> None:

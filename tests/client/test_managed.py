@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -17,14 +18,16 @@ pytestmark = pytest.mark.slow
 
 SERVER = """
 import json, multiprocessing, os, sys, threading, time
+from pathlib import Path
 from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
 from kvferry.workers.session.managed_options import EngineFacts
 
 def run_rank(rank):
-    directory = locate_scratch(derive_token("one ID for all"))
+    given = os.environ["GIVEN_DIR"]
+    directory = Path(given) if given else locate_scratch(derive_token("one ID for all"))
     arguments = json.loads(os.environ["OPTIONS"]), directory, EngineFacts("127.0.0.1")
-    thread = threading.Thread(target=ManagedSidecar, args=arguments, kwargs={"is_owner": rank == 0, "is_temporary": True})
+    thread = threading.Thread(target=ManagedSidecar, args=arguments, kwargs={"is_owner": rank == 0, "is_temporary": not given})
     thread.start()
     thread.join()
     os.write(1, f"{rank} {os.getpid()} {directory}\\n".encode())
@@ -44,8 +47,8 @@ def wait_until(condition, seconds=30):
 
 
 class Server:
-    def __init__(self, options):
-        environment = os.environ | {"OPTIONS": json.dumps(options)}
+    def __init__(self, options, given_dir):
+        environment = os.environ | {"OPTIONS": json.dumps(options), "GIVEN_DIR": str(given_dir)}
         command = [sys.executable, "-c", SERVER]
         self.process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True, process_group=0)
 
@@ -64,7 +67,7 @@ class Server:
 @pytest.fixture
 def start():
     servers = []
-    yield lambda **options: servers.append(Server(options)) or servers[-1]
+    yield lambda given_dir="", **options: servers.append(Server(options, given_dir)) or servers[-1]
     for server in servers:
         os.killpg(server.process.pid, signal.SIGKILL)
         server.process.communicate()
@@ -82,6 +85,18 @@ def test_replicas_get_separate_sidecars_and_killed_ones_leave_nothing(start):
     for pid in (*third.ranks, *third.find_sidecars()):  # as SGLang shuts down
         os.kill(pid, signal.SIGKILL)
     wait_until(third.is_clean)
+
+
+def test_killed_server_leaves_no_sockets_in_a_given_directory(start, tmp_path):
+    server = start(tmp_path / "s").wait()
+    (server.socket_dir / "notes").touch()
+    with socket.socket(socket.AF_UNIX) as last_rank:
+        last_rank.bind(str(path := server.socket_dir / "engine.sock"))
+        last_rank.listen()
+        for pid in (*server.find_sidecars(), *server.ranks):
+            os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: list(server.socket_dir.rglob("*.sock")) == [path])
+    wait_until(lambda: [each.name for each in server.socket_dir.iterdir()] == ["notes"])
 
 
 def test_crashed_sidecar_is_restarted_but_a_drained_one_is_not(start):

@@ -49,6 +49,7 @@ class SidecarProcess:
         options: The daemon's options by field name, including ``socket_dir``.
         environment: The daemon's environment.
         scratch: A directory that is created at the start, and removed at the end even if both processes are killed.
+            Without one, only the sockets in ``socket_dir`` are removed.
         cpus: The CPUs on which the sidecar may run. By default, those of the thread that calls :meth:`launch`.
     """
 
@@ -62,6 +63,7 @@ class SidecarProcess:
         for name in ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"):
             self._environment.pop(name, None)
         self._scratch = scratch
+        self._socket_dir = Path(str(options["socket_dir"])).expanduser()
         self._cpus = cpus
         self._process: subprocess.Popen[str] | None = None
         self._last_line = ""
@@ -99,7 +101,11 @@ class SidecarProcess:
                 if self._cpus:
                     with suppress(OSError):
                         os.sched_setaffinity(0, self._cpus)
-                self._keep_running(() if self._scratch is None else (_create_scratch(self._scratch, stack),))
+                if self._scratch is None:
+                    lifeline = stack.enter_context(guard.remove_after_exit(self._socket_dir, only_sockets=True))
+                else:
+                    lifeline = _create_scratch(self._scratch, stack)
+                self._keep_running((lifeline,))
             why = self._last_line.removeprefix("kvferry: ") or why
         except (OSError, ValueError, subprocess.CalledProcessError) as error:
             why = str(error)

@@ -1,22 +1,27 @@
-"""Cleans up after an owner that is killed: ends its child, and removes its directory.
+"""Cleans up after an owner that is killed: ends its child, and removes its directory or its sockets.
 
-This file is also the script that does both. It imports only the standard library, so that it starts in milliseconds.
+This file is also the script that does so. It imports only the standard library, so that it starts in milliseconds.
 """
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 __all__ = ["remove_after_exit", "tie"]
 
 _PR_SET_PDEATHSIG = 1
+_RANKS_SECONDS = 5.0  # how long the other ranks of a killed engine may take to exit
 _SCRIPT = (sys.executable, "-I", "-S", __file__)
 
 
@@ -29,22 +34,30 @@ def tie(command: Sequence[str]) -> list[str]:
 
 
 @contextmanager
-def remove_after_exit(directory: os.PathLike[str]) -> Iterator[int]:
+def remove_after_exit(directory: os.PathLike[str], *, only_sockets: bool = False) -> Iterator[int]:
     """Yield a descriptor for children to inherit. If all processes that have it exit inside this context, remove ``directory``.
 
     A process outside this one's tree does that, because SGLang, vLLM and Ray shut down by sending SIGKILL to a whole tree.
+    With ``only_sockets``, it instead removes the dead sockets of a sidecar and its ranks, also after this context has ended.
     """
     theirs, ours = os.pipe()
     try:
         with open(theirs, "rb") as lifeline:  # noqa: PTH123
             quiet = subprocess.DEVNULL
-            command = [*_SCRIPT, "remove", os.fspath(directory)]
+            command = [*_SCRIPT, "sweep" if only_sockets else "remove", os.fspath(directory)]
             subprocess.run(command, stdin=lifeline, stdout=quiet, stderr=quiet, start_new_session=True, check=True)
         yield ours
     finally:
         with suppress(OSError):
             os.write(ours, b"\n")
         os.close(ours)
+
+
+def remove_dead_socket(path: Path) -> None:
+    """Remove ``path`` if it is a Unix socket on which no process listens."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        if path.is_socket() and probe.connect_ex(os.fspath(path)) == errno.ECONNREFUSED:
+            path.unlink()
 
 
 def _run_tied(parent: str, *command: str) -> None:
@@ -61,8 +74,34 @@ def _remove(directory: str) -> None:
         shutil.rmtree(directory, ignore_errors=True)
 
 
+def _sweep(directory: str) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    if os.fork():
+        return
+    sys.stdin.buffer.read()
+    root, deadline = Path(directory), time.monotonic() + _RANKS_SECONDS
+    if root.stat().st_mode & 0o077:  # A sidecar refuses such a directory, so its sockets belong to other programs.
+        return
+    # A successor may create sockets of the same names, which refuse connections until it listens.
+    sockets = {path: _read_creation_time(path) for pattern in ("*.sock", "*/*.sock") for path in root.glob(pattern)}
+    while time.monotonic() < deadline:
+        if not (left := [path for path, created in sockets.items() if created and created == _read_creation_time(path)]):
+            return
+        for path in left:
+            remove_dead_socket(path)
+        time.sleep(0.1)
+
+
+def _read_creation_time(path: Path) -> int:
+    with suppress(OSError):
+        return path.lstat().st_ctime_ns
+    return 0
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "tie":
         _run_tied(*sys.argv[2:])
+    elif sys.argv[1] == "sweep":
+        _sweep(sys.argv[2])
     else:
         _remove(sys.argv[2])
