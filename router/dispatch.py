@@ -57,6 +57,7 @@ class Run(Generic[T]):
 
     Attributes:
         recall: Stops output that bypasses the run on another thread, and reports it. It precedes every decision.
+        client_read_at: Returns when the client last made progress. That postpones the idle timeout while the client is behind.
     """
 
     _attempt: Attempt  # Set together with `pair`.
@@ -81,6 +82,7 @@ class Run(Generic[T]):
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
         self.recall: Callable[[], None] = lambda: None
+        self.client_read_at: Callable[[], float] = lambda: -math.inf
         self.timeline = Timeline()
         self.permit = Permit(cluster.gate, cluster.clock.now, arrived)
         self._request = request
@@ -93,6 +95,8 @@ class Run(Generic[T]):
         self._steps = StepTasks()
         self._outputs: deque[T] = deque()
         self._readable, self._drained = asyncio.Event(), asyncio.Event()
+        self._drained.set()  # It is clear only while the attempt waits for the consumer.
+        self._consumed_at = -math.inf  # When the consumer last finished with an output during such a wait.
         self.feedback = Feedback(None, self._now)
         self._failures = RequestFailures(cluster)
         self._has_left_stalled = self._may_bypass = self._has_decoded = False
@@ -148,6 +152,8 @@ class Run(Generic[T]):
                 await self._readable.wait()
                 while self._outputs:
                     yield self._outputs.popleft()
+                    if not self._drained.is_set():
+                        self._consumed_at = self._now()
                 self._readable.clear()
                 self._drained.set()
             if self._end.error is not None:
@@ -168,6 +174,12 @@ class Run(Generic[T]):
         elif self._rules.streams and len(self._outputs) >= _MAX_BUFFERED:
             self._drained.clear()
             await self._drained.wait()
+
+    def keep_alive(self, output: T) -> None:
+        """Pass on output that is not progress. It is dropped before the first token, so that the request can still be retried."""
+        if self.first_token_at is not None and len(self._outputs) < _MAX_BUFFERED and self._steps.is_in_step():
+            self._outputs.append(output)
+            self._readable.set()
 
     def bypass(self, send: Callable[[T], bool], output: T) -> bool:
         """Offer mid-stream output to ``send`` instead of queueing it, and return whether it was sent.
@@ -315,6 +327,7 @@ class Run(Generic[T]):
     def _expires_at(self) -> float:
         is_attempting = self.pair and not self._end
         progressed_at = max(self.last_token_at, self._attempt.progressed_at()) if is_attempting else self.last_token_at
+        progressed_at = max(progressed_at, self._consumed_at, -math.inf if self._drained.is_set() else self.client_read_at())
         return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
 
     def _start_timer(self) -> None:

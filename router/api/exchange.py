@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any, cast
 
 from aiohttp import HttpVersion11, WSCloseCode, web
+from aiohttp.http import StreamWriter
 from prometheus_client import Counter, Histogram
 from pydantic_core import to_json
 
@@ -31,9 +32,11 @@ from kvferry.errors import (
 )
 from kvferry.logs import shown
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
-from kvferry.router.api.bulk import to_payload, write_in_slices
+from kvferry.router.api.bulk import Outgoing, to_payload, write_in_slices
+from kvferry.router.api.delivery import Delivery
 from kvferry.router.api.errors import error_response, frame_stream_error, plain_error_response
 from kvferry.router.api.folds import Folds
+from kvferry.router.api.sse import DONE
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.cluster import Cluster
 from kvferry.router.dispatch import Run
@@ -43,7 +46,6 @@ __all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
 access = logging.getLogger("kvferry.router.access")
 log = logging.getLogger(__name__)
 
-DONE = b"data: [DONE]\n\n"
 _DEFAULT_IDLE_SECONDS = 120.0
 # Extra time after the deadline, so that the state machine's more specific timeout error reaches the client.
 _GRACE_SECONDS = 2.0
@@ -123,6 +125,7 @@ class Admission:
             self.running.discard(exchange)
             self.num_inflight_bytes -= exchange.num_body_bytes
             exchange.folds.clear()
+            exchange.delivery.finish()
             exchange.record()
             self.on_finish(exchange, endpoint.name)
         return exchange.response
@@ -155,6 +158,7 @@ class Exchange:
         self.response = web.StreamResponse()
         self.last_events = b""
         self.folds = Folds()
+        self.delivery = Delivery(request.transport, admission.cluster.clock.now, self.idle_seconds)
         self.num_body_bytes = 0
         self.outcome: str = Reason.CANCELLED.value
         self.log_fields: dict[str, object] = {"caller": self.principal.name} if self.principal.role else {}
@@ -165,6 +169,8 @@ class Exchange:
         self.run: Run[Any] | None = None
         self._timeout = asyncio.timeout(min(admission.total_seconds, self.idle_seconds))
         self._is_serving = self._is_aborted = False
+        self._sending: Outgoing = b""  # The events of a send() that has not finished.
+        self._num_sent_bytes = 0
 
     def parse_tenant(self, kv_namespace: object, cache_salt: object) -> Tenant:
         """Combine the API key, the namespace header and the body's fields."""
@@ -175,7 +181,7 @@ class Exchange:
 
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
-        self.run = run
+        self.run, run.client_read_at = run, self.delivery.get_read_at
         # A key's tenant comes first, so that its holder cannot gain a larger share of the queue by varying the salt.
         run.permit.tenant = self.tenant if self.principal.tenant is None else self.principal.tenant
         self._end_idle_timeout()
@@ -228,6 +234,7 @@ class Exchange:
         if self.request.version < HttpVersion11:  # Without chunks, only closing the connection ends the body.
             self.response.force_close()
         await self.response.prepare(self.request)
+        self.delivery.start()
 
     async def start_websocket(self) -> web.WebSocketResponse:
         """Accept the client's WebSocket handshake. Pings replace the idle timeout, because a session may be silent."""
@@ -244,7 +251,13 @@ class Exchange:
 
     async def send(self, events: bytes) -> None:
         """Write events to a started stream, with the parts that were folded."""
-        await write_in_slices(self.response.write, self.folds.unfold(events))
+        self._sending, self._num_sent_bytes = self.folds.unfold(events), 0
+        await write_in_slices(self._write_slice, self._sending)
+        self._sending = b""
+
+    def _write_slice(self, part: bytes) -> Awaitable[None]:
+        self._num_sent_bytes += len(part)  # aiohttp buffers all of it before it waits.
+        return self.response.write(part)
 
     async def send_event(self, value: dict[str, Any]) -> None:
         await self.response.write(b"data: %b\n\n" % to_json(value))
@@ -254,13 +267,24 @@ class Exchange:
         self._is_serving, self.outcome = False, error.reason.value
         if not self.response.prepared:
             self.respond(error_response(error, retry_after), self.outcome)
-            return
+        elif isinstance(self.response, web.WebSocketResponse):
+            await self._close_websocket(self.response)
+        else:
+            await self._end_stream(error)
+
+    async def _end_stream(self, error: KvferryError) -> None:
+        """Write the rest of the events that a timeout has interrupted, and then the error event."""
+        rest, self._sending = bytes(self._sending)[self._num_sent_bytes :], b""
+        ending = rest + frame_stream_error(self._endpoint.path, error, self.last_events)
+        with contextlib.suppress(ConnectionError):
+            await cast(StreamWriter, self.request.writer).write(ending, drain=False)
+        if self._is_aborted:
+            await self.delivery.flush(_ERROR_WRITE_SECONDS)
+
+    async def _close_websocket(self, socket: web.WebSocketResponse) -> None:
         with contextlib.suppress(ConnectionError, TimeoutError):
             async with asyncio.timeout(_ERROR_WRITE_SECONDS):
-                if isinstance(self.response, web.WebSocketResponse):
-                    await self.response.close(code=WSCloseCode.GOING_AWAY)
-                else:
-                    await self.response.write(frame_stream_error(self._endpoint.path, error, self.last_events))
+                await socket.close(code=WSCloseCode.GOING_AWAY)
                 return
         if self.request.transport is not None:  # The client has stopped reading.
             self.request.transport.abort()

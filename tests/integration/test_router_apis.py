@@ -51,6 +51,8 @@ class ScriptedVllm(FakeVllm):
             name = f"event: {event['type']}\n" if "type" in event else ""
             await response.write(f"{name}data: {json.dumps(event)}\n\n".encode())
             await asyncio.sleep(0.02)  # The router relays separate chunks on its fast path.
+        if self.events and "type" not in self.events[-1]:
+            await response.write(b"data: [DONE]\n\n")
         if self.ending != "ends":
             await self.hold.wait()
             request.transport.close()
@@ -83,8 +85,7 @@ async def open_sdks(http):
 @pytest.mark.parametrize(
     ("api", "ending"),
     [
-        *((api, "dies") for api in SDK_CALLS),
-        *((api, "ends") for api in ("messages", "responses")),
+        *((api, ending) for api in SDK_CALLS for ending in ("dies", "ends")),
         *(pytest.param(api, "hangs", marks=pytest.mark.slow) for api in ("messages", "responses")),
     ],
 )

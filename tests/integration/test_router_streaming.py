@@ -33,6 +33,8 @@ async def test_a_client_that_stops_reading_blocks_the_engine_and_loses_nothing(m
             await response.write(sent[-1])
             await asyncio.sleep(0.001)
         stopped.set()
+        sent.append(b"data: [DONE]\n\n")
+        await response.write(sent[-1])
         return response
 
     monkeypatch.setattr(FakeVllm, "_generate", stream_until_blocked)

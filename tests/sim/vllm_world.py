@@ -24,8 +24,12 @@ INVALID = "!"
 """Every engine responds to a prompt that starts with this with HTTP 500."""
 
 
-def format_event(prompt, number):
-    return f"data: {json.dumps({'text': f'{prompt} {number}'})}\n\n"
+def format_token(prompt, number, body):
+    """Return a token's part of the response, which is a stream of events or a JSON array."""
+    token, is_last = json.dumps({"text": f"{prompt} {number}"}), number + 1 == body["max_tokens"]
+    if body.get("stream"):
+        return f"data: {token}\n\n" + "data: [DONE]\n\n" * is_last
+    return ("," if number else "[") + token + "]" * is_last
 
 
 class Engine:
@@ -88,7 +92,7 @@ class Engine:
         for number in range(body["max_tokens"]):
             await self.wait()
             self.steps += 1
-            yield format_event(prompt, number).encode()
+            yield format_token(prompt, number, body).encode()
 
 
 def create_disconnect(name):
@@ -154,7 +158,7 @@ class World:
         body = {"model": model, "prompt": prompt, "max_tokens": tokens, "stream": stream}
         call, now = Call("/v1/completions", {"authorization": "key"}, body, 100), self.clock.now()
         run = VllmRequest(prompt, call, self.backend, now, now + seconds, get_idle_seconds(self.config)).run
-        expected, received = "".join(format_event(prompt, number) for number in range(tokens)), ""
+        expected, received = "".join(format_token(prompt, number, body) for number in range(tokens)), ""
         try:
             async with contextlib.aclosing(run.pieces()) as pieces:
                 async for piece in pieces:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router.api import sse
 from kvferry.router.api.spliced import Outgoing, Piece, Spliced
 from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
 from kvferry.transfer import native
@@ -21,6 +22,7 @@ __all__ = [
     "edit_events",
     "find_stream_error",
     "has_final_event",
+    "is_json",
     "is_set",
     "measure_prompt",
     "parse",
@@ -62,6 +64,17 @@ def parse(raw: bytes | bytearray) -> Any:
             return json.loads(raw, parse_float=_parse_float, parse_constant=_NonFinite)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
+
+
+def is_json(raw: bytes) -> bool:
+    """Return whether :func:`parse` would accept ``raw``. This is several times faster if it is standard JSON."""
+    with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
+        msgspec.json.decode(raw, type=msgspec.Raw)
+        return True
+    with contextlib.suppress(ValueError):
+        parse(raw)
+        return True
+    return False
 
 
 def write(value: object) -> bytes:
@@ -151,7 +164,7 @@ def edit_events(events: bytes, edit: Callable[[dict[str, Any]], None]) -> bytes:
     """Apply ``edit`` to the JSON object of each event, in place. An event whose shape ``edit`` cannot handle is unchanged."""
     edited = events.split(b"\n\n")
     for index, event in enumerate(edited):
-        head, _, data = event.partition(b"data: ")
+        head, data = sse.split_event(event)
         with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):
             if data.startswith(b"{"):
                 edit(body := parse(data))

@@ -12,8 +12,9 @@ from typing import Any
 
 from aiohttp import web
 
-from kvferry.errors import InvalidRequestError, PeerUnavailableError
-from kvferry.router.api.exchange import DONE, Exchange
+from kvferry.errors import InvalidRequestError
+from kvferry.router.api import sse
+from kvferry.router.api.exchange import Exchange
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import edit_events, has_final_event, parse, write
 from kvferry.router.backends.proxy.client import filter_headers
@@ -27,11 +28,6 @@ _LOGGABLE = re.compile(r"[!-~]{1,128}")
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
 _GENERATING_PATHS = (*COMPLETION_PATHS, "/v1/messages", "/v1/responses", "/generate", "/inference/v1/generate")
 _PROMPT_DETAILS = b'"prompt_tokens_details":{'  # With continuous_usage_stats, a chat's first event has them too.
-# The SDKs for these APIs take any end of the connection for the end of the response.
-_TYPED_EVENT_PATHS = ("/v1/messages", "/v1/responses")
-_LAST_TYPED_EVENT = re.compile(
-    rb"^(?:event: ?(?:error|message_stop|response\.(?:completed|incomplete|failed|cancelled))|data: \[DONE\])$", re.MULTILINE
-)
 
 
 def adopt_request_id(exchange: Exchange) -> None:
@@ -78,11 +74,11 @@ def build_headers(exchange: Exchange, body_id: object = None) -> dict[str, str]:
 
 
 async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGenerator[bytes, None] | None) -> None:
-    body, is_complete = b"", request.call.path not in _TYPED_EVENT_PATHS
+    body = b""
 
     def note_sent(events: bytes) -> None:
-        nonlocal is_complete
-        exchange.last_events, is_complete = events, is_complete or _LAST_TYPED_EVENT.search(events) is not None
+        if b'"sequence_number"' in events:
+            exchange.last_events = events
 
     async with contextlib.aclosing(edited or request.run.pieces()) as outputs:
         async for output in outputs:
@@ -91,17 +87,14 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                 continue
             if not exchange.response.prepared:
                 await exchange.start_stream(request.headers)
-                is_typed = request.call.path.startswith(_TYPED_EVENT_PATHS)
+                is_typed = request.call.path.startswith(sse.TYPED_EVENT_PATHS)
                 if transport := None if edited or not request.is_chunked else exchange.get_chunk_transport():
                     request.forward = partial(_forward, transport, note_sent if is_typed else None)
                 request.native = NativeStream(exchange.request.app[NATIVE_RELAY], request.run, None if is_typed else transport)
-            if output:
-                note_sent(output)
-            if output.endswith(DONE) or (is_complete and request.call.path in _TYPED_EVENT_PATHS):
+            note_sent(output)
+            if sse.ends_response(request.call.path, output):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
             await exchange.send(_annotate_events(output, request))
-    if request.is_stream and not is_complete:
-        raise PeerUnavailableError("the engine ended the stream before the response was complete")
     exchange.outcome = "ok"
     if not request.is_stream:
         request.run.first_token_at = None  # The time of the first token is not observable.

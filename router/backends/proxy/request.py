@@ -16,11 +16,12 @@ from kvferry import tracing
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router import steps
+from kvferry.router.api import sse
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Attempt, Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_set, measure_prompt
+from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_json, is_set, measure_prompt
 from kvferry.router.backends.proxy.client import filter_headers, quote_response
 from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
@@ -45,7 +46,7 @@ M = TypeVar("M", bound=ProxyMonitor)
 
 COMPLETION_PATHS = ("/v1/completions", "/v1/chat/completions")
 
-_DONE = b"data: [DONE]\n\n"
+_ERROR_EVENT = re.compile(rb'(?:(?:event|id|retry): .*\n)*data: \{"error"')
 _INTERNAL = re.compile(rb'"code": ?500\b')
 # A miss means recomputing the prefix, while requests that hit the cache are short. So a hit is worth several queued requests.
 _HIT_WEIGHT = 4.0
@@ -247,7 +248,7 @@ class ProxyAttempt(ABC, Generic[M]):
         with await self._open(self._decode, body) as response:
             if not self._continuation:
                 request.status, request.headers = response.status, filter_headers(response.headers)
-                request.is_stream = request.headers.get("content-type", "").startswith("text/event-stream")
+                request.is_stream = request.headers.get("content-type", "").lower().startswith("text/event-stream")
                 request.is_chunked = "transfer-encoding" in response.headers
             output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
         if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
@@ -255,49 +256,65 @@ class ProxyAttempt(ABC, Generic[M]):
         return steps.Decoded(last=True), await self._inspect(output, last=True)
 
     async def _read_body(self, response: Response) -> bytes:
+        """Return the body, folded if it is large. Raises PeerUnavailableError if it was cut."""
         body = await response.read()
-        return await self._call.folds.fold(body) if self._call.folds and len(body) > MAX_INLINE_BYTES else body
+        if self._call.folds and len(body) > MAX_INLINE_BYTES:
+            body = await self._call.folds.fold(body)
+        # A proxy may end a response cleanly when its own connection to the engine breaks.
+        if response.headers.get("content-type", "").lower().startswith("application/json") and not is_json(body):
+            raise response.create_error("the response is not complete JSON")
+        return body
 
     async def _relay_events(self, response: Response) -> bytes:
-        """Emit a stream's events, and return the output that ends it."""
-        request, events, is_done = self._request, b"", False
-        async with contextlib.aclosing(
-            read_events(response, self._forward, None if self._continuation else self._lend)
-        ) as batches:
-            async for events, is_last in batches:
-                if is_last:
-                    break
-                if self._journal:
-                    events = self._journal.take_prompt(events)  # noqa: PLW2901
-                elif self._call.folds and not self._continuation:
-                    events = await self._call.folds.fold_events(events)  # noqa: PLW2901
-                if not self._has_output and (failure := self._find_failure(events)):
-                    ending = b"" if events.endswith(_DONE) else _DONE
-                    self._refusals[self._decode] = events + ending, response.status, filter_headers(response.headers)
-                    raise failure
-                events, failure = await self._cut_at_failure(events)  # noqa: PLW2901
-                if failure and not events:
-                    raise failure
-                await self._inspect(events, last=False)
-                self._has_output, is_done = True, is_done or events.endswith(_DONE)
-                if self._continuation:
-                    await self._emit_spliced(self._continuation, events)
-                    if self._continuation.has_stopped:
-                        return request.build_ending() or b""
-                elif self._journal:
-                    await self._emit_recorded(self._journal, events)
-                else:
-                    await self._run.emit(steps.Decoded(last=False), events)
-                if failure:
-                    raise failure
-        if not is_done and (self._continuation or (self._journal and self._journal.prompt_ids)):
-            raise self._monitors[self._decode].client.classify_failure("the stream ended early")
-        return events
+        """Emit a stream's events, and return the output that ends it. Raises PeerUnavailableError if it was cut."""
+        batches, is_whole = read_events(response, self._forward, None if self._continuation else self._lend), False
+        try:
+            async with contextlib.aclosing(batches):
+                async for events, is_keep_alive in batches:
+                    if is_keep_alive:
+                        self._run.keep_alive(events)
+                        continue
+                    if self._journal:
+                        events = self._journal.take_prompt(events)  # noqa: PLW2901
+                    elif self._call.folds and not self._continuation:
+                        events = await self._call.folds.fold_events(events)  # noqa: PLW2901
+                    await self._emit_events(response, events)
+                    if self._continuation and self._continuation.has_stopped:
+                        return self._request.build_ending() or b""
+                    is_whole = is_whole or sse.ends_response(self._call.path, events)
+        except PeerUnavailableError:
+            if not is_whole:  # Otherwise the client has everything, and an error event would only make its SDK raise.
+                raise
+        if not is_whole:
+            raise response.create_error("the stream ended before the response was complete")
+        return b""
+
+    async def _emit_events(self, response: Response, events: bytes) -> None:
+        """Emit a batch up to the failure that it reports, if any, and then raise that."""
+        if not self._has_output and (failure := self._find_failure(events)):
+            ending = b"" if events.endswith(sse.DONE) else sse.DONE
+            self._refusals[self._decode] = events + ending, response.status, filter_headers(response.headers)
+            raise failure
+        events, failure = await self._cut_at_failure(events)
+        if failure and not events:
+            raise failure
+        await self._inspect(events, last=False)
+        self._has_output = True
+        if self._continuation:
+            await self._emit_spliced(self._continuation, events)
+            if self._continuation.has_stopped:
+                return
+        elif self._journal:
+            await self._emit_recorded(self._journal, events)
+        else:
+            await self._run.emit(steps.Decoded(last=False), events)
+        if failure:
+            raise failure
 
     async def _emit_recorded(self, journal: Journal, events: bytes) -> None:
         """Record and emit events with no suspension in between, so that the journal has exactly what the client gets."""
         output, failure = [], None
-        for event in _split_events(events):
+        for event in sse.split_events(events):
             if journal.prompt_ids and (failure := self._find_failure(event)):
                 break
             output.append(journal.record(event))
@@ -307,7 +324,7 @@ class ProxyAttempt(ABC, Generic[M]):
             raise failure
 
     async def _emit_spliced(self, continuation: Continuation, events: bytes) -> None:
-        for event in _split_events(events):
+        for event in sse.split_events(events):
             if failure := self._find_failure(event):
                 raise failure
             if output := await continuation.splice(event):
@@ -316,7 +333,7 @@ class ProxyAttempt(ABC, Generic[M]):
                 return
 
     def _find_failure(self, event: bytes) -> Exception | None:
-        message = find_stream_error(event) if event.startswith(b'data: {"error"') else None
+        message = find_stream_error(event) if _ERROR_EVENT.match(event) else None
         is_internal = _INTERNAL.search(event) is not None
         return None if message is None else self._monitors[self._decode].client.classify_failure(message, is_internal=is_internal)
 
@@ -328,7 +345,8 @@ class ProxyAttempt(ABC, Generic[M]):
         """Send a framed chunk straight to the client, unless its events need rewriting or end the response."""
         if (journal := self._journal) and (journal.prompt_ids or b'token_ids":[' in chunk):
             return journal.forward(self._send, chunk)
-        return not (self._continuation or _DONE in chunk or has_final_event(chunk)) and self._send(chunk)
+        is_ordinary = not (self._continuation or sse.ends_response(self._call.path, chunk) or has_final_event(chunk))
+        return is_ordinary and self._send(chunk)
 
     def _lend(self, connection: Source) -> bool:
         return self._request.native is None or self._request.native.lend(connection, self._journal)
@@ -360,7 +378,3 @@ class ProxyAttempt(ABC, Generic[M]):
         if response.status == 500:
             raise client.classify_failure(quote_response(self._call.path, 500, refusal), is_internal=True)
         raise InvalidRequestError(f"the engine refused the request with HTTP {response.status}")
-
-
-def _split_events(events: bytes) -> list[bytes]:
-    return [event + b"\n\n" for event in events.split(b"\n\n")[:-1]]

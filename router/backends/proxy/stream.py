@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 
+from kvferry.router.api import sse
 from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.http.response import Lend, Response, Shortcut
 
@@ -17,22 +18,21 @@ __all__ = ["read_events"]
 
 async def read_events(
     response: Response, forward: Callable[[bytes], bool], lend: Lend | None = None
-) -> AsyncGenerator[tuple[bytes, bool], None]:
-    """Yield (batch of whole events, False), so that an error event can follow any batch, and finally (remainder, True).
+) -> AsyncGenerator[sse.Batch, None]:
+    """Yield batches of whole events, so that an error event can follow any batch. An unfinished last event is discarded.
 
     While the caller waits for a batch, ``forward`` and ``lend`` are its :class:`Shortcut`, whose events are not yielded.
+    ``forward`` is offered only events that are already in normal form.
     """
-    shortcut = Shortcut(forward, lend)
-    rest: list[bytes] = []  # An event can be megabytes, so its parts are joined only once.
-    while part := await response.read_part(None if rest else shortcut):
-        head, end, tail = part.rpartition(b"\n\n")
-        if not end and rest and rest[-1].endswith(b"\n") and part.startswith(b"\n"):
-            end, tail = b"\n", part[1:]
-        if end:
-            parts, rest = [*rest, head, end], [tail] if tail else []
-            batch = [await offload(sum(map(len, parts)), b"".join, parts)]  # A large join releases the GIL.
-            del part, head, parts  # A variable would keep the prompt's IDs for as long as tokens bypass this loop.
-            yield batch.pop(), False
-        else:
-            rest.append(part)
-    yield b"".join(rest), True
+
+    def forward_if_normal(chunk: bytes) -> bool:
+        return sse.is_normal(chunk, chunk.index(b"\n") + 1, len(chunk) - len(b"\r\n")) and forward(chunk)
+
+    shortcut, reader = Shortcut(forward_if_normal, lend), sse.BlockReader()
+    while part := await response.read_part(shortcut if reader.is_between_blocks else None):
+        if pieces := reader.feed(part):
+            batches = await offload(sum(map(len, pieces)), sse.normalize, pieces)
+            del part, pieces  # A variable would keep the prompt's IDs for as long as tokens bypass this loop.
+            batches.reverse()
+            while batches:
+                yield batches.pop()

@@ -62,7 +62,7 @@ class Journal:
     def record(self, event: bytes) -> bytes:
         """Record one event, and return what the client should receive."""
         self.recent.append(event)
-        if self._num_first_left and event.startswith(b"data:"):
+        if self._num_first_left:
             self._keep_first(event)
         hidden = _move_ids(
             _move_ids(event, _PROMPT_IDS, self._no_prompt_ids, self.prompt_ids), _IDS, self._no_ids, self.output_ids

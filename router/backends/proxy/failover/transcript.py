@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from kvferry.router.api.sse import DONE, split_event
 from kvferry.router.backends.proxy.bodies import is_set, parse, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
@@ -13,7 +14,6 @@ __all__ = ["PARSED", "Transcript", "format_event", "get_text", "is_parsed", "par
 
 PARSED = "the output went through a reasoning or tool parser"
 
-_DONE = b"data: [DONE]\n\n"
 _MAX_TAIL_CHARS = 256
 
 
@@ -69,14 +69,14 @@ class Transcript:
     def build_ending(self) -> bytes:
         """Return the events that a finished stream still lacks."""
         usage = format_event({**self.identity, "choices": [], "usage": {**self.count_usage(), **self._dialect.usage}})
-        return b"" if self.is_done else usage + _DONE if self._owes_usage else _DONE
+        return b"" if self.is_done else usage + DONE if self._owes_usage else DONE
 
     def _load(self, journal: Journal) -> None:
         self.prompt = [*map(int, journal.prompt_ids[:-1].split(b","))]
         self.tokens = [*map(int, journal.output_ids.split(b",")[:-1])]
         first, recent = ([*filter(None, map(parse_event, events))] for events in (journal.first, journal.recent))
         self.identity = {name: first[0][name] for name in ("id", "object", "created", "model")}
-        self.is_done = _DONE in journal.recent
+        self.is_done = any(event.endswith(DONE) for event in journal.recent)
         counts = [sum(len(choice.get("token_ids") or ()) for choice in event["choices"]) for event in recent]
         position = len(self.tokens) - sum(counts)
         for event, count in zip(recent, counts, strict=True):
@@ -93,8 +93,8 @@ class Transcript:
 
 
 def parse_event(raw: bytes) -> dict[str, Any] | None:
-    """Return the JSON object of an event, or None for a comment or ``[DONE]``. Raises ValueError."""
-    data = raw.partition(b"data: ")[2]
+    """Return the JSON object of an event, or None for other data such as ``[DONE]``. Raises ValueError."""
+    data = split_event(raw)[1]
     return parse(data) if data.startswith(b"{") else None
 
 
