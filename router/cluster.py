@@ -53,6 +53,7 @@ _MIN_CONCURRENT_PROBES = 4
 _INSTANCES_PER_PROBE = 16
 # How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
 _ABSENCE_SECONDS = 60.0
+_NO_PAIR, _SEE_READY = "no compatible prefill/decode pair is ready", "See /ready for the state of each instance, and retry."
 _MIN_LOGGED_STALL_SECONDS, _STALL_LOG_INTERVAL_SECONDS = 1.0, 10.0
 
 
@@ -125,7 +126,7 @@ class Cluster:
 
         Raises:
             ContextLengthError: The prompt exceeds the capacity of every current and recent pair.
-            NoWorkersError: No instances became available in time.
+            NoWorkersError: No instances became available in time, or those that are left cannot work together.
         """
         started = self.clock.now()
         while (flight := self.scheduler.place(demand, failures, self.clock.now(), self.rng)) is None:
@@ -136,6 +137,8 @@ class Cluster:
                     hint="Shorten the prompt, or start sidecars with a larger --pool-bytes.",
                     field="prompt",
                 )
+            if error := self._explain_mismatch(demand, failures):
+                raise error
             may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes
             now, max_absence = started + self.running.count_running(started), started + _ABSENCE_SECONDS
             until = now + _POLL_SECONDS if self._is_busy(demand, failures) else max_absence if may_return else -math.inf
@@ -199,8 +202,16 @@ class Cluster:
             return True
         return demand.needs_handoff and not failed.issuperset(self.registry.list_hung(demand.model, demand.engine))
 
+    def _explain_mismatch(self, demand: Demand, failures: Failures) -> NoWorkersError | None:
+        """Return the error for a request that needs a hand-off, if waiting cannot make the remaining instances compatible."""
+        failed = {**failures.prefills, **failures.decodes}
+        if not demand.needs_handoff or not (mismatch := self.registry.find_lasting_mismatch(demand.model, demand.engine, failed)):
+            return None
+        why = "; ".join(map(str, (*failed.values(), mismatch)))
+        return NoWorkersError(_NO_PAIR, where=Where(stage=Stage.ADMISSION), why=why, hint=_SEE_READY)
+
     def _explain_unavailable(self, demand: Demand, failures: Failures) -> NoWorkersError:
-        hint = "See /ready for the state of each instance, and retry."
+        hint = _SEE_READY
         if last := next(reversed(failures.decodes.values()), None):
             return NoWorkersError("no decode instance is available", where=last.where, why=last.why, hint=hint)
         if demand.needs_handoff:
@@ -211,14 +222,16 @@ class Cluster:
                 if demand.model in self.registry.records[each.pair.decode.name].instance.models
             )
             causes += (each.error for each in serving if each.error)
-            what, cause = "no compatible prefill/decode pair is ready", str(causes[0]) if causes else ""
-            return NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=cause, hint=hint)
+            return NoWorkersError(_NO_PAIR, where=Where(stage=Stage.ADMISSION), why=str(causes[0]) if causes else "", hint=hint)
         if not demand.num_tokens:
             return NoWorkersError("no decode instance is registered", where=Where(stage=Stage.ADMISSION), hint=hint)
         statuses = [status for status in self.registry.statuses() if status.pair.model == demand.model]
         why = (
             "the workers with enough capacity are unavailable" if statuses else "no compatible prefill/decode pair is registered"
         )
+        if not statuses:
+            causes = [each.error for each in self.registry.incompatible() if demand.model in each.decode.models]
+            why = str(causes[0]) if causes else why
         if unready := [status for status in statuses if status.state is not PairState.READY]:
             example = min(unready, key=lambda status: demand.num_tokens > status.pair.max_tokens)
             why = f"{example.pair}: {example.error or 'its first probe has not finished'}"

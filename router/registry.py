@@ -6,14 +6,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import product
 
-from kvferry.errors import KvferryError
+from kvferry.errors import FingerprintMismatchError, KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
 from kvferry.router.blame import HungError, Ledger
-from kvferry.router.instances import ANY_MODEL, REFERENCE, SGLANG, Instance, Pair
+from kvferry.router.instances import ANY_MODEL, REFERENCE, SGLANG, Instance, KvFormat, Pair
 from kvferry.router.pairs import PairTable
 from kvferry.router.records import Incompatible, PairState, PairStatus, Record
 from kvferry.router.scheduling.probes import take_probes
@@ -29,6 +30,7 @@ _STARTUP_SECONDS = 60.0
 _RETENTION_SECONDS = 120.0
 # How long after the last change to a model's instances a rollout is assumed to continue.
 _ROLLOUT_SECONDS = 60.0
+_INCOMPATIBLE = "prefill instance {} and decode instance {} are incompatible"
 _PREFILL, _DECODE = _SIDES = (0, 1)
 
 
@@ -239,10 +241,21 @@ class Registry:
             ):
                 if ours.find_mismatch(theirs):
                     for one, other in (*product(prefills, list(decodes)[:1]), *product(list(prefills)[:1], decodes)):
-                        what = f"prefill instance {one} and decode instance {other} are incompatible"
-                        if error := ours.find_mismatch(theirs, what):
+                        if error := ours.find_mismatch(theirs, _INCOMPATIBLE.format(one, other)):
                             found[one, other] = Incompatible(prefills[one].instance, decodes[other].instance, error)
         return list(found.values())
+
+    def find_lasting_mismatch(self, model: str, engine: str, excluded: Collection[str]) -> KvferryError | None:
+        """Return how a model's live prefill and decode instances differ, if only a restart can make any two of them compatible.
+
+        An instance is live if it is ready, in a long step or updating its weights, and is not ``excluded``.
+        """
+        error = None
+        prefills, decodes = (self._sample_live(model, engine, side, excluded) for side in _SIDES)
+        for (ours, one), (theirs, other) in product(prefills.items(), decodes.items()):
+            if not (error := ours.find_mismatch(theirs, _INCOMPATIBLE.format(one, other))):
+                break
+        return error
 
     def is_ready(self) -> bool:
         """Return whether start-up is over and some request can be served."""
@@ -272,6 +285,19 @@ class Registry:
     def check_invariants(self) -> None:
         """Raise AssertionError if the indexes disagree with the pair table."""
         self._table.check_invariants()
+
+    def _sample_live(self, model: str, engine: str, side: int, excluded: Collection[str]) -> dict[KvFormat, str]:
+        """Return the name of one live instance for each KV format, without the weight version, which changes at run time."""
+
+        def is_live(name: str) -> bool:
+            status = self._table.statuses.get((name, name))
+            return self.records[name].is_ready or bool(status and isinstance(status.error, HungError | FingerprintMismatchError))
+
+        return {
+            replace(kv_format, settings=tuple(each for each in kv_format.settings if each[0] != "weight_version")): name
+            for kv_format, group in self._table.listed.find(engine, model, side)
+            if (name := next((each for each in group if each not in excluded and is_live(each)), None))
+        }
 
     def _remove(self, record: Record, since: float) -> None:
         for pairs in record.pairs:

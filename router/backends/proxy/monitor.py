@@ -74,6 +74,7 @@ class ProxyMonitor:
         try:
             body = dict(from_json(raw))
             if status == 200:
+                self._rename_models(body["data"])
                 self._update(models=tuple(str(card["id"]) for card in body["data"]) or (ANY_MODEL,))
                 self.adapters = [card["id"] for card in body["data"] if card.get("parent")]
                 self.cache.models = tuple(name for name in self.instance.models if name not in self.adapters)
@@ -104,6 +105,9 @@ class ProxyMonitor:
             async with running_timeout(DIAGNOSIS_SECONDS):
                 await self.list_models(headers)
         return model not in self.instance.models
+
+    def _rename_models(self, cards: list[dict[str, Any]]) -> None:
+        """Change the names in the instance's model list to those that clients use."""
 
     def _follow_events(self, endpoints: list[str]) -> None:
         """Subscribe to the KV events of each rank, or to none if one of them has no reachable endpoint."""

@@ -40,13 +40,19 @@ _OTHER_WEIGHTS, _OTHER_ADAPTER, _OTHER_TOKENS = (
 
 
 class Monitor(ProxyMonitor):
-    """The router's knowledge of one instance. Decode instances reach its bootstrap server at the host of its URL."""
+    """The router's knowledge of one instance. Decode instances reach its bootstrap server at the host of its URL.
+
+    Attributes:
+        returns_experts: It was started with ``--enable-return-routed-experts``.
+    """
 
     liveness_path = "/v1/models"
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         super().__init__(client, role, cluster, SGLANG)
         self.bootstrap_host, self.bootstrap_port = urlsplit(client.name).hostname or "", 0
+        self.returns_experts = False
+        self._num_initial_ranks = 1
         self._where = Where(peer=client.name)
         self._stall_seconds = stall_seconds
         self._settings: list[tuple[str, str]] = []  # Empty after a failure, because the instance may restart with others.
@@ -55,6 +61,11 @@ class Monitor(ProxyMonitor):
         self._alive_at, self._checked_at = cluster.clock.now(), -math.inf
         self._is_hung = False
         self._unidentified = ""  # Why the instance cannot identify its weights, if it cannot.
+
+    @property
+    def num_ranks(self) -> int:
+        """The number of data-parallel ranks. Elastic scaling can add some, and not all may have reported their load yet."""
+        return max(self._num_initial_ranks, len(self.rank_loads))
 
     async def check(self) -> None:
         """Run one health check. Raises KvferryError if the instance is down, hung, in the wrong mode or unable to hand off."""
@@ -85,13 +96,10 @@ class Monitor(ProxyMonitor):
         has_changed = formats != [pair.prefill.kv_format, pair.decode.kv_format] or any(each._unidentified for each in monitors)
         return recast(error, RolloutError) if has_changed else error
 
-    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+    def _rename_models(self, cards: list[dict[str, Any]]) -> None:
         """Keep the name that the model had at start. After a weight update from disk, SGLang lists the new path instead."""
-        status, body = await super().list_models(headers)
-        if status == 200 and body["data"] and self._model and self._model not in self.instance.models:
-            body["data"][0]["id"], self.cache.models = self._model, (self._model,)
-            self._update(models=(self._model, *self.adapters))
-        return status, body
+        if cards and self._model and all(card["id"] != self._model for card in cards):
+            cards[0]["id"] = self._model
 
     async def _check(self) -> bool:
         """Return whether the instance is paused."""
@@ -142,6 +150,8 @@ class Monitor(ProxyMonitor):
             raise WrongRoleError(f"the instance cannot have the role {role}", where=self._where, why=why)
         self.bootstrap_port, self.cache.block_tokens = int(info["disaggregation_bootstrap_port"]), int(info["page_size"])
         self._model = str(info["served_model_name"])
+        self.returns_experts = bool(info.get("enable_return_routed_experts"))
+        self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
         self._subscribe(info)
 
@@ -150,10 +160,9 @@ class Monitor(ProxyMonitor):
         endpoints = []
         with suppress(ValueError, AttributeError, LookupError, TypeError):
             events = from_json(info["kv_events_config"])
-            num_publishers = max(info.get(name) or 1 for name in ("dp_size", "attn_dp_size"))
             if events["publisher"] == "zmq" and not info.get("disable_radix_cache"):
                 first = resolve_endpoint(events.get("endpoint", _DEFAULT_EVENTS_ENDPOINT), self.client.name)
-                endpoints = [_offset_endpoint(first, rank) for rank in range(num_publishers)] if first else []
+                endpoints = [_offset_endpoint(first, rank) for rank in range(self._num_initial_ranks)] if first else []
         self._follow_events(endpoints)
 
     def _read_loads(self, loads: list[dict[str, Any]], *, is_paused: bool) -> None:
