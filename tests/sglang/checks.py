@@ -53,6 +53,10 @@ class Pair:
             return self.decode.generate(*arguments, **fields)
 
 
+def flush(server):
+    wait_until(lambda: server.post("/flush_cache").is_success, "the cache is flushed")
+
+
 def count_running(instance):
     return instance.get("/v1/loads").json()["loads"][0]["num_running_reqs"]
 

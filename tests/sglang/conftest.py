@@ -7,6 +7,7 @@ import pytest
 from tests.sglang.checks import PAGE_BYTES, PROMPTS, read_tokens
 from tests.sglang.servers import PYTHON, Servers
 from tests.tiny_models import tiny_llama
+from tests.vllm.models import tiny_moe
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -43,3 +44,25 @@ def fleet(tmp_path_factory, model):
         yield SimpleNamespace(
             prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), single=single, expected=expected
         )
+
+
+@pytest.fixture(scope="session")
+def moe(tmp_path_factory):
+    """A router over a pair that returns every per-token output. It combines features, so that CI starts only these two servers.
+
+    The prefill instance has two DP ranks, a store and small chunks. The decode instance has a prefix cache, and retracts a
+    request from each batch of several as if it were out of memory. Tests leave the pair healthy.
+    """
+    with Servers(tmp_path_factory.mktemp("moe"), tiny_moe(tmp_path_factory.mktemp("qwen3-moe"))) as servers:
+        router, flags = servers.start_router("router"), ("--enable-return-routed-experts", "--enable-return-hidden-states")
+        options = {"router": router, "SGLANG_ENABLE_DISAGG_SAMPLING_MASK": "1"}
+        prefill = servers.start_instance(
+            *("prefill", "prefill", *flags, "--dp-size=2", "--chunked-prefill-size=128"),
+            has_store=True,
+            SGLANG_CPU_OMP_THREADS_BIND="0|1",
+            **options,
+        )
+        decode = servers.start_instance(
+            "decode", "decode", *flags, "--disaggregation-decode-enable-radix-cache", SGLANG_TEST_RETRACT="1", **options
+        )
+        yield SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), servers=servers, flags=flags)

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.workers.client import Client, KVSpec
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel
+from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel, protect_routed_experts
 from kvferry.workers.sglang.host_pool import view_host_pool
 from kvferry.workers.sglang.identity import get_identity
 from kvferry.workers.sglang.managed import ensure_sidecar
@@ -40,6 +40,7 @@ class KvferryStorage(HiCacheStorage):
             raise ConfigError('the kvferry HiCache backend needs "interface_v1": 1 in its extra config')
         if config.dcp_size > 1:
             raise ConfigError("the kvferry HiCache backend does not support decode context parallelism")
+        protect_routed_experts()
         self._config = config
         self._identity = get_identity()
         self._num_flushed_updates = self._identity.num_updates

@@ -13,6 +13,7 @@ __all__ = [
     "HANDOFFS",
     "MANAGED_SIDECAR",
     "PLUGIN",
+    "ROUTED_EXPERTS",
     "RUNTIME",
     "STORAGE",
     "TESTED",
@@ -60,6 +61,10 @@ RUNTIME = (
     ),
     *_list_needs("to locate a rank", {_PARALLEL: "tp_size tp_rank pp_size pp_rank dp_rank attn_dp_size nnodes"}),
     *_list_needs(
+        "to see whether the server returns routed experts",
+        {"runtime_context:": "get_exec", "arg_groups.fields.exec_:ExecFeatures.": "enable_return_routed_experts"},
+    ),
+    *_list_needs(
         "to notice weight updates",
         {
             "model_executor.model_runner_components.weight_updater:WeightUpdater.": "update_weights_from_disk "
@@ -78,6 +83,24 @@ RUNTIME = (
             "LoRAAdapter.embedding_layers LoRAAdapter.added_tokens_embeddings",
         },
     ),
+)
+
+ROUTED_EXPERTS = _list_needs(
+    "to return the right routed_experts after a HiCache hit or a retraction",
+    {
+        _SCHEDULER: "batch_result_processor chunked_req disaggregation_mode enable_hierarchical_cache "
+        "req_to_token_pool request_retirer tree_cache",
+        _REQUEST: "init_next_round_input(tree_cache) _compute_max_prefix_len(input_len) finished host_hit_length kv last_node "
+        "prefix_len return_routed_experts routed_experts routed_experts_start_len seqlen",
+        "managers.req:ReqKvInfo.": "cache_protected_len holds_kv req_pool_idx",
+        "managers.scheduler_components.": "request_retirer:RequestRetirer.retract(req) "
+        "batch_result_processor:SchedulerBatchResultProcessor._maybe_collect_routed_experts(req)",
+        "mem_cache.unified_radix_cache:UnifiedRadixCache.": "checkpoint(req,up_to) init_load_back(params) path_device_indices",
+        "model_executor.model_runner:ModelRunner.": "runner_ids max_token_pool_size",
+        "mem_cache.kv.alloc.runner_ids:RunnerIds.": "capture_token_capacity",
+        "state_capturer.": "routed_experts:get_global_experts_capturer base:BaseHostCache.buffer "
+        "base:BaseTopkCapturer.host_cache base:BaseTopkCapturer.has_host_cache",
+    },
 )
 
 MANAGED_SIDECAR = _list_needs(

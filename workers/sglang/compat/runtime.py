@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
-from sglang.srt.runtime_context import get_model, get_parallel, get_server_args, get_serving
+from sglang.srt.runtime_context import get_exec, get_model, get_parallel, get_server_args, get_serving
 
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat import needs
 
 __all__ = [
     "get_host_address",
@@ -24,6 +25,7 @@ __all__ = [
     "get_socket_dir",
     "observe_requests",
     "observe_weight_updates",
+    "protect_routed_experts",
     "read_model_dtype",
 ]
 
@@ -80,3 +82,13 @@ def observe_requests(callback: Callable[[Any, Any], None]) -> None:
         return enqueue(scheduler, req, *args, **kwargs)
 
     intercept(Scheduler, "_add_request_to_queue", observed)
+
+
+@cache
+def protect_routed_experts() -> None:
+    """Keep ``routed_experts`` right, if the server returns them. Raises ConfigError if this release cannot be patched."""
+    if get_exec().features.enable_return_routed_experts:
+        needs.require(needs.ROUTED_EXPERTS)
+        from kvferry.workers.sglang.compat import routed_experts
+
+        routed_experts.install()

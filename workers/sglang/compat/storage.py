@@ -7,4 +7,6 @@ needs.require(needs.STORAGE)
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage  # noqa: E402
 from sglang.srt.runtime_context import get_parallel  # noqa: E402
 
-__all__ = ["HiCacheStorage", "get_parallel"]
+from kvferry.workers.sglang.compat.runtime import protect_routed_experts  # noqa: E402
+
+__all__ = ["HiCacheStorage", "get_parallel", "protect_routed_experts"]

@@ -29,7 +29,7 @@ from kvferry.workers.sglang.compat.disaggregation import (
     observe_transfers,
     run_when_idle,
 )
-from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel, get_serving
+from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel, get_serving, protect_routed_experts
 from kvferry.workers.sglang.identity import get_identity
 from kvferry.workers.sglang.inputs import Inputs, describe_inputs
 from kvferry.workers.sglang.managed import ensure_sidecar
@@ -105,6 +105,7 @@ class Manager(BaseKVManager):
         self._queue = queue
         if self.device_path is not DevicePath.STAGED:
             needs.require(needs.DIRECT_PATHS)
+        protect_routed_experts()
         self.identity = get_identity()
         self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
         self.executor = ThreadPoolExecutor(_MAX_HTTP_CALLS, "kvferry-http")

@@ -1,0 +1,122 @@
+"""Keeps ``routed_experts`` right where KV reaches a slot without a forward pass.
+
+SGLang records a token's experts in a row per KV slot, and reads the rows of a request's slots when it finishes. A slot that
+HiCache has loaded, or that a decode instance has refilled after a retraction, still has the row of an earlier token.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import torch
+from sglang.srt.managers.req import Req
+from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.managers.scheduler_components.batch_result_processor import SchedulerBatchResultProcessor
+from sglang.srt.state_capturer.routed_experts import get_global_experts_capturer
+
+from kvferry.workers.engine_check import intercept
+
+__all__ = ["install"]
+
+
+def install() -> None:
+    """Patch this process's scheduler before it queues its next request. Call it once."""
+
+    def enqueue(original: Callable[..., Any], scheduler: Any, /, *args: Any, **kwargs: Any) -> Any:
+        _patch(scheduler)
+        return original(scheduler, *args, **kwargs)
+
+    intercept(Scheduler, "_add_request_to_queue", enqueue)
+
+
+@cache
+def _patch(scheduler: Any) -> None:
+    if scheduler.disaggregation_mode.value == "decode":  # It returns no rows for the prompt, so its cache hits need none.
+        intercept(scheduler.request_retirer, "retract", partial(_keep_rows, scheduler))
+        intercept(SchedulerBatchResultProcessor, "_maybe_collect_routed_experts", _restore_rows)
+    elif scheduler.enable_hierarchical_cache:
+        slots = _CachedSlots(scheduler)
+        intercept(scheduler.tree_cache, "init_load_back", slots.load)
+        intercept(scheduler.tree_cache, "checkpoint", slots.insert)
+        intercept(Req, "init_next_round_input", slots.match)
+        intercept(Req, "_compute_max_prefix_len", _limit_hit)
+
+
+def _keep_rows(scheduler: Any, retract: Callable[..., Any], /, req: Any, **kwargs: Any) -> Any:
+    """Copy the rows of a request's output before a retraction frees its slots."""
+    if req.return_routed_experts and req.kv.holds_kv:
+        scheduler.batch_result_processor._maybe_collect_routed_experts(req)
+        req.kvferry_kept_experts = req.routed_experts
+    return retract(req, **kwargs)
+
+
+def _restore_rows(collect: Callable[..., None], processor: Any, /, req: Any) -> None:
+    """Collect a request's rows, and replace those that precede its last retraction with their copies."""
+    collect(processor, req)
+    if (kept := getattr(req, "kvferry_kept_experts", None)) is not None:
+        req.routed_experts[: len(kept)] = kept[: len(req.routed_experts)]
+
+
+def _limit_hit(compute: Callable[..., int], req: Any, /, input_len: int) -> int:
+    """Apply the request's limit to its lookups in all tiers, as SGLang does for ``logprob_start_len``."""
+    return int(min(compute(req, input_len), getattr(req, "kvferry_max_hit", math.inf)))
+
+
+class _CachedSlots:
+    """Tracks which slots of the radix cache have the rows of their own tokens.
+
+    Only one rank stores the rows, but all track the slots, because they must agree on each cache hit.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        runner = scheduler.tp_worker.model_runner
+        self._scheduler, self._tree = scheduler, scheduler.tree_cache
+        self._slots_by_request = scheduler.req_to_token_pool.req_to_token
+        num_slots = runner.runner_ids.capture_token_capacity(runner.max_token_pool_size)
+        # It is on the device of the slot indices, so that other requests never wait for a copy to the host.
+        self._has_row = torch.zeros(num_slots, dtype=torch.bool, device=self._slots_by_request.device)
+
+    def load(self, init_load_back: Callable[..., Any], /, params: Any) -> Any:
+        """Load a hit from host memory, and note that its slots have no rows."""
+        num_resident = params.req.prefix_len
+        if (loaded := init_load_back(params)) and loaded[0]:
+            self._has_row.index_fill_(0, self._tree.path_device_indices(loaded[1])[num_resident:].long(), False)
+        return loaded
+
+    def match(self, prepare: Callable[..., None], req: Any, /, tree_cache: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Look up a request's prefix, and end the hit before the first token whose row is requested and missing."""
+        if tree_cache is None or not req.return_routed_experts:
+            prepare(req, tree_cache, *args, **kwargs)
+            return
+        req.kvferry_max_hit = math.inf
+        prepare(req, tree_cache, *args, **kwargs)
+        req.kvferry_max_hit = start = req.routed_experts_start_len
+        if req.prefix_len > start:
+            has_row = self._has_row[self._tree.path_device_indices(req.last_node)[start : req.prefix_len]]
+            req.kvferry_max_hit += int(has_row.cumprod(0).sum())
+        if req.kvferry_max_hit < req.prefix_len + req.host_hit_length:
+            prepare(req, tree_cache, *args, **kwargs)
+
+    def insert(self, checkpoint: Callable[..., None], /, req: Any, *, up_to: int, **kwargs: Any) -> None:
+        """Insert the KV that a request has computed into the cache.
+
+        Where the cache already has those tokens, SGLang moves the request to the cached slots, so the rows must move too. With
+        the overlap scheduler, the rows of a running step are not there yet. That step is a chunk of the prompt, whose insertion
+        can wait for the last chunk, or the extra step after the last token.
+        """
+        if req.return_routed_experts and req is self._scheduler.chunked_req and not req.finished():
+            return
+        end = min(up_to, req.seqlen - 1) if req.finished() else up_to
+        slots = self._slots_by_request[req.kv.req_pool_idx, req.kv.cache_protected_len : end]  # A view, which SGLang rewrites.
+        computed = slots.to(torch.int64, copy=True)
+        self._has_row.index_fill_(0, computed, True)
+        checkpoint(req, up_to=up_to, **kwargs)
+        if req.return_routed_experts:
+            lacks_row = ~self._has_row[slots]
+            if (capturer := get_global_experts_capturer()).has_host_cache:
+                rows = capturer.host_cache.buffer
+                rows[slots[lacks_row].cpu()] = rows[computed[lacks_row].cpu()]
+            self._has_row.index_fill_(0, slots.long(), True)
