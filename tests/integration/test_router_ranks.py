@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections import Counter
 
 import msgspec
@@ -141,3 +142,36 @@ async def test_sglang_instances_get_their_own_ranks_and_decode_learns_that_of_pr
         assert await send(["a", "b"]) == (None, None)
     async with serve_pair(num_ranks=(2, 1)) as (cluster, prefill, decode):
         assert [await send(letter * TURN) for letter in "ab"] == [(0, None), (1, None)]
+
+
+@pytest.mark.parametrize("placement", [{}, {"placement": Placement.LOAD}], ids=["default", "load"])
+@pytest.mark.parametrize(
+    ("num_ranks", "fields", "header", "expected"),
+    [
+        ((2, 1), {"routed_dp_rank": 0}, None, (0, None)),
+        ((2, 1), {"routed_dp_rank": "1"}, None, (1, None)),
+        ((1, 2), {"routed_dp_rank": 1}, None, (None, 1)),
+        ((2, 2), {"routed_dp_rank": 0}, "1", (1, 1)),
+        ((3, 2), {"disagg_prefill_dp_rank": 2}, "1", (2, 1)),
+        ((2, 1), {"disagg_prefill_dp_rank": 1}, None, (1, None)),
+    ],
+)
+async def test_each_sglang_instance_gets_the_named_rank_that_applies_to_it(placement, num_ranks, fields, header, expected):
+    async with serve_pair(num_ranks=num_ranks, **placement) as (cluster, prefill, decode):
+        for request in ({"text": "a"}, {"text": ["a", "b"]}, {"text": "a", "sampling_params": {"n": 2}}):
+            headers = {"X-Data-Parallel-Rank": header} if header else {}
+            assert (await cluster.http.post("/generate", json=request | fields, headers=headers)).status_code == 200
+        assert [each.get("routed_dp_rank") for each in prefill.bodies] == [expected[0]] * 4
+        assert [(each.get("disagg_prefill_dp_rank"), each.get("routed_dp_rank")) for each in decode.bodies] == [expected] * 4
+        assert "x-data-parallel-rank" not in prefill.headers  # It would override the field.
+
+
+@pytest.mark.parametrize("num_ranks", [(1, 1), (2, 1), (1, 2), (2, 2)])
+async def test_rank_that_no_sglang_instance_has_is_refused_by_name(num_ranks):
+    async with serve_pair(num_ranks=num_ranks) as (cluster, prefill, decode):
+        for name, value in itertools.product(("routed_dp_rank", "disagg_prefill_dp_rank"), (2, -1, 0.5, "a", [0, 1], 10**400)):
+            response = await cluster.http.post("/generate", json={"text": ["a", "b"], name: value})
+            assert (response.status_code, response.json()["error"]["param"]) == (400, name)
+        assert (await cluster.http.post("/generate", json={}, headers={"x-data-parallel-rank": "2"})).status_code == 400
+        assert prefill.bodies == decode.bodies == []
+        assert not any(each.load for each in cluster.router.cluster.registry.records.values())

@@ -18,6 +18,7 @@ class FakeSglang:
         self.num_ranks = num_ranks
         self.mode, self.num_failures, self.bodies, self.headers = mode, 0, [], {}
         self.result, self.seconds, self.cause = {"text": mode}, 0, "link down"
+        self.info = {}  # Overrides what all GET routes return.
 
     async def handle(self, request):
         if request.method == "GET":
@@ -27,7 +28,7 @@ class FakeSglang:
             info["loads"] = [load | {"dp_rank": rank} for rank in range(self.num_ranks)]
             info["launch_command"] = "--api-key secret"
             info["data"] = [{"id": "/checkpoints/step-1"}]
-            return web.json_response(info | {f"disaggregation_{name}": value for name, value in flags.items()})
+            return web.json_response(info | {f"disaggregation_{name}": value for name, value in flags.items()} | self.info)
         self.headers = request.headers
         self.bodies.append(body := await request.json())
         fails = len(self.bodies) <= self.num_failures
@@ -41,8 +42,9 @@ class FakeSglang:
 
 
 @contextlib.asynccontextmanager
-async def serve_pair(prefill_mode="prefill", num_ranks=(1, 1), **options):
+async def serve_pair(prefill_mode="prefill", num_ranks=(1, 1), prefill_info=None, **options):
     prefill, decode = map(FakeSglang, (prefill_mode, "decode"), num_ranks)
+    prefill.info |= prefill_info or {}
     async with RawTestServer(prefill.handle) as first, RawTestServer(decode.handle) as second:
         urls = {"prefill": (f"http://127.0.0.1:{first.port}",), "decode": (f"http://127.0.0.1:{second.port}",)}
         async with serving([], wait_ready=False, engine=Engine.SGLANG, **urls, **options) as cluster:
@@ -131,3 +133,10 @@ async def test_failed_transfer_that_the_responses_api_reports_as_400_is_retried(
     async with serve_pair() as (cluster, _, decode):
         decode.num_failures = 1
         assert (await cluster.http.post("/v1/responses", json={"input": "a"})).status_code == 200
+
+
+async def test_routed_experts_are_refused_if_only_one_instance_returns_them():
+    async with serve_pair(prefill_info={"enable_return_routed_experts": True}) as (cluster, _, decode):
+        response = await cluster.http.post("/generate", json={"text": "a", "return_routed_experts": True})
+        assert (response.status_code, "--enable-return-routed-experts" in response.text) == (400, True)
+        assert not decode.bodies

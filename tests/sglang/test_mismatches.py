@@ -1,6 +1,7 @@
 """Configurations that the backend refuses."""
 
 from tests.sglang.checks import PROMPTS, Pair, assert_idle
+from tests.sglang.servers import wait_until
 from tests.tiny_models import tiny_llama
 
 
@@ -16,3 +17,19 @@ def test_unsupported_option_stops_the_server(servers):
     server = servers.start_instance("unsupported", "prefill", "--disaggregation-enable-kv-checksum")
     assert server.process.wait(600) != 0
     assert "the kvferry transfer backend does not support --disaggregation-enable-kv-checksum" in server.log.read_text()
+
+
+def test_request_is_refused_by_name_if_the_only_decode_instance_left_has_another_page_size(servers):
+    router = servers.start_router("router", "--idle-timeout=20")  # A request that waits gets 504.
+    prefill, matching = (servers.start_instance(mode, mode, router=router) for mode in ("prefill", "decode"))
+    other = servers.start_instance("large-pages", "decode", "--page-size=32", router=router)
+    for server in (prefill, matching, other, router):
+        server.wait()
+    wait_until(lambda: sum(router.get("/ready").json()["decode"].values()) == 2, "both decode instances are ready")
+    assert router.generate(PROMPTS[4]).status_code == 200
+    matching.kill()
+    responses = [router.generate(PROMPTS[4])]
+    matching.sidecar.kill()
+    wait_until(lambda: matching.url not in router.get("/ready").json()["decode"], "the directory drops the instance")
+    responses.append(router.generate(PROMPTS[4]))
+    assert [(each.status_code, "page_size: 16 here, 32 there" in each.text) for each in responses] == [(503, True)] * 2

@@ -1,9 +1,7 @@
 """The router over a pair answers as a single SGLang server does, on every route."""
 
-import itertools
 import json
 import math
-import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,7 +9,6 @@ import pytest
 from tests.parity import Case
 from tests.sglang.checks import assert_idle, count_sent_bytes
 from tests.sglang.servers import wait_until
-from tests.vllm.models import tiny_moe
 
 STREAM = {"stream": True, "stream_options": {"include_usage": True}}
 GREEDY = {"temperature": 0, "max_new_tokens": 6}
@@ -98,19 +95,6 @@ def test_router_answers_as_a_single_server(fleet, name):
     case.compare(fleet.single.url, fleet.router.url)
     if case.handoffs:
         wait_until(lambda: count_sent_bytes(fleet.prefill) > sent, "KV was transferred", 10)
-
-
-def test_routed_experts_cover_the_prompt(servers, tmp_path):
-    flags = f"--model-path={tiny_moe(tmp_path / 'moe')}", "--enable-return-routed-experts"
-    router, single = servers.start_router("moe-router"), servers.start_sglang("moe-single", *flags)
-    prefill, decode = (servers.start_instance(f"moe-{mode}", mode, *flags, router=router) for mode in ("prefill", "decode"))
-    for server in (single, prefill, decode, router):
-        server.wait()
-    variants = [{}, {"stream": True}, {"routed_experts_start_len": 5}]
-    for number, (path, fields) in enumerate(itertools.product(PATHS[:3], variants)):
-        case = Case(path, build_body(f"experts {number}", path) | fields | {"return_routed_experts": True})
-        assert re.search(r'"routed_experts":"[^"]{500}', case.compare(single.url, router.url).text)
-    assert count_sent_bytes(prefill) > 0
 
 
 @pytest.mark.parametrize("path", ["/server_info", "/get_server_info", "/v1/loads"])

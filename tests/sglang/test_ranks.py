@@ -1,19 +1,58 @@
-"""The router keeps a conversation on one DP rank of a real SGLang prefill instance."""
+"""The router keeps a conversation on one DP rank of a real SGLang prefill instance, and honors the ranks that clients name."""
 
 import json
 import random
 
 import pytest
 
-from tests.sglang.checks import read_tokens
-from tests.sglang.servers import ADMIN_KEY, PAGE_SIZE, ports, wait_until
+from tests.sglang.checks import flush, read_tokens
+from tests.sglang.servers import ADMIN_KEY, PAGE_SIZE, http, ports, wait_until
 from tests.tiny_models import VOCAB_SIZE
-
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 TURN = 4 * PAGE_SIZE
 
 
+def draw_prompts(name):
+    rng = random.Random(name)
+    return [rng.choices(range(VOCAB_SIZE), k=TURN + 1) for _ in range(2)]
+
+
+def find_prefill_ranks(router, decode, prompt):
+    """Return the prefill ranks that have cached a prompt. Afterwards both have."""
+
+    def count_cached(rank):
+        flush(decode)  # Its own hits would count too.
+        return router.generate(prompt, 1, disagg_prefill_dp_rank=rank).json()["meta_info"]["cached_tokens"]
+
+    return list(filter(count_cached, range(2)))
+
+
+@pytest.mark.sglang_ci
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("name", ["routed_dp_rank", "disagg_prefill_dp_rank", "x-data-parallel-rank"])
+def test_batch_is_prefilled_on_the_rank_that_it_names(moe, name, rank):
+    prompts, retries = draw_prompts(f"{name} {rank}"), moe.router.sum_metric("kvferry_request_retries_total")
+    fields, headers = ({}, {name: str(rank)}) if name.startswith("x-") else ({name: rank}, {})
+    body = {"model": "tiny", "prompt": prompts, "max_tokens": 2, "n": 2} | fields
+    response = http.post(moe.router.url + "/v1/completions", json=body, headers=headers)
+    assert response.status_code == 200, response.text
+    assert len(response.json()["choices"]) == 4
+    assert [find_prefill_ranks(moe.router, moe.decode, each) for each in prompts] == [[rank]] * 2
+    assert moe.router.sum_metric("kvferry_request_retries_total") == retries
+
+
+@pytest.mark.sglang_ci
+def test_named_rank_gives_the_same_tokens_with_any_placement(moe, servers):
+    urls, prompts = (f"--prefill={moe.prefill.url}", f"--decode={moe.decode.url}"), draw_prompts("placement")
+    by_load = servers.start_router("by-load", "--engine=sglang", *urls, "--placement=load").wait()
+    expected = read_tokens(moe.router.generate(prompts))
+    for router in (moe.router, by_load):
+        assert [read_tokens(router.generate(prompts, routed_dp_rank=rank)) for rank in range(2)] == [expected] * 2
+    by_load.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.extended
 def test_conversations_stay_on_their_ranks(servers):
     router, options = servers.start_router("router", f"--admin-key={ADMIN_KEY}"), {"SGLANG_CPU_OMP_THREADS_BIND": "0|1"}
     events = json.dumps({"publisher": "zmq", "endpoint": f"tcp://*:{next(ports)}"})
@@ -44,6 +83,12 @@ def test_conversations_stay_on_their_ranks(servers):
         assert (sorted((first, second)), tokens) == ([0, 3 * TURN], same_tokens)
         homes.append(first > 0)
     assert set(homes) == {True, False}
+
+    for prefill_rank, decode_rank in [(0, 0), (1, 1), (0, 1), (1, 0)]:
+        prompts = draw_prompts(f"{prefill_rank} to {decode_rank}")
+        response = router.generate(prompts, routed_dp_rank=decode_rank, disagg_prefill_dp_rank=prefill_rank)
+        assert [each["meta_info"]["dp_rank"] for each in response.json()] == [decode_rank] * 2
+        assert find_prefill_ranks(router, decode, prompts[1]) == [prefill_rank]
 
     def are_found():
         responses = (router.post("/admin/api/LocatePrefix", prefix={"token_ids": prompt}) for prompt in conversations)

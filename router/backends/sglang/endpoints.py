@@ -11,11 +11,13 @@ from kvferry.router.api.bulk import offload
 from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.bodies import parse, read, write
+from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.raw import release
 from kvferry.router.backends.proxy.request import Call
-from kvferry.router.backends.sglang import bodies, samples
+from kvferry.router.backends.sglang import bodies, samples, token_outputs
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.fanout import Fanout
+from kvferry.router.backends.sglang.named_ranks import RANK
 from kvferry.router.backends.sglang.request import SPLIT_PATHS, SglangRequest
 
 __all__ = ["create"]
@@ -62,6 +64,9 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> list[Mapping[str, Any]]
     """Return the body of each sample. This may run in a thread."""
     body = read(raw)
     bodies.sanitize(body, is_confined=exchange.principal.tenant is not None)
+    token_outputs.check(path, body)
+    if RANK_HEADER in exchange.headers and path in SPLIT_PATHS:  # As a header, it would override the field on both instances.
+        body[RANK] = exchange.headers[RANK_HEADER]
     salt = _derive_salt(exchange, body.pop("kv_namespace", None), body.get("cache_salt"))
     if salt and path in SPLIT_PATHS:
         body["cache_salt"] = salt
@@ -92,4 +97,5 @@ def _derive_salt(exchange: Exchange, kv_namespace: object, given: Any) -> str | 
 
 
 def _build_headers(exchange: Exchange) -> dict[str, str]:
-    return {name: value for name, value in relay.build_headers(exchange).items() if not name.startswith(_OVERRIDE_PREFIX)}
+    headers = relay.build_headers(exchange).items()
+    return {name: value for name, value in headers if name != RANK_HEADER and not name.startswith(_OVERRIDE_PREFIX)}

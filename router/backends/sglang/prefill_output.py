@@ -9,12 +9,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.router.backends.proxy.bodies import edit_events, is_set, parse, write
+from kvferry.router.backends.sglang.token_outputs import HIDDEN_STATES, make_refusal
 
 __all__ = ["PrefillOutput", "build_aborted", "is_aborted", "is_needed"]
 
 _DONE = b"data: [DONE]\n\n"
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
+_IDENTITY = ("id", "object", "created", "model")
 # Quotes inside JSON strings are escaped, so generated text cannot match.
+_CLOSING = re.compile(rb'^data: \[DONE\]|"choices":\[\],"usage":\{')  # The events that follow all output of a stream.
 _ABORTED = re.compile(rb'"finish_reason": ?(?:"abort"|\{"type": ?"abort")')
 
 
@@ -25,37 +28,76 @@ def is_needed(body: Mapping[str, Any]) -> bool:
 
 
 class PrefillOutput:
-    """Completes the decode instance's output with the prefill instance's ``response``. ``echoes`` is the request's ``echo``."""
+    """Completes the decode instance's output with the prefill instance's ``response``.
 
-    def __init__(self, response: bytes, *, echoes: bool) -> None:
+    If the first token is also the last, the decode instance runs no forward pass. It then has no routed experts, so the prompt's
+    are all. Nor has it a hidden state, and merging raises InvalidRequestError if the request asks for the last one.
+
+    Args:
+        echoes: The request's ``echo``.
+        hidden_mode: The request's ``return_hidden_states``, if it is set.
+    """
+
+    def __init__(self, response: bytes, *, echoes: bool, hidden_mode: object = None) -> None:
         self._source = parse(response)
         self._echoes = echoes
         self._echoed: set[int] = set()
+        self._hidden_mode = hidden_mode
+        self._lacks_hidden_state: set[int] = set()  # The finished choices, by index.
+        self._is_aborted = self._has_experts = False
+        self._identity: dict[str, Any] = {}  # What all events of an OpenAI stream have in common.
 
     def merge_body(self, raw: bytes) -> bytes:
         with contextlib.suppress(*_MALFORMED):
             body = parse(raw)
             for index, each in enumerate(body if isinstance(body, list) else [body]):
                 self._merge(each, index, is_whole=True)
-            return write(body)
+            raw = write(body)
+        self._check_hidden_states()
         return raw
 
     def merge_events(self, events: bytes) -> bytes:
-        return edit_events(events, lambda event: self._merge(event, event.get("index", 0), is_whole=False))
+        return b"\n\n".join(map(self._merge_event, events.split(b"\n\n")))
+
+    def _merge_event(self, event: bytes) -> bytes:
+        event = edit_events(event, lambda body: self._merge(body, body.get("index", 0), is_whole=False))
+        if not _CLOSING.search(event):
+            return event
+        self._check_hidden_states()
+        if self._has_experts or self._is_aborted or not self._identity:
+            return event
+        self._has_experts, rows = True, (self._source.get("sglext") or {}).get("routed_experts")
+        added = self._identity | {"choices": [], "usage": None, "sglext": {"routed_experts": rows}}
+        return b"data: %b\n\n%b" % (write(added), event) if rows else event
 
     def _merge(self, target: dict[str, Any], index: int, *, is_whole: bool) -> None:
         source = self._source[index] if isinstance(self._source, list) else self._source
+        self._is_aborted |= "error" in target
         if "meta_info" in target:
             _merge_details(source["meta_info"], target["meta_info"], is_last=bool(target["meta_info"].get("finish_reason")))
-        if source.get("sglext") and is_whole:
-            target["sglext"] = target.get("sglext") or {}
-            _merge_details(source["sglext"], target["sglext"], is_last=True)
-        elif source.get("sglext") and "routed_experts" in (target.get("sglext") or ()):
-            _merge_details(source["sglext"], target["sglext"], is_last=False)
+        if "choices" in target:
+            self._identity = self._identity or {name: target[name] for name in _IDENTITY if name in target}
         for choice in target.get("choices", ()):
-            self._merge_choice(source["choices"][choice["index"]], choice)
+            self._merge_choice(source["choices"][choice["index"]], choice, is_whole=is_whole)
+        if source.get("sglext") and is_whole and not self._is_aborted:
+            target["sglext"] = target.get("sglext") or {}
+        if source.get("sglext") and (own := target.get("sglext")) is not None:
+            self._has_experts |= "routed_experts" in own
+            if is_whole or "routed_experts" in own:
+                _merge_details(source["sglext"], own, is_last=is_whole and not self._is_aborted)
 
-    def _merge_choice(self, source: Mapping[str, Any], target: dict[str, Any]) -> None:
+    def _check_hidden_states(self) -> None:
+        if self._lacks_hidden_state:
+            raise make_refusal(HIDDEN_STATES, "the output has one token, and a prefill instance does not return its state")
+
+    def _merge_choice(self, source: Mapping[str, Any], target: dict[str, Any], *, is_whole: bool) -> None:
+        self._is_aborted |= target.get("finish_reason") == "abort"
+        if (target.get("delta") or target).get("hidden_states"):  # A stream sends it after the finish reason.
+            self._lacks_hidden_state.discard(target["index"])
+        elif self._hidden_mode == "last" and target.get("finish_reason") not in (None, "abort"):
+            self._lacks_hidden_state.add(target["index"])
+        elif self._hidden_mode and is_whole:
+            target["hidden_states"] = []  # SGLang's value for one token.
         if target.get("meta_info"):
             _merge_details(source["meta_info"], target["meta_info"], is_last=True)
         if self._echoes and "text" in target and target.get("logprobs") and target["index"] not in self._echoed:
@@ -67,8 +109,11 @@ class PrefillOutput:
 
 def _merge_details(source: Mapping[str, Any], target: dict[str, Any], *, is_last: bool) -> None:
     """Take the prompt's details and whatever the decode instance lacks, whether or not the router knows the field."""
+    was_aborted = isinstance(reason := target.get("finish_reason"), dict) and reason.get("type") == "abort"
     for name, value in source.items():
         own = target.get(name)
+        if name == "routed_experts" and was_aborted and not own:  # SGLang has dropped the output's rows.
+            continue
         if name == "routed_experts" and own is not None:  # Base64 rows, one per token. Each instance has its own tokens'.
             target[name] = base64.b64encode(base64.b64decode(value) + base64.b64decode(own)).decode()
         elif name.startswith("input_") or (own is None and is_last and not isinstance(value, float)):  # Floats are its timings.
@@ -113,7 +158,7 @@ def _abort_generation(body: Any) -> list[Any]:
 
 def _abort_choices(body: dict[str, Any], request: Mapping[str, Any]) -> list[Any]:
     """Mark every choice as aborted, and return the stream's chunks."""
-    identity = {name: body[name] for name in ("id", "object", "created", "model")}
+    identity = {name: body[name] for name in _IDENTITY}
     if identity["object"] == "chat.completion":
         identity["object"] = "chat.completion.chunk"
     chunks = []

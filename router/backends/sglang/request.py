@@ -16,11 +16,12 @@ from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.bodies import find_stream_error, is_set, serialize_prompt, splice
 from kvferry.router.backends.proxy.http.response import Response
-from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
+from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyAttempt, ProxyRequest
-from kvferry.router.backends.sglang import bodies
+from kvferry.router.backends.sglang import bodies, named_ranks, token_outputs
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
+from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_needed
 from kvferry.router.instances import ANY_MODEL, SGLANG, Pair
 from kvferry.router.scheduling.policy import Demand
@@ -32,7 +33,6 @@ SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
 
 # SGLang refuses `return_token_ids` in a chat stream. kvferry's plugin adds the IDs if it sees this header.
 _CHAT_PATH, _CHAT_IDS_HEADER = "/v1/chat/completions", "x-kvferry-token-ids"
-_RANK, _PREFILL_RANK = "routed_dp_rank", "disagg_prefill_dp_rank"
 _TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
 _WRAPPED_TRANSFER_ERROR = re.compile(rb'\{"error": ?\{"message": ?"500: [^"]*KVTransferError')
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
@@ -80,10 +80,15 @@ class SglangRequest(ProxyRequest[SglangBackend]):
 
     def _create_attempt(self, pair: Pair) -> _Attempt:
         attempt, call, flight = _Attempt(self, self._backend, pair), self.call, self.run.feedback.flight
-        if flight and self._backend.history is not None and call.path in SPLIT_PATHS and not bodies.is_batch(call.body):
-            decode, prefill = (call.headers.get(RANK_HEADER, call.body.get(name)) for name in (_RANK, _PREFILL_RANK))
-            named = {pair.prefill.name: decode if prefill is None else prefill, pair.decode.name: decode}
-            attempt.ranks.assign(flight, self._prefixes, named)
+        if call.path not in SPLIT_PATHS:
+            return attempt
+        prefill, decode = (self._backend.monitors[name] for name in pair.key)
+        if is_set(call.body, token_outputs.ROUTED_EXPERTS) and prefill.returns_experts != decode.returns_experts:
+            why = f"of the instances {pair}, only one has --enable-return-routed-experts"
+            raise token_outputs.make_refusal(token_outputs.ROUTED_EXPERTS, why, hint="Start all instances with it.")
+        attempt.named = dict(zip(pair.key, named_ranks.resolve(call.body, prefill.num_ranks, decode.num_ranks), strict=True))
+        if flight and self._backend.history is not None and not bodies.is_batch(call.body):
+            attempt.ranks.assign(flight, self._prefixes, attempt.named)
         return attempt
 
 
@@ -92,6 +97,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         super().__init__(request, backend, pair)
         self._backend, self._sglang_request = backend, request
         self.ranks = RankAssignment(backend.cluster, self._monitors)
+        self.named: dict[str, int | None] = {}  # The rank that the client has named on each instance, if any.
         self._room = 1 + secrets.randbits(62)  # 0 means that no metadata has arrived.
         self._prefilled: asyncio.Future[bytes] | None = None  # The prefill instance's response, or b"" if it failed.
         self._decode_body: Outgoing = b""
@@ -157,11 +163,14 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     def _name_ranks(self) -> tuple[Mapping[str, Any], dict[str, Any]]:
         """Return the body for both instances, and the fields for decode only."""
-        body, fields, ranks = self._body, self._get_decode_fields(), self.ranks.ranks
-        if ranks:
-            fields[_RANK] = ranks.get(self._decode, body.get(_RANK))
-        if self._prefill in ranks:
-            body = {**body, _RANK: ranks[self._prefill], _PREFILL_RANK: ranks[self._prefill]}
+        body = {name: value for name, value in self._body.items() if name not in (RANK, PREFILL_RANK)}
+        body |= token_outputs.adapt(self._call.path, body)
+        fields, ranks = self._get_decode_fields(), {**self.named, **self.ranks.ranks}
+        prefill, decode = ranks[self._prefill], ranks[self._decode]
+        if prefill is not None:  # Without the second field, decode would derive the prefill rank from the room.
+            body |= {RANK: prefill, PREFILL_RANK: prefill}
+        if prefill is not None or decode is not None:
+            fields[RANK] = decode
         return body, fields
 
     async def _open(self, name: str, body: Outgoing | None) -> Response:
@@ -202,7 +211,9 @@ class _Attempt(ProxyAttempt[Monitor]):
         """Wait for the prefill instance's response. If it failed, its error decides what happens to the request."""
         if not (answer := await asyncio.shield(prefilled)):
             await asyncio.Future()
-        self._sglang_request.prefill_output = PrefillOutput(answer, echoes=is_set(self._call.body, "echo"))
+        body = self._call.body
+        hidden_mode = body[token_outputs.HIDDEN_STATES] if is_set(body, token_outputs.HIDDEN_STATES) else None
+        self._sglang_request.prefill_output = PrefillOutput(answer, echoes=is_set(body, "echo"), hidden_mode=hidden_mode)
 
 
 def _find_opening_error(events: bytes) -> str | None:

@@ -46,3 +46,11 @@ def test_other_values_of_n_are_left_to_the_engine(params):
 def test_number_of_samples_is_bounded():
     with pytest.raises(InvalidRequestError, match="at most 128"):
         samples.split("/v1/completions", {"n": 129})
+
+
+@pytest.mark.parametrize("rows", [None, ""])
+def test_aborted_output_without_routed_experts_does_not_get_those_of_the_prompt(rows):
+    decode = {"meta_info": {"finish_reason": {"type": "abort"}} | ({} if rows is None else {"routed_experts": rows})}
+    assert merge({"meta_info": {"routed_experts": encode(b"1234")}}, decode) == decode
+    decode = {"choices": [{"index": 0, "finish_reason": "abort"}]}
+    assert merge({"choices": [{"index": 0}], "sglext": {"routed_experts": encode(b"1234")}}, decode) == decode

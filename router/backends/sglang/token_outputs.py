@@ -1,0 +1,47 @@
+"""Refuses the per-token outputs that a prefill and a decode instance cannot produce as one server would. Pure.
+
+:mod:`prefill_output` completes the others. ``tests/sglang/test_token_outputs.py`` fails if SGLang has one that neither handles.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kvferry.errors import InvalidRequestError
+from kvferry.router.backends.proxy.bodies import is_set
+from kvferry.router.backends.sglang.bodies import is_batch
+
+__all__ = ["HIDDEN_STATES", "ROUTED_EXPERTS", "adapt", "check", "make_refusal"]
+
+HIDDEN_STATES, ROUTED_EXPERTS, _INDEXER_TOPK = "return_hidden_states", "return_routed_experts", "return_indexer_topk"
+
+
+def check(path: str, body: Mapping[str, Any]) -> None:
+    """Raise InvalidRequestError, which names the field, if the response to a request would be wrong or incomplete."""
+    if path == "/generate" and is_set(body, _INDEXER_TOPK):
+        raise make_refusal(_INDEXER_TOPK, "a prefill instance does not return the prompt's rows")
+    has_meta_info = path == "/generate" or (path == "/v1/chat/completions" and is_set(body, "return_meta_info"))
+    if has_meta_info and _wants_all_hidden_states(body):
+        hint = 'For the last state, set it to "last" on /v1/completions or /v1/chat/completions.'
+        raise make_refusal(HIDDEN_STATES, "a prefill instance does not return the prompt's states", hint)
+    if path == "/v1/completions" and is_set(body, ROUTED_EXPERTS) and is_set(body, "stream") and is_batch(body):
+        why = "a stream of several prompts has the rows of only one, and the two instances may choose different ones"
+        raise make_refusal(ROUTED_EXPERTS, why, hint="Use /generate, or send one prompt per request.")
+
+
+def adapt(path: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the fields that the instances get in place of the client's.
+
+    The OpenAI routes return only the last hidden state. Unless told so, they take a decode instance's first for the prompt's.
+    """
+    return {HIDDEN_STATES: "last"} if path.endswith("/completions") and _wants_all_hidden_states(body) else {}
+
+
+def make_refusal(field: str, why: str, hint: str = "") -> InvalidRequestError:
+    return InvalidRequestError(f"{field}: is not available for this request with SGLang", why=why, hint=hint, field=field)
+
+
+def _wants_all_hidden_states(body: Mapping[str, Any]) -> bool:
+    given = body.get(HIDDEN_STATES)
+    return any(mode != "last" and is_set({"": mode}, "") for mode in (given if isinstance(given, list) else [given]))
