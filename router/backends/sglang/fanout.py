@@ -59,6 +59,7 @@ class Fanout:
         for index in pending:
             request = self._create(index) if index else self.first
             request.run.permit.tenant = self.first.run.permit.tenant
+            request.run.client_read_at = self.first.run.client_read_at
             self._requests.append(request)
             try:
                 async with contextlib.aclosing(request.pieces()) as outputs:
