@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
+from typing import NamedTuple
 
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.requests import disable_cascade_attention
@@ -28,6 +29,14 @@ class _Hold:
     num_ranks: int  # that have not released it
 
 
+class _Attempt(NamedTuple):
+    """A prefill since its last preemption. ``is_offered`` is set from its last step on."""
+
+    request: Request
+    num_preemptions: int
+    is_offered: bool
+
+
 class StagingPlanner:
     """The scheduler's part, for an engine with ``num_ranks`` ranks. A cache in the arena needs chunks but no holds."""
 
@@ -39,7 +48,7 @@ class StagingPlanner:
         self._ids = count(1)
         self._holds: dict[int | LoadHold, _Hold] = {}
         self._failed: set[RequestId] = set()  # loads that were held since the last step
-        self._started: dict[RequestId, tuple[int, bool]] = {}  # each prefill's number of preemptions, and whether it is offered
+        self._started: dict[RequestId, _Attempt] = {}
 
     @property
     def has_holds(self) -> bool:
@@ -72,7 +81,7 @@ class StagingPlanner:
                 chunks += self._cut(req_id, request, tables, 0, start) if req_id in started else []
             else:
                 continue
-            self._started[req_id] = request.num_preemptions, offered is not None
+            self._started[req_id] = _Attempt(request, request.num_preemptions, offered is not None)
         copied = [chunk.blocks for chunk in chunks if not chunk.offer_hold]
         hold = self._hold(chain.from_iterable(copied)) if copied and self._is_staged else 0
         return replace(plan, chunks=tuple(chunks), abandoned=abandoned, hold=hold)
@@ -103,12 +112,13 @@ class StagingPlanner:
         return chunks
 
     def _take_abandoned(self, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> tuple[RequestId, ...]:
+        """Return the attempts that have ended without a finished request whose blocks vLLM keeps."""
         abandoned = []
-        for req_id, (num_preemptions, is_offered) in list(self._started.items()):
-            is_finished = req_id not in prefills
-            if is_finished or prefills[req_id][1].num_preemptions != num_preemptions:
+        for req_id, attempt in list(self._started.items()):
+            is_preempted = attempt.request.num_preemptions != attempt.num_preemptions
+            if is_preempted or req_id not in prefills:
                 del self._started[req_id]
-                if not (is_finished and is_offered):
+                if is_preempted or not attempt.is_offered:
                     abandoned.append(req_id)
         return tuple(abandoned)
 

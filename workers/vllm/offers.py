@@ -118,6 +118,7 @@ class Offers:
         # A decode instance that kept its blocks for a preempted prefill could block the hand-offs that let it resume.
         for request in plan.abandoned:
             self._withdraw(self._prefills.get(request), may_return=True)
+            self._completed.discard(request)  # vLLM has freed its blocks, and would fail on a report of them.
         for request in plan.unwanted:
             self._withdraw(self._prefills.get(request))
         for prompt in plan.started:

@@ -18,6 +18,7 @@ from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
     get_adapter,
     get_first_sample_id,
+    has_failed,
     has_plain_prompt,
     has_succeeded,
     is_loading,
@@ -26,7 +27,7 @@ from kvferry.workers.vllm.compat.requests import (
     truncate_prompt,
 )
 from kvferry.workers.vllm.compat.runtime import watch_prefix_cache_resets
-from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, KVCacheBlocks, Request, Step
+from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlocks, Request, Step
 from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
@@ -34,6 +35,7 @@ from kvferry.workers.vllm.legacy.shards import HeadShards
 from kvferry.workers.vllm.legacy.split_scheduler import SplitPoints, choose_split_point
 from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan, digest_of
 from kvferry.workers.vllm.params import Renewals, Source, build_response_params, get_transfer_id, source_of
+from kvferry.workers.vllm.records import Prefill, Record, RequestView
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Topology
 
@@ -45,6 +47,7 @@ log = logging.getLogger(__name__)
 class _Response(NamedTuple):
     """The ``kv_transfer_params`` of a prefill response that vLLM has not sent yet, and what they are built from."""
 
+    request: RequestId
     params: dict[str, Any]
     source: Source
     blocks: list[int]
@@ -82,50 +85,42 @@ class SchedulerSide:
         lease_seconds: float = 60.0,
         can_resume: bool = True,
     ) -> None:
-        self._topology = topology = topology or Topology(tp_size=parts.ranks)
         self.weights = EngineWeights()
-        self._media = media or MediaHasher()
-        self._stale: set[RequestId] = set()  # requests that hold KV from before a weight update
-        self._deferred: dict[RequestId, Request] = {}  # new requests that wait for a check of the weights
-        self._num_unidentified = 0
-        self._sidecars: dict[int, SidecarStatus] = {}  # by rank
-        self._responses: dict[RequestId, _Response] = {}  # of the prefills that the last step finished
+        self.splits = SplitPoints()
         self.store: StoreScheduler
+        self._pool: BlockPool
+        self._engine = engine
+        self._shards = parts
+        self._groups = groups
+        self._step_tokens = step_tokens
+        self._topology = topology = topology or Topology(tp_size=parts.ranks)
+        self._media = media or MediaHasher()
         self._adapters = adapters or AdapterFiles()
-        self._renewals = Renewals(lease_seconds)
         self._hands_off = hands_off
         self._can_resume = can_resume
         self._has_events = has_events
-        self.splits = SplitPoints()
-        self._step_tokens = step_tokens
         is_single_rank = topology.num_ranks == parts.own == 1 and not topology.shares_server
         self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens
-        self._cut: set[RequestId] = set()  # requests whose suffix the decode instance computes
-        self._planned: dict[RequestId, tuple[int, bool]] = {}  # cached tokens, and whether the load overlaps a step
-        self._present: dict[RequestId, Request] = {}  # all unfinished requests
-        self._failed_loads: set[RequestId] = set()  # requests whose load failed, to be skipped once
+        self._sidecars: dict[int, SidecarStatus] = {}  # by rank
+        self._num_unidentified = 0
         self._unverified: tuple[BlockId, ...] = ()  # blocks that depend on the last split prefill's prefix
-        self._has_store = has_store
-        self._groups = groups
-        self._engine = engine
-        self._shards = parts
-        self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}  # requests to hand off, with their transfer IDs
-        # With n above 1, only the first sample of a prompt is handed off.
-        self._transfer_ids: dict[RequestId, RequestId] = {}  # kept until the offer ends, because other samples may arrive late
-        self._other_samples: dict[RequestId, RequestId] = {}  # prefills, with the first sample's transfer ID
-        self._followers: dict[RequestId, RequestId] = {}  # decode requests, with the first sample that they wait for
-        self._offered: dict[RequestId, tuple[tuple[BlockId, ...], ...]] = {}  # the blocks on offer
-        self._started: dict[RequestId, int] = {}  # the number of preemptions before each prefill's latest first step
-        self._pool: BlockPool
-        self._held: dict[RequestId, list[KVCacheBlock]] = {}  # extra references while a peer may read
+
+        self._unfinished: dict[RequestId, Record] = {}
+        self._kept: dict[RequestId, Record] = {}  # finished requests whose blocks vLLM keeps for a hand-off
+        self._requests = RequestView(self._unfinished)
+        self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}  # the unfinished requests to offer, with transfer IDs
+        self._renewals = Renewals(lease_seconds)
+
+        # These collect the next step's work.
         self._loads: list[Load] = []
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
+        self._responses: list[_Response] = []
 
     @property
     def num_requests(self) -> int:
         """The number of unfinished requests in the engine."""
-        return len(self._present)
+        return len(self._unfinished)
 
     def bind_pool(self, pool: BlockPool) -> None:
         """Bind vLLM's block pool."""
@@ -137,30 +132,17 @@ class SchedulerSide:
 
     def add_request(self, request: Request) -> None:
         """Register a new request."""
-        req_id = RequestId(request.request_id)
-        first = RequestId(get_first_sample_id(request))  # With data parallelism it may be on another engine.
-        if first in self._present and self._source(request) is not None:
+        record = Record(RequestId(request.request_id), request, source=self._read_source(request))
+        first_id = RequestId(get_first_sample_id(request))  # With data parallelism it may be on another engine.
+        if record.source is not None and first_id in self._unfinished:
             request.kv_transfer_params = request.kv_transfer_params | {"do_remote_prefill": False}  # Samples may share the dict.
-            self._followers[req_id] = first
-        self._present[req_id] = request
-        if (source := self._source(request)) is not None:
-            self._renewals.add(req_id, source, time.monotonic())
-        # Under HiSparse the KV reaches its transferable blocks only some time after it has been computed.
-        can_offer = self._hands_off and all(group.is_transferred for group in self._groups.members)
-        name = get_transfer_id(request.kv_transfer_params, req_id) if can_offer else None
-        # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
-        if name is not None and request.max_tokens == 1 and can_hold_back(request, self._groups.num_held_back):
-            if first in self._transfer_ids:
-                self._other_samples[req_id] = self._transfer_ids[first]
-            else:
-                self._transfer_ids[req_id] = name
-                self.prefills[req_id] = name, request
-            if self._groups.num_held_back:
-                truncate_prompt(request, request.num_prompt_tokens - self._groups.num_held_back)
-        if self.weights.is_checking:
-            self._deferred[req_id] = request
-        else:
-            self._admit(req_id, request)
+            record.source, record.first_sample = None, first_id
+        if record.source is not None:
+            self._renewals.add(record.id, record.source, time.monotonic())
+        self._plan_prefill(record, self._unfinished.get(first_id) or self._kept.get(first_id))
+        self._unfinished[record.id] = record
+        if not self.weights.is_checking:
+            self._admit(record)
 
     def update_weights(self, reports: Iterable[WeightReport]) -> None:
         """Take in what ranks report of their weights, at start or after a step."""
@@ -168,18 +150,18 @@ class SchedulerSide:
             _log_identity(self.weights.identity)
             self._isolate_stale_kv()
         if not self.weights.is_checking:
-            deferred, self._deferred = self._deferred, {}
-            for req_id, request in deferred.items():
-                self._admit(req_id, request)
+            for record in self._unfinished.values():
+                if not record.is_admitted:
+                    self._admit(record)
 
     def update_sidecars(self, statuses: Mapping[int, SidecarStatus]) -> None:
         """Apply the ranks' reports after their sidecars appeared, disappeared or changed address."""
         self._sidecars.update(statuses)
         self.store.update_ranks({rank: status.store for rank, status in statuses.items()})
         if all(status.has_store for status in self._sidecars.values()):
-            self._has_store, self._may_share = True, False  # A split prefill's suffix would be missing from the store.
+            self._may_share = False  # A split prefill's suffix would be missing from the store.
         # vLLM finishes a step's requests before it delivers that step's reports, but sends the responses afterwards.
-        for response in self._responses.values():
+        for response in self._responses:
             self._fill_params(response)
 
     def take_num_unidentified(self) -> int:
@@ -189,59 +171,61 @@ class SchedulerSide:
 
     def count_external_tokens(self, request: Request, computed: int) -> tuple[int | None, bool]:
         """Return the number of external tokens after ``computed`` (None if pending), and whether they load asynchronously."""
-        req_id, source = RequestId(request.request_id), self._source(request)
-        if self.weights.is_checking or self._awaits_first_sample(req_id):
+        record = self._unfinished[request.request_id]
+        if self.weights.is_checking or self._awaits_first_sample(record):
             return None, False
-        if req_id in self._failed_loads:
-            self._failed_loads.remove(req_id)
+        if record.has_failed_load:
+            record.has_failed_load = False
             return None, False
-        if source is None:
-            self._split_prompt(req_id, request, computed)
+        if record.source is None:
+            self._split_prompt(record, computed)
             stored = self.store.count_stored(request, computed)
             stored = stored and stored * may_reuse_kv(request)  # The store still learns which blocks it lacks.
             return stored, bool(stored)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, self._groups.num_held_back)
-        if self._weight_salt(req_id) is None or not is_usable:
+        if self._get_weight_salt(record) is None or not is_usable:
             return 0, False
-        split_point = self.splits.tokens(req_id, source)
+        split_point = self.splits.tokens(record.id, record.source)
         if split_point is None:
             return None, False
         whole = self._groups.tokens(request.num_prompt_tokens)
         end = min(split_point or whole, whole)
         tokens = max(0, end - computed)
         # Waiting inside a step blocks all other requests, and could deadlock two engines that prefill for each other.
-        is_alone = self._present.keys() == {req_id} and self._may_share
+        is_alone = len(self._unfinished) == 1 and self._may_share
         # Transfers write whole blocks, so an unaligned prefix would overwrite the step's output.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
-        self._planned[req_id] = computed, in_step
+        record.num_cached, record.loads_in_step = computed, in_step
         return tokens, bool(tokens) and not in_step
 
     def plan_load(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
         """Plan the load of ``tokens`` external tokens into the request's newly allocated ``blocks``."""
-        source = self._source(request)
+        record = self._unfinished[request.request_id]
+        record.num_earlier_outputs = request.num_output_tokens
+        source, record.source = record.source, None  # After a preemption the prompt is recomputed locally.
         if source is None:
+            self.store.follow_prompt(request)  # A connector that is listed later may have shortened it since the count.
             if tokens:
                 self.store.read(request, tokens, blocks.get_block_ids())
             return
-        req_id = RequestId(request.request_id)
-        request.kv_transfer_params["do_remote_prefill"] = False  # After a preemption the prompt is recomputed locally.
-        self.splits.ended(req_id)
+        request.kv_transfer_params["do_remote_prefill"] = False
+        self.splits.ended(record.id)
         if not tokens:
-            self.stop_renewing([req_id])
+            self._renewals.discard(record.id)
             self._declined.append(source)
             return
-        start, in_step = self._planned.pop(req_id)
+        start, in_step = record.num_cached, record.loads_in_step
         end = start + tokens  # If vLLM takes fewer tokens than were offered, the digests differ and the prompt is recomputed.
         is_whole = end == self._groups.tokens(request.num_prompt_tokens)
         transferred = request.num_prompt_tokens if is_whole else end
         num_missing = self._groups.count_missing(transferred, start)
         load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), num_missing)
-        digest = self._digest(request, transferred - self._groups.num_held_back)
+        digest = self._compute_digest(record, transferred - self._groups.num_held_back)
         num_cached = load.there * self._groups.block_tokens
         adapter, ends = get_adapter(request), self._groups.find_ends(transferred)
-        self._loads.append(Load(req_id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends))
+        self._loads.append(Load(record.id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends))
         if in_step:
-            self.stop_renewing([req_id])
+            self._renewals.discard(record.id)
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
 
     def list_loaded_groups(self, request: Request) -> tuple[int, ...]:
@@ -261,7 +245,9 @@ class SchedulerSide:
         vLLM schedules them first. With sliding windows, recomputing can need more blocks than receiving, so they could deadlock
         with waiting requests that hold the rest.
         """
-        self._failed_loads.update(filter(self._present.__contains__, map(RequestId, requests)))  # Some may have been aborted.
+        for req_id in map(RequestId, requests):
+            if (record := self._unfinished.get(req_id)) is not None:  # It may have been aborted.
+                record.has_failed_load = True
 
     def evict_failed_split(self) -> None:
         """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache."""
@@ -269,83 +255,95 @@ class SchedulerSide:
 
     def build_plan(self, step: Step) -> StepPlan:
         """Return the ranks' work for this step."""
-        self._unwanted += [req_id for req_id, response in self._responses.items() if not response.params["do_remote_prefill"]]
-        self._responses.clear()
-        prompts, started = [], []
-        for req_id, (name, request) in self.prefills.items():
-            first, count = request.num_computed_tokens, step.num_scheduled_tokens.get(req_id, 0)
-            # After a preemption this offers the prompt again, with its new blocks.
-            if first < request.num_prompt_tokens <= first + count:
-                prompts.append(self._describe(name, request, step.kv_connector_block_state.get_block_ids(req_id)))
-                self._offered[req_id] = prompts[-1].blocks
-            elif count and first < request.num_prompt_tokens and self._started.get(req_id) != request.num_preemptions:
-                started.append(self._describe(name, request, None))
-                self._started[req_id] = request.num_preemptions
-        stored = self.store.build_plan(step, self._present)
-        transfers = tuple(prompts), tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
-        self._loads, self._unwanted, self._declined = [], [], []
+        self._unwanted += [response.request for response in self._responses if not response.params["do_remote_prefill"]]
+        prompts, started = self._offer_prompts(step) if self.prefills else ((), ())
+        stored = self.store.build_plan(step, self._requests)
+        transfers = prompts, tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
+        self._loads, self._unwanted, self._declined, self._responses = [], [], [], []
         renewed = self._renewals.take_due(time.monotonic())
-        return StepPlan(*transfers, stored, self.splits.take_asked(), renewed=renewed, started=tuple(started))
+        return StepPlan(*transfers, stored, self.splits.take_asked(), renewed=renewed, started=started)
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
-        source = self._source(request)
-        if source is not None:  # The request was aborted before allocation.
-            self._declined.append(source)
-        req_id = RequestId(request.request_id)
-        self.store.finish_request(request, blocks, self._weight_salt(req_id) if has_succeeded(request) else None)
-        self._renewals.discard(req_id)
-        self._present.pop(req_id, None)
-        self._deferred.pop(req_id, None)
-        self._stale.discard(req_id)
-        self.splits.ended(req_id)
-        self._planned.pop(req_id, None)
-        self._failed_loads.discard(req_id)
-        is_cut = req_id in self._cut
-        self._cut.discard(req_id)
-        name, _ = self.prefills.pop(req_id, (req_id, None))
-        self._started.pop(req_id, None)
-        self._followers.pop(req_id, None)
-        is_offered = req_id in self._offered
-        if is_offered:
-            self._hold(req_id, self._offered.pop(req_id), blocks)
-            if not has_succeeded(request):
-                self._unwanted.append(req_id)
-                return True, None
-        elif req_id in self._other_samples:  # The response has the params of whichever sample finishes last.
-            name, blocks = self._other_samples.pop(req_id), ([],)
-        else:
-            self._transfer_ids.pop(req_id, None)
+        record = self._unfinished.pop(request.request_id)
+        self.prefills.pop(record.id, None)
+        self._renewals.discard(record.id)
+        self.splits.ended(record.id)
+        if record.source is not None:  # The request was aborted before allocation.
+            self._declined.append(record.source)
+        # An abort counts too: that is how the API server ends a response at a stop string.
+        stores_response = record.holds_response and not has_failed(request)
+        self.store.finish_request(request, blocks, self._get_weight_salt(record) if stores_response else None)
+        prefill, is_kept = record.prefill, record.is_offered
+        if prefill is None or (prefill.is_first and not is_kept):
             return False, None
-        tokens = request.num_prompt_tokens if is_cut else 0
-        source = Source(self._engine, (), name, tokens=tokens, may_share=self._may_share)
+        if is_kept:
+            self._keep(record, prefill, blocks)
+            if not has_succeeded(request):
+                self._unwanted.append(record.id)
+                return True, None
+        tokens = request.num_prompt_tokens if prefill.is_cut else 0
+        source = Source(self._engine, (), prefill.name, tokens=tokens, may_share=self._may_share)
         source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)
-        response = self._responses[req_id] = _Response({}, source, blocks[0])
+        # The response has the params of whichever sample finishes last.
+        self._responses.append(response := _Response(record.id, {}, source, blocks[0] if is_kept else []))
         self._fill_params(response)
-        return is_offered, response.params
+        return is_kept, response.params
 
     def release_sent(self, requests: Iterable[str]) -> None:
-        """Drop the extra block references of requests whose hand-offs have ended."""
+        """Forget the requests whose hand-offs have ended, and drop their extra block references."""
         for req_id in map(RequestId, requests):
-            self._transfer_ids.pop(req_id, None)
-            if req_id in self._held:
-                self._pool.free_blocks(self._held.pop(req_id))
+            if (record := self._kept.pop(req_id, None)) is not None and record.prefill is not None:
+                self._pool.free_blocks(record.prefill.held)
 
-    def _awaits_first_sample(self, req_id: RequestId) -> bool:
+    def _awaits_first_sample(self, record: Record) -> bool:
         """Return whether the first sample has yet to put the prompt into vLLM's prefix cache, where this one will find it."""
-        first = self._present.get(self._followers[req_id]) if req_id in self._followers else None
-        return first is not None and not first.num_output_tokens
+        first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
+        return first is not None and not first.request.num_output_tokens
 
-    def _describe(self, name: RequestId, request: Request, tables: tuple[list[int], ...] | None) -> Prompt:
+    def _plan_prefill(self, record: Record, first_sample: Record | None) -> None:
+        """Prepare a new request's hand-off, if a decode instance will request its KV. A prompt is offered only once."""
+        request, num_held_back = record.request, self._groups.num_held_back
+        # Under HiSparse the KV reaches its transferable blocks only some time after it has been computed.
+        can_offer = self._hands_off and all(group.is_transferred for group in self._groups.members)
+        name = get_transfer_id(request.kv_transfer_params, record.id) if can_offer else None
+        # A request that keeps decoding could be preempted, and its blocks reused while a peer reads them.
+        if name is None or request.max_tokens != 1 or not can_hold_back(request, num_held_back):
+            return
+        if first_sample is not None and first_sample.prefill is not None:
+            record.prefill = Prefill(first_sample.prefill.name, is_first=False)
+        else:
+            record.prefill = Prefill(name)
+            self.prefills[record.id] = name, request
+        if num_held_back:
+            truncate_prompt(request, request.num_prompt_tokens - num_held_back)
+
+    def _offer_prompts(self, step: Step) -> tuple[tuple[Prompt, ...], tuple[Prompt, ...]]:
+        """Return the prompts that a step completes, and those that it only starts. A preempted one is offered again."""
+        completed, started = [], []
+        for req_id, count in step.num_scheduled_tokens.items():
+            record = self._unfinished[req_id]
+            request, prefill = record.request, record.prefill
+            if prefill is None or not prefill.is_first or request.num_computed_tokens >= request.num_prompt_tokens:
+                continue
+            if request.num_computed_tokens + count >= request.num_prompt_tokens:
+                completed.append(self._describe(record, prefill, step.kv_connector_block_state.get_block_ids(req_id)))
+                prefill.attempt, prefill.blocks = request.num_preemptions, completed[-1].blocks
+            elif prefill.attempt != request.num_preemptions:
+                started.append(self._describe(record, prefill, None))
+                prefill.attempt, prefill.blocks = request.num_preemptions, ()
+        return tuple(completed), tuple(started)
+
+    def _describe(self, record: Record, prefill: Prefill, tables: tuple[list[int], ...] | None) -> Prompt:
         """Return the prompt that a prefill offers. Its block ``tables`` are known in its last step."""
-        req_id, groups, length = RequestId(request.request_id), self._groups, request.num_prompt_tokens
+        request, groups, length = record.request, self._groups, record.request.num_prompt_tokens
         whole = length + groups.num_held_back
         return Prompt(
-            req_id,
-            name,
+            record.id,
+            prefill.name,
             () if tables is None else groups.blocks(tables, whole),
-            self._digest(request, length),
-            length if req_id in self._cut else 0,
+            self._compute_digest(record, length),
+            length if prefill.is_cut else 0,
             get_adapter(request),
             groups.has_all_tokens,
             Namespace(request.cache_salt or ""),
@@ -364,22 +362,22 @@ class SchedulerSide:
             response.params.clear()
             response.params.update(do_remote_prefill=False, do_remote_decode=False)
 
-    def _admit(self, req_id: RequestId, request: Request) -> None:
+    def _admit(self, record: Record) -> None:
         """Start the store lookup for a new request, under the weights that will compute it."""
-        weights = self._weight_salt(req_id)
+        record.is_admitted, weights = True, self._get_weight_salt(record)
         if weights is None:
             self._num_unidentified += 1
-        elif not (request.kv_transfer_params or {}).get("do_remote_prefill"):
-            self.store.add_request(request, weights)
+        elif not (record.request.kv_transfer_params or {}).get("do_remote_prefill"):
+            self.store.add_request(record.request, weights)
 
-    def _weight_salt(self, req_id: RequestId) -> str | None:
-        return None if req_id in self._stale else self.weights.identity.salt
+    def _get_weight_salt(self, record: Record) -> str | None:
+        return None if record.is_stale else self.weights.identity.salt
 
-    def _digest(self, request: Request, num_tokens: int) -> bytes:
+    def _compute_digest(self, record: Record, num_tokens: int) -> bytes:
         """Return the hand-off digest for the first ``num_tokens`` of the prompt. The worker adds the adapter."""
-        digest = digest_of(request.prompt_token_ids and request.prompt_token_ids[:num_tokens])
-        digest = with_field(digest, Field.WEIGHTS, self._weight_salt(RequestId(request.request_id)))
-        return with_field(digest, Field.MEDIA, self._media.identify(request))
+        tokens = record.request.prompt_token_ids
+        digest = with_field(digest_of(tokens and tokens[:num_tokens]), Field.WEIGHTS, self._get_weight_salt(record))
+        return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
         """Operators reset the prefix cache around a weight update, including one that the workers could not observe."""
@@ -393,25 +391,23 @@ class SchedulerSide:
         """Keep KV of the previous weights from being handed off or stored under the new identity, through vLLM's prefix cache."""
         self.store.reset()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
-        for req_id, request in self._present.items():
-            if request.num_computed_tokens or is_loading(request):
-                self._stale.add(req_id)
+        for record in self._unfinished.values():
+            if record.request.num_computed_tokens or is_loading(record.request):
+                record.is_stale = True
                 # Its later blocks build on stale ones. A salt of its own hides them from all other requests.
-                request.cache_salt = uuid.uuid4().hex
-                rehash_blocks(request)
+                record.request.cache_salt = uuid.uuid4().hex
+                rehash_blocks(record.request)
 
-    def _hold(self, req_id: RequestId, transferred: tuple[tuple[BlockId, ...], ...], blocks: tuple[list[int], ...]) -> None:
-        """Take references on offered blocks that vLLM has just freed because they left the sliding window."""
-        if not any(self._groups.windows):
-            return
-        left = set(chain.from_iterable(blocks))
-        freed = [self._pool.blocks[block] for block in chain.from_iterable(transferred) if block not in left]
-        if freed:
-            self._pool.touch(freed)
-            self._held[req_id] = freed
+    def _keep(self, record: Record, prefill: Prefill, blocks: tuple[list[int], ...]) -> None:
+        """Keep a finished prefill, with references on the offered blocks that vLLM has freed because they left the window."""
+        self._kept[record.id] = record
+        if any(self._groups.windows):
+            left = set(chain.from_iterable(blocks))
+            prefill.held = [self._pool.blocks[block] for block in chain.from_iterable(prefill.blocks) if block not in left]
+            self._pool.touch(prefill.held)
 
-    def _source(self, request: Request) -> Source | None:
-        """Return the source of a request's KV, or None if it has none or the source is unusable."""
+    def _read_source(self, request: Request) -> Source | None:
+        """Return the source of a new request's KV, or None if it has none or the source is unusable."""
         try:
             source = source_of(request.kv_transfer_params) if self._hands_off else None
         except InvalidRequestError as error:
@@ -427,15 +423,16 @@ class SchedulerSide:
         self._declined.append(source)
         return None
 
-    def _split_prompt(self, req_id: RequestId, request: Request, computed: int) -> None:
+    def _split_prompt(self, record: Record, computed: int) -> None:
         """Truncate a prefill request at its split point, if split prefill applies."""
-        is_wanted = req_id in self.prefills and request.kv_transfer_params.pop("may_share", False)
-        if not (is_wanted and self._may_share and has_plain_prompt(request)):
+        request, prefill = record.request, record.prefill
+        if prefill is None or not (prefill.is_first and request.kv_transfer_params.pop("may_share", False)):
             return
-        tokens = choose_split_point(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
-        if tokens < request.num_prompt_tokens:
-            truncate_prompt(request, tokens)
-            self._cut.add(req_id)
+        if self._may_share and has_plain_prompt(request):
+            tokens = choose_split_point(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
+            if tokens < request.num_prompt_tokens:
+                truncate_prompt(request, tokens)
+                prefill.is_cut = True
 
 
 def _log_identity(identity: WeightIdentity) -> None:

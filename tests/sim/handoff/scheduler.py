@@ -197,6 +197,7 @@ class Instance:
             if request.tables and self._random.random() < request.preempt:
                 self._pool.free_blocks(chain(*request.tables))
                 request.tables, request.num_preemptions, request.preempt = [], request.num_preemptions + 1, request.preempt / 4
+                request.is_offered = False
             elif budget and (is_new := not request.tables) | (request.num_computed_tokens < request.num_prompt_tokens):
                 if is_new:
                     self._allocate(request)

@@ -68,7 +68,7 @@ _SCHEDULER = (
     Need(f"{_REQUEST}skip_reading_external_kv | {_REQUEST}skip_reading_prefix_cache", "to know which requests may reuse KV"),
     *_need(
         "vllm.v1.request:RequestStatus.",
-        "FINISHED_STOPPED FINISHED_LENGTH_CAPPED WAITING_FOR_REMOTE_KVS",
+        "FINISHED_STOPPED FINISHED_LENGTH_CAPPED FINISHED_ERROR WAITING_FOR_REMOTE_KVS",
         "to know how a request ended",
     ),
     *_need("vllm.v1.core.block_pool:BlockPool.", "blocks touch free_blocks", "to keep blocks while they are copied"),

@@ -13,6 +13,7 @@ __all__ = [
     "disable_cascade_attention",
     "get_adapter",
     "get_first_sample_id",
+    "has_failed",
     "has_plain_prompt",
     "has_succeeded",
     "is_loading",
@@ -25,6 +26,10 @@ __all__ = [
 
 def has_succeeded(request: Request) -> bool:
     return request.status.name in ("FINISHED_STOPPED", "FINISHED_LENGTH_CAPPED")
+
+
+def has_failed(request: Request) -> bool:
+    return bool(request.status.name == "FINISHED_ERROR")
 
 
 def get_first_sample_id(request: Request) -> str:

@@ -125,25 +125,33 @@ def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **hand
 
     ``handlers`` are named after the worker's methods. ``run_unobserved`` gets those that may write to parameters directly.
     """
-    extension = worker.vllm_config.parallel_config.worker_extension_cls
-    members = inspect.getmembers(pkgutil.resolve_name(extension), inspect.isfunction) if extension else []
-    unobserved = ("apply_model", "reset_weights", *(name for name, _ in members if not name.startswith("_")))
-    for method, handler in (dict.fromkeys(unobserved, run_unobserved) | handlers).items():
+    for method, handler in (dict.fromkeys(_list_unobserved(worker.vllm_config), run_unobserved) | handlers).items():
         if hasattr(worker, method):
             intercept(worker, method, handler)
     intercept(worker.get_model(), "load_weights", load)
 
 
 def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
-    """Call ``on_update`` whenever the engine core that is being created asks its workers to complete a weight update."""
+    """Call ``on_update`` whenever the engine core that is being created does something after which the weights may differ.
+
+    That includes resuming after a pause or sleep, during which a trainer may have written to shared memory.
+    """
+    if not hasattr(core := find_on_stack("EngineCore"), "collective_rpc"):
+        return
+    methods = {*_WEIGHT_RPCS, *_list_unobserved(core.vllm_config)}
 
     def call(original: Handler, /, method: object, *args: Any, **kwargs: Any) -> Any:
-        if method in _WEIGHT_RPCS:
+        if not isinstance(method, str) or method in methods:
             on_update()
         return original(method, *args, **kwargs)
 
-    if hasattr(core := find_on_stack("EngineCore"), "collective_rpc"):
-        intercept(core, "collective_rpc", call)
+    def resume(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
+        on_update()
+        return original(*args, **kwargs)
+
+    intercept(core, "collective_rpc", call)
+    if hasattr(core, "resume_scheduler"):
+        intercept(core, "resume_scheduler", resume)
 
 
 def watch_adapter_loads(manager: Any, handler: Handler) -> None:
@@ -154,3 +162,10 @@ def watch_adapter_loads(manager: Any, handler: Handler) -> None:
 def watch_prefix_cache_resets(pool: BlockPool, handler: Handler) -> None:
     """The connector's own ``reset_cache`` is called only if the operator asks for an external reset too."""
     intercept(pool, "reset_prefix_cache", handler)
+
+
+def _list_unobserved(engine: Any) -> tuple[str, ...]:
+    """Return the worker methods that may write to parameters directly, given the ``VllmConfig``."""
+    extension = engine.parallel_config.worker_extension_cls
+    members = inspect.getmembers(pkgutil.resolve_name(extension), inspect.isfunction) if extension else []
+    return ("apply_model", "reset_weights", *(name for name, _ in members if not name.startswith("_")))

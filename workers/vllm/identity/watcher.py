@@ -4,8 +4,8 @@ vLLM does not tell connectors about weight updates, so the watcher intercepts th
 ``load_weights``. It checksums tensors on their way in, where they are not yet sharded or packed for a kernel: the result is the
 same for any tensor-parallel size, and covers weights that cannot be read back afterwards.
 
-Code that writes to parameters directly is detected by checksumming the parameters again after a prefix cache reset and after any
-worker call that can run such code. The weights are then unknown until the operator names them or a complete update follows.
+Code that writes to parameters directly is detected by checksumming the parameters again after a prefix cache reset, a pause or
+sleep, and any worker call that can run such code. The weights are then unknown until the operator names them or a complete update follows.
 """
 
 from __future__ import annotations
@@ -70,6 +70,7 @@ class WeightWatcher:
             worker,
             load=self._load,
             run_unobserved=self._run_unobserved,
+            compile_or_warm_up_model=self._warm_up,
             reload_weights=self._reload,
             start_weight_update=self._start_session,
             finish_weight_update=self._finish_session,
@@ -79,8 +80,8 @@ class WeightWatcher:
         worker.kvferry_set_weight_version = self.set_version
 
     def start(self) -> WeightReport:
-        """Take the first checksum of the parameters, after vLLM's warm-up, and return the initial report."""
-        self._baseline = self._checksum_parameters()
+        """Return the report for a handshake. vLLM repeats that after waking, when the weights may have changed."""
+        self._ensure_baseline()
         return self.report
 
     def refresh(self, view: WeightView) -> bool:
@@ -123,6 +124,10 @@ class WeightWatcher:
             self._history.reset(unknown("the model's parameters were modified directly"))
         return self._history.identity
 
+    def _ensure_baseline(self) -> None:
+        """Checksum the parameters unless an earlier checksum still has to be compared with them."""
+        self._baseline = self._baseline or self._checksum_parameters()
+
     def _checksum_parameters(self) -> str | None:
         if self._is_asleep:  # their device memory is unmapped, and reading it would crash the worker
             return self._baseline
@@ -159,14 +164,23 @@ class WeightWatcher:
         self._may_have_changed = True
         return method(*args, **kwargs)
 
+    def _warm_up(self, warm_up: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Take the first checksum. A rank without a handshake would otherwise miss a write before its first step."""
+        result = warm_up(*args, **kwargs)
+        self._ensure_baseline()
+        return result
+
     def _sleep(self, sleep: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        self._ensure_baseline()
         self._is_asleep = True
         sleep(*args, **kwargs)
 
     def _wake_up(self, wake_up: Callable[..., None], tags: list[str] | None = None) -> None:
         wake_up(tags)
+        self._may_have_changed = True  # Trainers write between waking the weights and waking the KV cache.
         if tags is None or "weights" in tags:
-            self._is_asleep, self._may_have_changed = False, True
+            self._is_asleep = False
+            self._ensure_baseline()
 
     def _reload(
         self,

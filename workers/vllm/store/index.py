@@ -12,7 +12,7 @@ import struct
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -214,7 +214,7 @@ class _Index:
         except Exception:  # The request's later orders must still run.
             log.exception("KV store call failed: %s", logs.shown(request=order.request))
         if isinstance(order, Find | Reserve):  # The request cannot be scheduled without an answer.
-            self._post(StoreReport(answers=(answer,)))
+            self._post(StoreReport(answers=(replace(answer, number=prompt.find.number if prompt else 0),)))
 
     async def _find(self, prompt: _Prompt) -> Answer | None:
         find, inputs, chains, access = prompt.find, prompt.find.inputs, self._chains, self._access

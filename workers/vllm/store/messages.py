@@ -90,6 +90,7 @@ class Find:
         skip_restore: The engine has all the blocks and only writes.
         skip_peer_fetch: The router chose to recompute whatever this host does not store.
         generation: Increases whenever all KV events have been retracted.
+        number: Tells it from earlier lookups of the same request, whose answers may still arrive.
     """
 
     request: RequestId
@@ -99,6 +100,7 @@ class Find:
     skip_peer_fetch: bool = False
     retention_seconds: float = 0.0
     generation: int = 0
+    number: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +138,7 @@ class Answer:
     Attributes:
         slots: The pool's blocks for the part, of which the first ``num_cached`` are filled. None if it cannot serve the part.
         hit: For a Find, the last boundary at which the prompt can resume. ``tail`` holds its tail.
+        number: That of the prompt's Find.
     """
 
     pool: str
@@ -146,6 +149,7 @@ class Answer:
     hit: int = 0
     tail: tuple[BlockId, ...] = ()
     adapter_digest: str = ""
+    number: int = 0
 
 
 @dataclass(frozen=True, slots=True)

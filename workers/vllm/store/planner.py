@@ -15,7 +15,7 @@ from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.types import KVCacheBlock
 from kvferry.workers.vllm.store.blocks import EngineBlocks, Noted
 from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Copy, Find, Order, Release, Reserve, Seal, StoreReport
+from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Copy, Find, Inputs, Order, Release, Reserve, Seal, StoreReport
 
 __all__ = ["StorePlanner", "Tables"]
 
@@ -103,6 +103,11 @@ class StorePlanner:
     def has(self, request: RequestId) -> bool:
         """Return whether a request uses the store."""
         return request in self._requests
+
+    def get_inputs(self, request: RequestId) -> Inputs | None:
+        """Return what a request was looked up with, if it uses the store."""
+        prompt = self._requests.get(request)
+        return None if prompt is None else prompt.find.inputs
 
     def count_units(self, request: RequestId) -> int:
         """Return the last boundary that a request's lookup covers, or 0. A streamed prompt can grow beyond it."""
@@ -217,7 +222,7 @@ class StorePlanner:
 
     def _take_answer(self, answer: Answer) -> None:
         prompt = self._prompts.get(answer.request)
-        if prompt is None or not prompt.is_usable or answer.pool not in prompt.pools:
+        if prompt is None or not prompt.is_usable or answer.number != prompt.find.number or answer.pool not in prompt.pools:
             return
         answers = prompt.answers.setdefault(answer.part, {})
         if answer.part == CHAIN and (answer.slots is None or any(_differ(answer, other) for other in answers.values())):

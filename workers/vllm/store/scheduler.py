@@ -63,6 +63,7 @@ class StoreScheduler:
         self._loop: asyncio.AbstractEventLoop
         self._offered: dict[RequestId, int] = {}  # the tokens that vLLM had when it was offered more
         self._outputs = (RequestId(f"output-{name}-{number}") for name in (secrets.token_hex(4),) for number in count())
+        self._lookups = count(1)
         self._wait_seconds = _WAIT_SECONDS
 
     @property
@@ -122,9 +123,24 @@ class StoreScheduler:
             self._planner.look_up(find)
             self._send_orders()
 
+    def follow_prompt(self, request: Request) -> None:
+        """Look a request up again if another connector has shortened its prompt, as NIXL does for recurrent models.
+
+        The first lookup could resume at or behind the new end, and would store blocks that are never completed.
+        """
+        name, chains = RequestId(request.request_id), self.chains
+        if (inputs := self._planner.get_inputs(name)) is None:
+            return
+        before, now = len(inputs.token_ids), request.num_prompt_tokens
+        if now // chains.unit_tokens < before // chains.unit_tokens or chains.find_max_hit(now) < chains.find_max_hit(before):
+            self._planner.finish(name)
+            self.add_request(request, inputs.weights)
+            self._send_orders()
+
     def count_stored(self, request: Request, num_cached: int) -> int | None:
         """Return the number of stored tokens after the first ``num_cached``, or None while the lookup is pending."""
         name = RequestId(request.request_id)
+        self.follow_prompt(request)
         while (hit := self._planner.get_hit(name)) is None and self._collect(may_wait=True):
             pass
         if hit is None:
@@ -206,7 +222,8 @@ class StoreScheduler:
             Namespace(request.cache_salt or ""), tuple(request.all_token_ids[:num_tokens]), weights, media, adapter, digest
         )
         names = tuple(request.block_hashes[: num_tokens // unit]) if self._has_events and not (adapter or media) else ()
-        return Find(name, inputs, names, skips is None, bool(skips), read_retention_seconds(request), self._generation)
+        retention = read_retention_seconds(request)
+        return Find(name, inputs, names, skips is None, bool(skips), retention, self._generation, next(self._lookups))
 
     def _collect(self, *, may_wait: bool) -> bool:
         """Apply the results of this process's indexes, and return whether there was an answer."""

@@ -1,0 +1,90 @@
+"""What the scheduler side knows about each request. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.compat.types import KVCacheBlock, Request
+from kvferry.workers.vllm.params import Source
+
+__all__ = ["Prefill", "Record", "RequestView"]
+
+
+@dataclass(slots=True, eq=False)
+class Prefill:
+    """The hand-off of a request on the prefill instance.
+
+    Attributes:
+        name: The transfer ID.
+        is_first: False for the later samples of a prompt. Their responses name the first sample's offer, and they make none.
+        is_cut: Whether the decode instance computes the prompt's suffix.
+        attempt: The request's number of preemptions when it was last offered.
+        blocks: The offered blocks of each KV cache group, once that attempt has reached its last step.
+        held: Offered blocks that vLLM has freed, on which the connector keeps a reference until the hand-off ends.
+    """
+
+    name: RequestId
+    is_first: bool = True
+    is_cut: bool = False
+    attempt: int | None = None
+    blocks: tuple[tuple[BlockId, ...], ...] = ()
+    held: Sequence[KVCacheBlock] = ()
+
+
+@dataclass(slots=True, eq=False)
+class Record:
+    """One request, from its arrival until it has finished and its hand-off has ended.
+
+    Attributes:
+        source: The prefill instance that has its KV, until that is requested or declined.
+        first_sample: The sample that receives the prompt's KV instead of this one.
+        is_admitted: False while it waits for a check of the weights.
+        is_stale: Whether it has held KV from before a weight update.
+        has_failed_load: Whether a load has failed and the request has not yielded its place since.
+        num_cached: The number of tokens that vLLM had when it was last offered a hand-off.
+        loads_in_step: Whether that hand-off overlaps with the step that computes the suffix.
+        num_earlier_outputs: The number of its output tokens when vLLM last allocated its blocks.
+    """
+
+    id: RequestId
+    request: Request
+    prefill: Prefill | None = None
+    source: Source | None = None
+    first_sample: RequestId | None = None
+    is_admitted: bool = False
+    is_stale: bool = False
+    has_failed_load: bool = False
+    num_cached: int = 0
+    loads_in_step: bool = False
+    num_earlier_outputs: int = 0
+
+    @property
+    def is_offered(self) -> bool:
+        """Whether the ranks offer the blocks that it holds now. A preemption frees them and ends the offer."""
+        return self.prefill is not None and bool(self.prefill.blocks) and self.prefill.attempt == self.request.num_preemptions
+
+    @property
+    def holds_response(self) -> bool:
+        """Whether its blocks have the KV of all its tokens but the last.
+
+        After a preemption they have none, and vLLM counts a load as computed before it ends. A new token proves the opposite.
+        """
+        return bool(self.request.num_computed_tokens and self.request.num_output_tokens > self.num_earlier_outputs)
+
+
+class RequestView(Mapping[RequestId, Request]):
+    """vLLM's requests in a table of records."""
+
+    def __init__(self, records: Mapping[RequestId, Record]) -> None:
+        self._records = records
+
+    def __getitem__(self, req_id: RequestId) -> Request:
+        return self._records[req_id].request
+
+    def __iter__(self) -> Iterator[RequestId]:
+        return iter(self._records)
+
+    def __len__(self) -> int:
+        return len(self._records)
