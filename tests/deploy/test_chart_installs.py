@@ -7,21 +7,21 @@ import pytest
 import yaml
 from cryptography import x509
 
+from tests import released
 from tests.deploy.helm import CHART, HelmError, decode, list_pod_templates
 from tests.deploy.test_chart import ALL_VALUES, NIXL
 
-RELEASE = "7078a28"
 STORE = {"storeBytes": "1Gi", "diskBytes": "16Gi", "diskVolume": {"persistent": True, "storageClass": "local-nvme"}}
 MONITORING = {"serviceMonitor": True, "prometheusUrl": "http://prometheus.monitoring:9090"}
 
 
-@pytest.fixture(scope="module")
-def released_chart(tmp_path_factory):
+@pytest.fixture(scope="module", params=released.COMMITS[1:])
+def released_chart(tmp_path_factory, request):
     folder, git = tmp_path_factory.mktemp("released"), shutil.which("git") or pytest.skip("needs git")
     paths = ("docker", "tests/deploy/all-values.yaml")
-    archive = subprocess.run([git, "archive", RELEASE, *paths], cwd=CHART.parents[1], capture_output=True, check=False)
+    archive = subprocess.run([git, "archive", request.param, *paths], cwd=CHART.parents[1], capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"needs commit {RELEASE} in the git history")
+        pytest.skip(f"needs commit {request.param} in the git history")
     subprocess.run([shutil.which("tar"), "-x"], input=archive.stdout, cwd=folder, check=True)
     return folder / "docker/chart"
 

@@ -229,9 +229,10 @@ async def test_requests_and_lost_instances_are_reported(tmp_path, nodes):
 
 
 @pytest.mark.slow
-async def test_released_sidecars_can_be_searched_and_changed(tmp_path):
+@pytest.mark.parametrize("commit", [released.COMMIT, released.COMMITS[-1]])
+async def test_released_sidecars_can_be_searched_and_changed(tmp_path, commit):
     async with admin_api(tmp_path) as admin:
-        daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released"))
+        daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released", commit))
         admin.sidecars.stack.push_async_callback(daemon.close)
         await daemon.ready(admin.router.directory)
         await eventually(admin.router.router.cluster.registry.nodes, "the sidecar is listed", 60)

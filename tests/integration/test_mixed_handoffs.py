@@ -84,13 +84,18 @@ class Versions:
         assert not any("Traceback" in sidecar.log.read_text() for sidecar in self.sidecars.values())
 
 
-@pytest.fixture(scope="module")
-def latest(tmp_path_factory):
+def mark_pair(pair):
+    """CI has each kind of instance hand off to a current one, and leaves out the pairs without one."""
+    return () if "new/new" in pair else pytest.mark.extended
+
+
+@pytest.fixture(scope="module", params=released.COMMITS[1:])
+def versions(tmp_path_factory, request):
     with ExitStack() as stack:
-        yield Versions(tmp_path_factory.mktemp("latest"), "7078a28", stack)
+        yield Versions(tmp_path_factory.mktemp("versions"), request.param, stack)
 
 
-@pytest.mark.parametrize("pair", PAIRS, ids="-".join)
+@pytest.mark.parametrize("pair", [pytest.param(pair, marks=mark_pair(pair), id="-".join(pair)) for pair in PAIRS])
 @pytest.mark.parametrize(
     ("kinds", "tp_sizes", "max_tp_size"),
     [
@@ -104,13 +109,14 @@ def latest(tmp_path_factory):
     ],
     ids=str,
 )
-def test_latest_release(latest, pair, kinds, tp_sizes, max_tp_size):
-    latest.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
+def test_later_releases(versions, pair, kinds, tp_sizes, max_tp_size):
+    versions.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
 
 
-def test_latest_release_under_mtls(tmp_path):
+@pytest.mark.parametrize("commit", [pytest.param("7078a28", marks=pytest.mark.extended), "fed1a3c"])
+def test_later_releases_under_mtls(tmp_path, commit):
     with ExitStack() as stack:
-        versions = Versions(tmp_path, "7078a28", stack, f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}")
+        versions = Versions(tmp_path, commit, stack, f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}")
         for instance, kind in itertools.product(INSTANCES, ("staged", "client")):
             versions.hand_off_and_back((instance, "new/new"), (kind, kind))
 
