@@ -94,6 +94,7 @@ class Countdown:
 
     def cancel(self) -> None:
         self._timer.cancel()
+        self._on_expiry = lambda: None  # Its owner usually refers to this object, which would be a reference cycle.
 
     def _step(self) -> None:
         self._num_steps -= 1

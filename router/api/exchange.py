@@ -40,6 +40,7 @@ from kvferry.router.api.sse import DONE
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.cluster import Cluster
 from kvferry.router.dispatch import Run
+from kvferry.router.lag import Countdown
 
 __all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
 
@@ -148,6 +149,8 @@ class Exchange:
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
     """
 
+    _idle: Countdown  # Limits the time until the body has arrived and the request has a run.
+
     def __init__(self, admission: Admission, endpoint: Endpoint, request: web.Request) -> None:
         self.id = secrets.token_hex(12)
         self.principal = get_principal(request)
@@ -167,7 +170,7 @@ class Exchange:
         self.request = request
         self.tenant = ""
         self.run: Run[Any] | None = None
-        self._timeout = asyncio.timeout(min(admission.total_seconds, self.idle_seconds))
+        self._timeout = asyncio.timeout(admission.total_seconds if admission.total_seconds < math.inf else None)
         self._is_serving = self._is_aborted = False
         self._sending: Outgoing = b""  # The events of a send() that has not finished.
         self._num_sent_bytes = 0
@@ -187,9 +190,14 @@ class Exchange:
         self._end_idle_timeout()
 
     def _end_idle_timeout(self) -> None:
+        self._idle.cancel()
         if not self._is_aborted and not self._timeout.expired():
             seconds = self.deadline + _GRACE_SECONDS - self._admission.cluster.clock.now()
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds if seconds < math.inf else None)
+
+    def _expire(self) -> None:
+        if not self._timeout.expired():
+            self._timeout.reschedule(0)
 
     def abort(self) -> None:
         if self._is_serving and not self._timeout.expired():
@@ -201,7 +209,11 @@ class Exchange:
         self._is_serving = True
         try:
             async with self._timeout:
-                await self._endpoint.handle(self, await self._read_body())
+                self._idle = Countdown(self.idle_seconds, self._expire)
+                try:
+                    await self._endpoint.handle(self, await self._read_body())
+                finally:
+                    self._idle.cancel()
         except web.HTTPRequestEntityTooLarge:
             message = f"the request body exceeds the limit of {self._admission.max_body_bytes} bytes (--max-body-bytes)"
             self.respond(plain_error_response(413, message, "request_too_large"), "too_large")
@@ -230,16 +242,18 @@ class Exchange:
         self.response, self.outcome = response, outcome
 
     async def start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
-        self.response.headers.update({**headers, "x-request-id": self.id})
+        self.response.headers.extend(headers)
+        self.response.headers["x-request-id"] = self.id
         if self.request.version < HttpVersion11:  # Without chunks, only closing the connection ends the body.
             self.response.force_close()
         await self.response.prepare(self.request)
         self.delivery.start()
 
-    async def start_websocket(self) -> web.WebSocketResponse:
+    async def start_websocket(self, headers: Mapping[str, str] = {}) -> web.WebSocketResponse:
         """Accept the client's WebSocket handshake. Pings replace the idle timeout, because a session may be silent."""
         self._end_idle_timeout()
         self.response = socket = web.WebSocketResponse(heartbeat=_PING_SECONDS, max_msg_size=self._admission.max_body_bytes)
+        socket.headers.extend(headers)
         socket.headers["x-request-id"] = self.id
         await socket.prepare(self.request)
         self.outcome = "ok"  # Disconnecting is the normal end of a session.

@@ -15,9 +15,9 @@ from aiohttp import web
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api import sse
 from kvferry.router.api.exchange import Exchange
+from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import edit_events, has_final_event, parse, write
-from kvferry.router.backends.proxy.client import filter_headers
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.blame import EngineError

@@ -19,10 +19,11 @@ from kvferry.router import steps
 from kvferry.router.api import sse
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
+from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.base import Attempt, Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_json, is_set, measure_prompt
-from kvferry.router.backends.proxy.client import filter_headers, quote_response
+from kvferry.router.backends.proxy.client import quote_response
 from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
@@ -113,7 +114,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.run: Run[bytes] = Run(id_, self, backend.cluster, rules, arrived, idle_seconds)
         self.call = call
         self.status = 200
-        self.headers: dict[str, str] = {}
+        self.headers: Mapping[str, str] = {}
         self.is_stream = self.is_chunked = False
         self.refusal: bytes | None = None
         self.prefill_usage: dict[str, Any] | None = None
@@ -203,7 +204,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._body = request.call.body
         self._journal = request.journal
         self._continuation: Continuation | None = None
-        self._refusals: dict[str, tuple[bytes, int, dict[str, str]]] = {}  # Body, status and headers, by instance.
+        self._refusals: dict[str, tuple[bytes, int, Mapping[str, str]]] = {}  # Body, status and headers, by instance.
         self._is_decoding = self._has_output = False
         self._report: asyncio.Future[HandoffReport | None] | None = None
 

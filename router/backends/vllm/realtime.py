@@ -41,9 +41,9 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
         name = exchange.log_fields["decode"] = flight.pair.decode.name
         started = backend.cluster.clock.now()
         try:
-            engine, _accepted = await backend.monitors[name].client.open_websocket(PATH, headers)
+            engine, accepted = await backend.monitors[name].client.open_websocket(PATH, headers)
             async with engine:
-                client = await exchange.start_websocket()
+                client = await exchange.start_websocket(_filter_handshake(accepted))
                 await asyncio.gather(_copy(client, engine), _copy(engine, client))
             return
         except WSServerHandshakeError as refusal:
