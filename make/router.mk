@@ -1,11 +1,19 @@
 ROUTER_TESTS ?= tests/unit/router $(wildcard tests/integration/test_router_*.py)
 ROUTER_RUNS := $(addprefix test-router-,native native-tls python python-tls)
-$(foreach run,test-router $(ROUTER_RUNS),$(eval PACKAGES.$(run) := $(PACKAGES.test)))
+$(foreach run,test-router sim-streams sanitize-router $(ROUTER_RUNS),$(eval PACKAGES.$(run) := $(PACKAGES.test)))
 
-.PHONY: test-router $(ROUTER_RUNS)
+.PHONY: test-router $(ROUTER_RUNS) sim-streams sanitize-router
 
 test-router: $(ROUTER_RUNS) ## run the router's tests over the native and the Python relay, without and with TLS
 
 $(ROUTER_RUNS): setup
 	$(if $(findstring python,$@),KVFERRY_NATIVE=off KVFERRY_REQUIRE_CORE=,KVFERRY_REQUIRE_CORE=1) \
 		$(PYTEST) $(PARALLEL) $(if $(findstring tls,$@),--router-tls) $(ROUTER_TESTS) $(ARGS)
+
+sim-streams: setup ## relay SEEDS (200) new random streams per route and relay, and check them with a standard parser; SEED=n starts at n
+	KVFERRY_TEST_STREAM_SEEDS=$(SEEDS) $(PYTEST) $(PARALLEL) --timeout=0 $(if $(SEED),,--randomly-seed=$(shell date +%s)) \
+		tests/integration/test_router_stream_generator.py $(ARGS)
+
+sanitize-router: setup ## run a router under ASan whose HTTP and HTTPS clients leave at every stage; DISCONNECTS (600) of each
+	$(if $(DISCONNECTS),KVFERRY_TEST_DISCONNECTS=$(DISCONNECTS)) PYTHON=$(BIN)/python tests/sanitizers/run address \
+		$(if $(DISCONNECTS),--timeout=0) tests/integration/test_router_disconnects.py $(ARGS)

@@ -1,5 +1,5 @@
 // libFuzzer harness for the router's event filter. An input's first byte selects the rules and the framing, and its second the
-// size of a read. Besides memory errors, it detects a result that depends on that size, and bytes that are lost or invented.
+// size of a read. Besides memory errors, it detects a result that depends on that size, and data that is lost or invented.
 // tests/unit/router/test_native_relay.py compares the filter with the Python relay.
 #include "relay/events.hpp"
 
@@ -37,6 +37,16 @@ std::string unframe(std::string chunks) {
     return payloads;
 }
 
+// Returns the value of each data line.
+std::vector<std::string> list_data(const std::string& stream) {
+    std::vector<std::string> values;
+    for (size_t start = 0, end; (end = stream.find_first_of("\r\n", start)) != Bytes::npos; start = end + 1) {
+        std::string line = stream.substr(start, end - start);
+        if (line.rfind("data:", 0) == 0) values.push_back(line.substr(line[5] == ' ' ? 6 : 5));
+    }
+    return values;
+}
+
 // Returns the output, and leaves all input that was not relayed in the filter.
 std::string run(EventFilter& filter, Bytes input, size_t read_size) {
     std::string output;
@@ -65,7 +75,9 @@ extern "C" int LLVMFuzzerTestOneInput(const uint8_t* data, size_t size) {
     size_t num_consumed = input.size() - whole.unread.size();
     REQUIRE(input.substr(num_consumed) == whole.unread);
     std::string sent = unframe(output), consumed = unframe(input.substr(0, num_consumed));
-    REQUIRE((rules.records && rules.hides_ids) || sent == consumed);
-    REQUIRE(consumed.find(R"("finish_reason":")") == Bytes::npos && consumed.find(R"("prompt_token_ids":[)") == Bytes::npos);
+    REQUIRE((rules.records && rules.hides_ids) || list_data(sent) == list_data(consumed));
+    REQUIRE(sent.find('\r') == Bytes::npos && whole.record.num_sent == list_data(sent).size());
+    for (const std::string& data : list_data(consumed))
+        REQUIRE(data.find(R"("finish_reason":")") == Bytes::npos && data.find(R"("prompt_token_ids":[)") == Bytes::npos);
     return 0;
 }

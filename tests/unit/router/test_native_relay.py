@@ -3,16 +3,19 @@
 import contextlib
 import select
 import socket
+from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry.router.api.sse import BlockReader, normalize, split_events
 from kvferry.router.backends.proxy.bodies import has_final_event
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.sglang.bodies import DIALECT as SGLANG
 from kvferry.router.backends.vllm.bodies import DIALECT as VLLM
 from kvferry.transfer.native import Relay
+from tests.fakes import sse
 
 pytestmark = pytest.mark.skipif(Relay is None, reason="the native core is not in use")
 
@@ -41,8 +44,9 @@ def frame(payload):
     return b"%x\r\n%b\r\n" % (len(payload), payload)
 
 
-def split_events(payload):
-    return [event + b"\n\n" for event in payload.split(b"\n\n")[:-1]]
+def read_in_python(payload):
+    """Return each event and comment in normal form."""
+    return [block for batch in normalize(BlockReader().feed(payload)) for block in split_events(batch.text)]
 
 
 def relay(data, journal=None, read_size=1 << 15):
@@ -76,11 +80,30 @@ def test_output_and_journal_match_the_python_relay(tokens, mutants, settings, re
     output, left = relay(b"".join(map(frame, payloads)), journal, read_size)
     [count] = [count for count in range(len(payloads) + 1) if b"".join(map(frame, payloads[count:])) == left]
     assert count >= len(tokens)
-    events = [event for payload in payloads[:count] for event in split_events(payload)]
-    assert b"".join(events) == b"".join(payloads[:count])
+    events = [event for payload in payloads[:count] for event in read_in_python(payload)]
+    assert sse.parse(b"".join(events)) == sse.parse(b"".join(payloads[:count]))
     assert not any(has_final_event(event) or event.startswith((b'data: {"error"', b"data: [")) for event in events)
     assert output == b"".join(map(frame, filter(None, map(expected.record, events) if expected else events)))
     assert not journal or vars(journal) == vars(expected)
+
+
+def test_any_line_ends_and_comments_match_the_python_relay(run_seed):
+    num_relayed = 0
+    for seed in range(run_seed, run_seed + 200):
+        rng, journal, expected = Random(seed), Journal({}, VLLM), Journal({}, VLLM)
+        payloads = sse.Writer(rng).write(sse.parse(b"".join(rng.choices(TOKENS, k=6))))
+        output, left = relay(b"".join(map(frame, payloads)), journal, rng.randint(200, 2000))
+        [count] = [count for count in range(len(payloads) + 1) if b"".join(map(frame, payloads[count:])) == left]
+        blocks = [each if each.startswith(b":") else expected.record(each) for each in read_in_python(b"".join(payloads[:count]))]
+        assert (output, vars(journal)) == (b"".join(map(frame, filter(None, blocks))), vars(expected)), seed
+        num_relayed += count
+    assert num_relayed > 300
+
+
+@pytest.mark.parametrize("line_end", [b"\n", b"\r\n", b"\r"])
+def test_standard_line_ends_and_comments_stay_on_the_thread(line_end):
+    payloads = [each.replace(b"\n", line_end) for each in (b"data:{}\n\n", b": ping\n\n", b"\n:\ndata: {}\n\n")]
+    assert relay(b"".join(map(frame, payloads))) == (b"".join(map(frame, (b"data: {}\n\n", b": ping\n\n", b"data: {}\n\n"))), b"")
 
 
 @pytest.mark.parametrize(

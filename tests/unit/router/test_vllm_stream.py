@@ -12,6 +12,7 @@ from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.stream import read_events
 
 END = b"0\r\n\r\n"
+A, B, C = (b'data: {"%b":100}\n\n' % name for name in (b"a", b"b", b"c"))
 
 
 def frame(payload):
@@ -68,40 +69,40 @@ async def relay(packets, rng=None):
 
 
 async def test_tokens_after_the_first_take_the_fast_path():
-    outputs = await relay([frame(b"a\n\n"), frame(b"b\n\n"), frame(b"c\n\n"), END])
-    assert outputs == [(b"a\n\n", False), (b"b\n\n", True), (b"c\n\n", True), (b"", False)]
+    outputs = await relay([frame(A), frame(B), frame(C), END])
+    assert outputs == [(A, False), (B, True), (C, True)]
 
 
 async def test_payload_that_looks_like_a_chunk_is_not_forwarded():
-    inner = frame(b"b\n\n")
-    outputs = await relay([frame(b"a\n\n"), b"%x\r\nx\n\n" % (3 + len(inner)), inner, b"\r\n", END])
-    assert b"".join(events for events, _ in outputs) == b"a\n\nx\n\n" + inner
+    inner = frame(B)
+    outputs = await relay([frame(A), b"%x\r\n%b" % (len(C + inner), C), inner, b"\r\n", END])
+    assert outputs == [(A, False), (C, False), (B, False)]  # Its size is a field without meaning.
 
 
 async def test_a_chunk_that_the_reader_has_yet_to_take_is_not_overtaken():
     async with open_response() as (response, connection):
         outputs = []
-        batches = read_events(response, lambda chunk: outputs.append(chunk[3:-2]) or True)
+        batches = read_events(response, lambda chunk: outputs.append(chunk.partition(b"\r\n")[2][:-2]) or True)
         reading = asyncio.ensure_future(anext(batches))
         await asyncio.sleep(0)
-        for packet in (frame(b"a\n\n"), frame(b"b\n\n")):
+        for packet in (frame(A), frame(B)):
             connection.data_received(packet)
         outputs.append((await reading)[0])
-        for packet in (frame(b"c\n\n"), END):
+        for packet in (frame(C), END):
             connection.data_received(packet)
         outputs += [events async for events, _ in batches]
-    assert b"".join(outputs) == b"a\n\nb\n\nc\n\n"
+    assert b"".join(outputs) == A + B + C
 
 
 async def test_a_chunk_after_the_start_of_its_size_is_not_forwarded():
-    payload = b"x" * 17 + b"\n\n"
-    outputs = await relay([frame(b"a\n\n") + b"1", frame(b"b\n\n"), payload[5:] + b"\r\n", END])
-    assert outputs == [(b"a\n\n", False), (b"b\n\n", False), (b"\r\n" + payload[5:], False), (b"", False)]
+    payload = B + b"\r\n" + b"\n" * (0x100 - 2 - len(C)) + C
+    outputs = await relay([frame(A) + b"1", b"%02x\r\n%b\r\n" % (len(B), B), payload[len(B) + 2 :] + b"\r\n", END])
+    assert outputs == [(A, False), (B, False), (C, False)]
 
 
 async def test_a_lost_connection_raises():
     with pytest.raises(PeerUnavailableError, match="disconnected during its response"):
-        await relay([frame(b"a\n\n"), frame(b"b\n\n")])
+        await relay([frame(A), frame(B)])
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -111,8 +112,8 @@ async def test_any_segmentation_preserves_whole_events(seed):
         return [whole[start:end] for start, end in pairwise(sorted({0, *ends, *rng.sample(range(len(whole)), 20), len(whole)}))]
 
     rng = Random(seed)
-    events = [b"data: %d\n\n" % rng.randrange(3) for _ in range(200)]
+    events = [b'data: {"a":%d}\n\n' % rng.randrange(3) for _ in range(200)]
     outputs = await relay([*recut([frame(each) for each in recut(events)]), END], rng)
     assert b"".join(each for each, _ in outputs) == b"".join(events)
-    assert all(each.endswith(b"\n\n") for each, _ in outputs[:-1])
+    assert all(each.endswith(b"\n\n") for each, _ in outputs)
     assert any(is_fast for _, is_fast in outputs)
