@@ -1,0 +1,73 @@
+"""``python -m tests.sim.store`` runs many new seeds, or replays one with its trace."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import re
+import sys
+import traceback
+from contextlib import nullcontext
+from dataclasses import replace
+
+if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
+    # The product iterates over sets of keys, whose order a replay must repeat.
+    os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
+
+from kvferry import open_files
+from tests.sim.many import new_seeds
+from tests.sim.store.plan import draw_plan
+from tests.sim.store.planted import PLANTED, plant
+from tests.sim.store.world import World
+
+_SEEDS_PER_PROCESS = 20
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="make sim-store", description="Simulate the KV store.")
+    parser.add_argument("--seeds", type=int, default=200, help="the number of seeds")
+    parser.add_argument("--first", type=int, help="the first seed; by default a random one")
+    parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
+    parser.add_argument("--plant", choices=PLANTED, help="plant this bug, and stop at the first seed that finds it")
+    options = parser.parse_args()
+    seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
+    seeds = seeds if options.seed is None else range(options.seed, options.seed + 1)
+    open_files.raise_limit()
+    gc.disable()
+    warm_up = World(replace(draw_plan(1), faults=())).run()  # The children inherit what it imports and caches.
+    num_broken = 0
+    with plant(options.plant) if options.plant else nullcontext():
+        for first in range(0, len(seeds), _SEEDS_PER_PROCESS):
+            num_broken += _run_in_child(seeds[first : first + _SEEDS_PER_PROCESS], options, [warm_up])
+            if options.plant and num_broken:
+                return 1
+    print(f"{num_broken} of the seeds {seeds.start} to {seeds.stop - 1} violate an invariant")
+    return 1 if num_broken else 0
+
+
+def _run_in_child(seeds, options, worlds):
+    """Return the number of seeds that fail. A run leaves suspended tasks and threads behind, so ``worlds`` keeps it."""
+    if child := os.fork():
+        return abs(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    num_broken = 0
+    for seed in seeds:
+        worlds.append(world := World(draw_plan(seed), is_traced=options.seed is not None))
+        try:
+            world.run()
+        except Exception:  # noqa: BLE001 - reported with its seed
+            world.violations.append(traceback.format_exc())
+        if options.seed is not None:
+            print(*world.trace, world.plan, *world.violations, sep="\n", flush=True)
+        elif world.violations:
+            print(f"seed {seed}: {world.violations[0]}", flush=True)
+        if not options.plant:
+            num_broken += bool(world.violations)
+        elif any(re.match(PLANTED[options.plant].symptom, each) for each in world.violations):
+            print(f"seed {seed} finds the planted bug", flush=True)
+            os._exit(1)
+    os._exit(num_broken)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,341 @@
+"""The operating system and network under real sidecars and clients: sockets, shared memory, clocks and an object store.
+
+The sidecar's parts that the store does not use are replaced by stubs. Arenas and their descriptors are real.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import fcntl
+import os
+import secrets
+import socket
+import struct
+import time
+from concurrent import futures
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from random import Random
+from types import SimpleNamespace
+
+import numpy as np
+
+from kvferry.clock import SystemClock
+from kvferry.kvstore import arena as arenas
+from kvferry.kvstore.daemon import sidecar, threads
+from kvferry.kvstore.daemon.attachment import sockets
+from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter
+from kvferry.kvstore.daemon.pools import base, members
+from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
+from kvferry.kvstore.daemon.replication.replicator import Replicator
+from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, objects, restorer, slots
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.eviction import policy_of
+from kvferry.kvstore.objects import bucket
+from kvferry.proto.codec import framed, rpc
+from kvferry.transfer.engine import Engine
+from kvferry.transfer.protocol.wire import Identity
+from kvferry.types import Path as DataPath
+from kvferry.workers.client import jobs, operations, store
+from kvferry.workers.session import attachment, holds
+from tests.sim.control_net import TICK, ControlNet
+from tests.sim.data_net import DataNet, DataPort, SimLink, SimTransport
+from tests.sim.faults import NONE
+from tests.sim.loop import Life, current
+from tests.sim.nodes import run_link
+from tests.sim.store.drives import FileSystem
+from tests.sim.store.plan import BLOCK_BYTES
+
+MAX_RETRY_SECONDS = 2.0
+POLL_SECONDS = 0.5
+_UNLOCK_ALL = struct.pack("hhqqi4x", fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0)
+
+
+class _Stub:
+    """Accepts every call that a sidecar makes to a part that is left out."""
+
+    advertised = bound_host = tcp_rails = ""
+    descriptors = None
+
+    def __init__(self, *_, **__):
+        self.memories = []
+
+    def __getattr__(self, name):
+        return lambda *_, **__: []
+
+    async def run(self, *_):
+        pass
+
+
+class _AsyncStub(_Stub):
+    async def close(self):
+        pass
+
+
+class _Pipe:
+    """One end of a Unix stream socket, as an asyncio transport."""
+
+    def __init__(self, net, process, protocol):
+        self._net = net
+        self._process = process
+        self._protocol = protocol
+        self._is_closed = False
+        self._last = 0.0
+        self.other = None
+        process.at_end(self.abort)
+        protocol.connection_made(self)
+
+    def is_closing(self):
+        return self._is_closed
+
+    def write(self, data):
+        self.other.deliver(self.other.receive, data)
+
+    def abort(self):
+        if not self._is_closed:
+            self._is_closed = True
+            self._net.at(self._net.loop.time(), self._process, self._protocol.connection_lost, None)
+            self.other.deliver(self.other.abort)
+
+    def deliver(self, callback, *arguments):
+        self._last = max(self._last + TICK, self._net.loop.time() + self._net.latency())
+        self._net.at(self._last, self._process, callback, *arguments)
+
+    def receive(self, data):
+        if not self._is_closed:
+            self._protocol.get_buffer(0)[: len(data)] = data
+            self._protocol.buffer_updated(len(data))
+
+
+class ObjectStore:
+    """Replaces ``obstore``. ``objects`` has the content of each name."""
+
+    def __init__(self, random):
+        self.objects = {}
+        self._random = random
+
+    async def head_async(self, _, name):
+        await self.get_async(_, name)
+
+    async def get_async(self, _, name):
+        await asyncio.sleep(0.02 * self._random.random())
+        if name not in self.objects:
+            raise FileNotFoundError(name)
+        return SimpleNamespace(bytes_async=partial(asyncio.sleep, 0, self.objects[name]))
+
+    async def put_async(self, _, name, parts, **__):
+        await asyncio.sleep(0.02 * self._random.random())
+        self.objects[name] = b"".join(parts)
+
+    async def delete_async(self, _, name):
+        await asyncio.sleep(0.02 * self._random.random())
+        self.objects.pop(name, None)
+
+    def damage(self):
+        for name, data in self.objects.items():
+            if self._random.random() < 0.8:
+                at = self._random.randrange(len(data))
+                self.objects[name] = data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]
+
+
+class Machine:
+    """What all processes of a run share. ``stores`` lists every pool generation with its process."""
+
+    def __init__(self, plan, loop, random, root, log):
+        self.net = ControlNet(loop, random, NONE, log)
+        self.files = FileSystem(root, loop, random, plan.io_seconds)
+        self.bucket = ObjectStore(random)
+        self.stores = []
+        self._plan = plan
+        self._loop = loop
+        self._random = random
+        self._data = DataNet(loop, random, NONE, self.net.latency, self.net.parted, self.net.at)
+        self._directory = EmbeddedDirectory(SystemClock())
+        self._listeners = {}  # the process and handler of each Unix socket other than gRPC's
+        self._arenas = []
+        self._doorbell = os.eventfd(0)
+
+    @contextmanager
+    def installed(self):
+        patches = [each for each in self._list_patches() if hasattr(*each[:2])]  # A release has fewer constants.
+        originals = [(target, name, vars(target)[name]) for target, name, _ in patches]
+        for patch in patches:
+            setattr(*patch)
+        try:
+            yield
+        finally:
+            for original in originals:
+                setattr(*original)
+            self.files.close()
+            os.close(self._doorbell)
+            for arena in self._arenas:
+                arena.close()
+
+    def _list_patches(self):
+        loop, random, plan, threading = self._loop, self._random, self._plan, self._loop.make_threading()
+        unused = ("FabricMonitor", "Exporter", "LinkService", "DeviceSocket", "OfferSocket")
+        return [
+            *self.files.list_patches(),
+            *_list_released_patches(),
+            *((sidecar, name, _Stub) for name in unused),
+            *((module, "threading", threading) for module in (threads, disk_threads, disk_blocks)),
+            (sidecar, "Prober", _AsyncStub),
+            (sidecar, "DataPort", self._open_data_port),
+            (sidecar, "SocketDir", _name_sockets),
+            (sidecar, "PoolMemory", self._allocate),
+            (sidecar, "MemorySocket", self._open_memory_socket),
+            (sidecar, "serve_framed", self._serve_framed),
+            (sidecar, "EmbeddedDirectory", lambda _: self._directory),
+            (sidecar, "SystemRandom", lambda: random),
+            (base, "DoorbellReader", self._open_doorbell),
+            (attachment, "Doorbell", _Stub),
+            (SimLink, "_require_bounded", lambda *_: None),
+            (arenas, "socket", SimpleNamespace(**{**vars(socket), "socket": self._connect_memory})),
+            (arenas, "Arena", partial(self._map, arenas.Arena)),
+            (framed.FramedChannel, "try_connect", self._connect_framed),
+            (rpc, "connect", self.net.connect),
+            (rpc, "new_server", self._create_server),
+            (rpc, "bind", lambda server, address, advertise="": server.bind(address)),
+            (bucket, "obstore", self.bucket),
+            (bucket, "_open", lambda _: None),
+            (bucket, "Random", lambda: random),
+            (disk_threads, "SimpleQueue", loop.make_queue),
+            (futures, "wait", loop.wait_for_futures),
+            (time, "monotonic", loop.time),
+            (secrets, "token_bytes", random.randbytes),
+            (secrets, "token_hex", lambda size: random.randbytes(size).hex()),
+            (atexit, "register", lambda _: None),
+            (jobs, "_start_loop", lambda _: loop),
+            (operations, "FORK_GUARD", _Stub()),
+            (slots, "BATCH_BYTES", plan.batch_blocks * BLOCK_BYTES),
+            (store, "_MAX_INLINE_BYTES", 0 if "threads" in plan.features else 1 << 30),
+            *((part, "run", _Stub.run) for part in (Announcer, Reporter, Replicator) if "peer" not in plan.features),
+            # Polling less often saves most of a run's CPU time.
+            (disk, "_POLL_SECONDS", POLL_SECONDS),
+            (disk, "_BUSY_POLL_SECONDS", POLL_SECONDS / 2),
+            (disk, "_MAX_RETRY_SECONDS", MAX_RETRY_SECONDS),
+            (objects, "_POLL_SECONDS", POLL_SECONDS),
+            (attachment, "_RETRY_SECONDS", POLL_SECONDS),
+            (store, "_RETRY_SECONDS", POLL_SECONDS),
+            (restorer, "_RETRY_SECONDS", 0.2),
+            (members, "_POLL_SECONDS", POLL_SECONDS),
+            (holds, "_RETRY_SECONDS", 0.2),
+        ]
+
+    def _open_doorbell(self, *_):
+        reader = _Stub()
+        reader.descriptors, reader._thread = (self._doorbell, self._doorbell), _Stub()
+        return reader
+
+    def _open_data_port(self, *_):
+        port = _Stub()
+        port.advertised = f"{current().name}:data"
+        return port
+
+    def _map(self, kind, fd, size, backing):
+        """Map an arena. When a process dies, the kernel drops the locks of its descriptors."""
+        arena = kind(fd, size, backing)
+        arena.touch = lambda: None
+        self._arenas.append(arena)
+        if backing is arenas.ArenaKind.ATTACHED:
+            current().at_end(lambda: arena.fd < 0 or fcntl.fcntl(arena.fd, fcntl.F_OFD_SETLK, _UNLOCK_ALL))
+        return arena
+
+    def _allocate(self, config, nbytes, *_):
+        fd, process = os.memfd_create("arena"), current()
+        os.ftruncate(fd, nbytes)
+        arena = arenas.Arena(fd, nbytes, arenas.ArenaKind.MEMFD)
+
+        def open_generation(node, layout, fingerprint, settled):
+            port = DataPort(self._data, process, Identity(node.address, layout, fingerprint), np.asarray(arena.array))
+            port.require_held = port.require_held_to_read = lambda _: None  # `make sim` checks transfers.
+            policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
+            quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}
+            numbers, clock = GrantNumbers(Random(self._random.random())), node.clock
+            port.store = Store(layout, fingerprint, numbers, clock, port, 0, settled, policy=policy, quotas=quotas)
+            self.stores.append((process, port.store))
+            self._data.ports[node.endpoint.tcp] = port
+            paths = {path: SimTransport(self._data, path, port) for path in (DataPath.SHM, DataPath.TCP)}
+            start = partial(run_link, process)
+            engine = Engine(node.address, layout, paths, config.path, node.endpoint.host, clock, self._random, start)
+            regions = SimpleNamespace(memory=lambda _: arena.array)
+            return PoolGeneration(regions, port.store, engine, port)
+
+        return SimpleNamespace(arena=arena, open_generation=open_generation, close=lambda: None)
+
+    def _open_memory_socket(self, path, *arguments):
+        machine = self
+
+        class Listener(sockets._Listener):
+            def __init__(self, *_):
+                self._socket = _Stub()
+
+            async def _accept_all(self, serve):
+                machine._listeners[str(path)] = current(), serve
+
+        return type("MemorySocket", (sockets.MemorySocket, Listener), {})(path, *arguments)
+
+    @contextmanager
+    def _connect_memory(self, *_):
+        """Yield a client socket whose ``connect`` returns once the sidecar has responded."""
+        ours, theirs = socket.socketpair()
+
+        def connect(path):
+            process, serve = self._listeners[path]
+
+            def register(wake):
+                process.start(serve(theirs)).add_done_callback(wake, context=process.context.copy())
+                process.at_end(wake)
+
+            self._loop.pause(self.net.latency())
+            if process.life is not Life.DEAD:
+                self._loop.block(register)
+            theirs.close()
+
+        with ours, theirs:
+            yield SimpleNamespace(settimeout=lambda _: None, connect=connect, recvmsg=ours.recvmsg)
+
+    @asynccontextmanager
+    async def _serve_framed(self, directory, handlers):
+        connections = set()
+        by_name = {method.method: handler for method, handler in handlers}
+        self._listeners[str(directory)] = current(), partial(framed._Served, by_name, connections)
+        yield
+
+    async def _connect_framed(self, directory):
+        process, serve = self._listeners[str(directory)]
+        if process.life is Life.DEAD:
+            return None
+        channel = framed.FramedChannel()
+        ours, theirs = _Pipe(self.net, current(), channel), _Pipe(self.net, process, serve())
+        ours.other, theirs.other = theirs, ours
+        return channel
+
+    async def _create_server(self, services, *_, **__):
+        def bind(address):
+            if address.startswith("unix:"):
+                self.net.listen(current(), address, services)
+                return address
+            call = SimpleNamespace(route="store0", peer="simulated", remaining_seconds=lambda: 3.0)
+            routed = [(method, lambda request, _, serve=serve: serve(request, call)) for method, serve in services[0]]
+            self.net.listen(current(), f"{current().name}:control#store0", [routed])
+            return f"{current().name}:control"
+
+        async def do_nothing(*_):
+            pass
+
+        return SimpleNamespace(bind=bind, start=do_nothing, stop=do_nothing)
+
+
+def _name_sockets(path):
+    names = {name: path / f"{name}.sock" for name in ("control", "memory", "device", "data", "offers", "engine")}
+    return SimpleNamespace(path=path, close=lambda: None, **names)
+
+
+def _list_released_patches():
+    """Make released clients leave their locks on the arena unclaimed. The released sidecar takes none."""
+    if (locks := getattr(arenas, "arena_locks", None)) is None:
+        return []
+    claim = locks.claim
+    return [(locks, "claim", lambda *arguments: current().is_released or claim(*arguments))]

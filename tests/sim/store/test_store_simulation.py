@@ -1,0 +1,37 @@
+"""The store keeps its promises under faults, and the simulation finds the bugs that are planted in it."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.sim.store.planted import PLANTED
+
+
+def simulate(*arguments):
+    """Run the simulation in its own process, because it replaces functions of ``os`` and fixes the hash seed."""
+    command = [sys.executable, "-m", "tests.sim.store", *arguments]
+    return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [0, 100])
+def test_invariants_hold_in_random_plans(first):
+    done = simulate(f"--first={first}", "--seeds=100")
+    assert done.returncode == 0, f"replay a seed with `make sim-store SEED=n`:\n{done.stdout}{done.stderr}"
+    assert done.stdout.startswith("0 of the seeds")
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("name", PLANTED)
+def test_planted_bug_is_found(name):
+    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
+
+
+@pytest.mark.slow
+def test_a_seed_replays_exactly():
+    first, second = (simulate("--seed=10").stdout for _ in range(2))
+    assert "round of" in first
+    assert first == second

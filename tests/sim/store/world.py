@@ -1,0 +1,420 @@
+"""One run: rounds of concurrent calls, during which faults strike, and quiet moments in which the store must be useful."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shutil
+import tempfile
+import traceback
+from contextlib import contextmanager
+from contextvars import Context
+from pathlib import Path
+from random import Random
+
+from kvferry.errors import KvferryError
+from kvferry.proto.codec import api
+from kvferry.types import member_owner
+from tests.sim.loop import Life, StuckError, current
+from tests.sim.store.calls import Calls
+from tests.sim.store.hosts import TIMEOUT_SECONDS, Host, Tenant
+from tests.sim.store.machine import MAX_RETRY_SECONDS, POLL_SECONDS, Machine
+from tests.sim.store.oracle import Chain, Media, Value
+from tests.sim.store.threads import ThreadLoop
+
+_SHM = "/dev/shm"  # noqa: S108 - for a private directory
+_SESSION_SECONDS = 7.0  # after which a sidecar ends the session of a frozen client
+_WRITE_SECONDS = 2.0  # after which an idle disk has written everything
+_MAX_OVERTAKING_READS = 30
+_LASTING_FAULTS = ("fail", "read_only", "stall", "slow_open", "fill_up")
+
+
+class World:
+    """``violations`` lists what went wrong. While ``is_calm``, no fault is in effect, and so no call may fail."""
+
+    def __init__(self, plan, *, is_traced=False):
+        self.plan = plan
+        self.random = Random(f"run {plan.seed}")
+        self.loop = ThreadLoop(self.random)
+        self.violations = []
+        self.trace = []
+        self.is_calm = True
+        self._is_traced = is_traced
+        self._is_over = False
+        self._is_disturbed = False  # by a fault other than a dead drive
+        self._has_failed_drives = False
+        self._stopping = None
+        self._calls = Calls(self)
+        self._items = []
+        self._frozen = []
+        self._all_clients = []
+
+    def run(self):
+        root = self._root = Path(tempfile.mkdtemp(prefix="kvferry-sim-", dir=_SHM if os.access(_SHM, os.W_OK) else None))
+        self._machine = Machine(self.plan, self.loop, self.random, root, lambda _: None)
+        try:
+            with self._machine.installed(), self._capturing_logs():
+                try:
+                    self.loop.run_until_complete(self._play())
+                except StuckError as error:
+                    self.violate(f"stuck: {error}")
+                finally:
+                    self.violations += self.loop.errors
+                    self._is_over = True
+        finally:
+            shutil.rmtree(root, ignore_errors=True)
+        return self
+
+    def log(self, line):
+        if self._is_traced and not self._is_over:
+            line = line.replace(str(self._root), "")
+            self.trace.append(f"{self.loop.time():9.4f} {getattr(current(), 'name', '-'):8} {line}")
+
+    def violate(self, what, error=None):
+        if not self._is_over:
+            self.violations.append(what)
+            self.log(what + "".join(traceback.format_exception(error) if error else ()))
+
+    async def _play(self):
+        plan, random = self.plan, self.random
+        self._host = Host("near", plan, self.loop, self._machine, self.violate)
+        self._hosts = [self._host, *[Host("far", plan, self.loop, self._machine, self.violate)] * ("peer" in plan.features)]
+        owners = [("a", "m"), ("b", "n" if "two_models" in plan.features else "m")]
+        for _ in range(plan.num_chains):
+            self._items.append(
+                self._calls.make_chain(*random.choice(owners), random.randint(1, plan.max_chain_blocks), self._items)
+            )
+        self._items += [Value(*owners[(plan.seed + number) % 2], f"v{number // 2}") for number in range(plan.num_values)]
+        self._owners = owners
+        for host in self._hosts:
+            host.start()
+            for rank in range(1 if plan.pool == "own" or host is not self._host else 2):
+                self._add_client(host, *owners[rank % 2], rank)
+        await self._recover()
+        await self._put_all()
+        for _ in range(plan.num_rounds):
+            if self.violations:
+                return
+            await self._play_round()
+        await self._audit()
+        await self._check_holds()
+
+    async def _play_round(self):
+        """Run one or two kinds of traffic, perhaps under faults, and then some of the checks."""
+        plan, random = self.plan, self.random
+        faults = random.sample(plan.faults, min(len(plan.faults), random.choice((0, 1, 1, 1, 1, 2))))
+        kinds = (self._put_all, self._put_all, self._mix, self._mix, self._evict_all, self._contend, self._audit)
+        traffic = random.sample(kinds, random.choice((1, 1, 2)))
+        self.log(f"round of {[each.__name__ for each in traffic]} with {faults}")
+        self.is_calm = not faults
+        for fault in faults:
+            await self._strike(fault)
+        for play in traffic:
+            await play()
+        if has_frozen := bool(self._frozen):
+            await self._outlast_frozen()
+        if faults and random.random() < 0.3 and {"crash", "power_loss"} & {*plan.faults}:
+            self._crash(loses_power="power_loss" in plan.faults)
+        if faults:
+            await self._recover()
+        if has_frozen:
+            await self._audit()
+        if plan.pool == "own" and random.random() < 0.3:
+            await self._change_tenant()
+        await random.choice((self._restart, self._settle, self._evict_all, self._audit))()
+
+    # Traffic.
+
+    async def _put_all(self):
+        await self._run([(each, self._calls.put, item) for item in self._items for each in self._pick_client(item)], 0.02)
+
+    async def _mix(self):
+        calls, random, chosen = self._calls, self.random, []
+        for item in random.choices(self._items, k=random.randint(2, 6)):
+            other = calls.delete if isinstance(item, Value) else calls.pin if "pins" in self.plan.features else calls.get
+            chosen += [
+                (each, random.choice((calls.put, calls.put, calls.get, calls.get, other)), item)
+                for each in self._pick_client(item)
+            ]
+        await self._run(chosen, random.choice((0.005, 0.05, 1.0)))
+
+    async def _evict_all(self):
+        """Push most blocks out of memory with blocks that nothing reads again."""
+        tenants = [each for each in self._host.clients if each.process.life is Life.RUNNING]
+        for tenant in tenants[-1:]:
+            if self.plan.pool == "values":
+                fillers = [
+                    Value(tenant.tenant, "m", f"filler{self._calls.num_blocks}")
+                    for _ in range(min(5, self.plan.pool_blocks // 3))
+                ]
+            else:
+                fillers = [self._calls.make_chain(tenant.tenant, tenant.model, self.plan.pool_blocks // 2) for _ in range(2)]
+            await self._run([(tenant, self._calls.put, each) for each in fillers], 0.0)
+
+    async def _contend(self):
+        """Replace a value while readers loop on it."""
+        values = [(item, each) for item in self._items if isinstance(item, Value) for each in self._pick_client(item)]
+        if not values or not self.is_calm:
+            return
+        (value, writer), is_done, num_hits = self.random.choice(values), False, 0
+
+        async def read(tenant, _):
+            nonlocal num_hits
+            while not is_done and not self.violations:
+                is_hit = bool(await self._calls.get(tenant, value))
+                num_hits += is_hit
+                if num_hits == _MAX_OVERTAKING_READS:
+                    self.violate(f"starved put: {num_hits} reads have overtaken the replacement of {value}")
+                if not is_hit:
+                    await asyncio.sleep(2 * self.plan.io_seconds)
+
+        async def replace(tenant, _):
+            nonlocal is_done
+            await self._calls.put(tenant, value)
+            is_done = True
+
+        readers = [(each, read, value) for _ in range(3) for each in self._pick_client(value)]
+        await self._run([*readers, (writer, replace, value)], 0.002)
+
+    async def _run(self, calls, max_gap_seconds):
+        """Start the calls one after another, and wait for those whose processes run."""
+        started = []
+        for tenant, call, item in calls:
+            started.append((tenant, tenant.process.start(call(tenant, item))))
+            await asyncio.sleep(max_gap_seconds * self.random.random())
+        await self._wait(started)
+
+    async def _wait(self, started):
+        deadline = self.loop.time() + TIMEOUT_SECONDS + 10.0
+        while running := [task for tenant, task in started if not task.done() and tenant.process.life is Life.RUNNING]:
+            if self.loop.time() > deadline:
+                self.violate("stuck: a call has outlived its deadline")
+                return
+            await asyncio.wait(running, timeout=1.0)
+        for tenant, task in started:
+            task.result() if task.done() else tenant.calls.append(task)
+
+    def _pick_client(self, item):
+        """Return a list with one client that may use ``item``, or with none. A value is replaced on one sidecar only."""
+        hosts = self._hosts if isinstance(item, Chain) else [self._host]
+        found = [each for host in hosts for each in host.clients if each.owns(item) and each.process.life is Life.RUNNING]
+        return found and [self.random.choice(found)]
+
+    # Checks of usefulness and liveness.
+
+    async def _audit(self):
+        """Read everything at once. Whatever is intact on a working drive must hit, unless a write can evict it meanwhile."""
+        host, plan = self._host, self.plan
+        has_only_dead_drives = host.is_up and not self._is_disturbed and all(each.fault in ("", "fail") for each in host.drives)
+        is_checked = (self.is_calm or has_only_dead_drives) and self._has_roomy_disk
+        media = Media([each for each in host.drives if not each.fault]) if is_checked else Media([])
+
+        async def read(tenant, item):
+            tags = item.tags if isinstance(item, Chain) else settled.tags if (settled := item.find_settled()) else []
+            num_intact = media.count_intact(tags) if tenant.host is host else 0
+            num_hits = await self._calls.get(tenant, item)
+            is_readable = isinstance(item, Chain) or num_intact == len(tags)
+            if is_readable and num_hits is not None and num_hits < num_intact:
+                self.violate(f"needless miss: {item} has {num_intact} intact blocks on disk, but {num_hits} hit")
+
+        items = self._items * self.random.choice((1, 1, 1, 2 if plan.num_chains else 4))
+        await self._run([(each, read, item) for item in items for each in self._pick_client(item)], 0.0)
+
+    async def _settle(self):
+        await asyncio.sleep(_WRITE_SECONDS + 30 * self.plan.io_seconds)
+        if self.plan.disk_write == "through":
+            self._check_written("an idle disk")
+
+    async def _restart(self):
+        self.log("the sidecar is stopped")
+        if not await self._host.stop():
+            self.violate("stuck: the sidecar did not stop in time")
+        self._check_written("a clean stop")
+        if "damage" in self.plan.faults and self.random.random() < 0.5:
+            self._damage()
+        await self._recover()
+
+    def _check_written(self, when):
+        memory = self._host.memory
+        if not self._has_roomy_disk or memory.is_disk_suspect or not memory.tags:
+            return
+        media = Media(self._host.drives)
+        for item in self._items:
+            tags = item.tags if isinstance(item, Chain) else settled.tags if (settled := item.find_settled()) else []
+            if (num_intact := media.count_intact(tags)) < (num_put := memory.count_present(tags)):
+                self.violate(f"not written: {when} left {num_intact} of the {num_put} blocks of {item} intact on disk")
+
+    async def _check_holds(self):
+        for tenant in self._all_clients if "released" in self.plan.features else ():
+            tenant.process.kill()  # The sidecar cannot tell apart released clients that attached together.
+        await asyncio.sleep(1.0)
+        for process, store in self._machine.stores:
+            store.check_invariants()
+            if process.life is Life.RUNNING and (holdings := store.holdings()):
+                self.violate(f"leak: {[each.owner for each in holdings]} still hold blocks")
+
+    @property
+    def _has_roomy_disk(self):
+        return 2 * self._calls.num_blocks < self.plan.drive_blocks and "quota" not in self.plan.features
+
+    # Faults.
+
+    async def _strike(self, fault):
+        """Start a fault now, or after a random number of some process's steps."""
+        host, random = self._host, self.random
+        self._is_disturbed |= fault != "fail"
+        if fault in _LASTING_FAULTS:
+            drive, self._has_failed_drives = random.choice(host.drives), True
+            if fault in ("slow_open", "fill_up") or random.random() < 0.3:  # These matter when the disk opens.
+                await host.stop()
+                drive.fault = fault
+                await self._start_all()
+            drive.fault = fault
+            self.log(f"{drive.path.name} has the fault {fault}")
+            if fault in ("stall", "slow_open") or random.random() < 0.3:
+                self.loop.call_later(random.choice((0.05, 3.0, 6.0, 12.0)), drive.repair)
+        elif fault == "damage":
+            self._damage()
+        elif fault in ("freeze", "kill_client"):
+            tenant = random.choice([each for each in host.clients if any(map(each.owns, self._items))] or host.clients)
+            end = tenant.process.kill if fault == "kill_client" else lambda: self._freeze(tenant)
+            self._interrupt(tenant.process, 10, fault, end)
+        elif fault == "freeze_sidecar":
+            self._interrupt(host.process, 100, fault, lambda: self._pause(host.process, random.choice((2.0, 9.0))))
+        elif fault == "stop":
+            self._interrupt(host.process, 100, fault, lambda: setattr(self, "_stopping", self.loop.create_task(host.stop())))
+        else:
+            self._interrupt(host.process, 150, fault, lambda: self._crash(loses_power=fault == "power_loss"))
+
+    def _interrupt(self, process, max_steps, fault, strike):
+        def interrupt():
+            self.log(f"{fault} strikes {process.name}")
+            Context().run(strike)
+
+        process.interrupt_after(self.random.randint(1, max_steps), interrupt)
+
+    def _freeze(self, tenant):
+        tenant.process.stop()
+        self._machine.net.stopped(tenant.process)
+        self._frozen.append(tenant)
+
+    def _pause(self, process, seconds):
+        process.stop()
+        self._machine.net.stopped(process)
+        self.loop.call_later(seconds, process.go_on)
+
+    def _crash(self, *, loses_power):
+        self.log("the power fails" if loses_power else "the sidecar is killed")
+        self._host.process.kill()
+        if loses_power:
+            self._machine.files.lose_power(self._host.drives)
+
+    def _damage(self):
+        self.log("stored blocks are damaged")
+        self._host.memory.is_disk_suspect = True
+        self._machine.bucket.damage()
+        if self._host.drives:
+            self._machine.files.damage(self.random.choice(self._host.drives))
+
+    async def _outlast_frozen(self):
+        """Let other tenants use the pool for longer than a frozen client's session lasts."""
+        await asyncio.sleep(self.random.choice((1.0, _SESSION_SECONDS + 0.5, _SESSION_SECONDS + 0.5)))
+        if self.plan.pool == "own":
+            await self._change_tenant()
+        await self.random.choice((self._evict_all, self._mix, self._put_all))()
+        await self._put_all()
+
+    async def _change_tenant(self):
+        """Give a pool that is not shared to a new client. The earlier one closes, unless it is frozen."""
+        host = self._host
+        before = host.clients.pop()
+        if before.process.life is Life.RUNNING:
+            await self._close(before)
+        owner = self.random.choice(self._owners)
+        if owner[1] != before.model:
+            host.memory.forget()
+        await self._attach([self._add_client(host, *owner, 0)], 3)
+
+    async def _close(self, tenant):
+        await self._wait([(tenant, tenant.process.start(tenant.client.close()))])
+        tenant.process.kill()
+
+    async def _recover(self):
+        """End all faults, and wait until every client is attached and the disks are back."""
+        self.is_calm = False
+        for process in self.loop.processes:
+            process.steps_left = None
+            process.go_on()
+        self._frozen.clear()
+        has_failed_drives, self._has_failed_drives = self._has_failed_drives, False
+        for drive in self._host.drives:
+            drive.repair()
+        for tenant in self._all_clients:
+            await self._wait([(tenant, task) for task in tenant.calls])
+            tenant.calls.clear()
+            if tenant not in tenant.host.clients and tenant.process.life is Life.RUNNING:
+                await self._close(tenant)
+        if self._stopping is not None:
+            await self._stopping
+        if not await self._start_all():
+            self.violate("stuck: a client cannot attach although no fault is in effect")
+        if has_failed_drives:
+            await asyncio.sleep(2 * MAX_RETRY_SECONDS + 2 * POLL_SECONDS)
+        self.is_calm, self._is_disturbed = True, False
+        self.log("all is calm")
+
+    async def _start_all(self):
+        host = self._host
+        if not host.is_up:
+            host.start()
+            host.memory.begin(self._calls.pinned_tags, writes=False)
+        for tenant in [each for each in host.clients if each.process.life is Life.DEAD]:
+            host.clients.remove(tenant)
+            self._add_client(host, tenant.tenant, tenant.model, self.random.randrange(3))
+        await asyncio.sleep(0.01)
+        return await self._attach([each for host in self._hosts for each in host.clients], 20)
+
+    async def _attach(self, tenants, max_tries):
+        """Return whether all running clients have attached."""
+
+        async def attach(tenant):
+            for _ in range(max_tries):
+                try:
+                    return await tenant.client.get_values([], timeout=2.0) == [] and await self._ping(tenant)
+                except KvferryError:
+                    await asyncio.sleep(POLL_SECONDS)
+            return False
+
+        started = [(each, each.process.start(attach(each))) for each in tenants if each.process.life is Life.RUNNING]
+        await self._wait(started)
+        return all(task.done() and task.result() for _, task in started)
+
+    async def _ping(self, tenant):
+        attachment = tenant.client._store.attachment
+        await attachment.ask(api.RELEASE, member_owner("ping", attachment.attached.membership))
+        return True
+
+    def _add_client(self, host, tenant, model, rank):
+        is_released = "released" in self.plan.features and self.random.random() < 0.7
+        host.clients.append(Tenant(host, self.plan, self.loop, tenant, model, rank, is_released=is_released))
+        self._all_clients.append(host.clients[-1])
+        return host.clients[-1]
+
+    @contextmanager
+    def _capturing_logs(self):
+        """Trace the product's log, in which a traceback is a violation."""
+        handler, logger = logging.Handler(), logging.getLogger("kvferry")
+        handler.emit = lambda record: (
+            self.violate(f"internal error: {record.getMessage()}", record.exc_info[1])
+            if record.exc_info
+            else self.log(record.getMessage())
+        )
+        before = logger.handlers, logger.propagate, logger.level
+        logger.handlers, logger.propagate = [handler], False
+        logger.setLevel(logging.INFO if self._is_traced else logging.ERROR)
+        try:
+            yield
+        finally:
+            logger.handlers, logger.propagate = before[:2]
+            logger.setLevel(before[2])
