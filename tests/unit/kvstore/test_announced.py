@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -109,7 +109,12 @@ class Books(RuleBasedStateMachine):
 TestBooks = Books.TestCase
 
 
-@given(st.lists(st.builds(Announcement, *[st.integers(0, 2**32 - 1) | st.integers(0, 5)] * 7), max_size=30))
+ANY_RECORD = st.builds(Announcement, *[st.integers(0, 2**32 - 1) | st.integers(0, 5)] * 7)
+NEARLY_VALID = st.builds(pages, st.just(1), st.integers(0, 4), st.integers(0, 3), st.integers(3, 8), st.integers(0, 4))
+
+
+@given(st.lists(ANY_RECORD | NEARLY_VALID, max_size=30))
+@example([pages(1, 1, 2, 5, 3)])
 def test_whatever_lies_in_the_ring_a_correct_push_gets_its_own(records: list[Announcement]) -> None:
     announced = PushQueues(LAYERS)
     mine = 2**40

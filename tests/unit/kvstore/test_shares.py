@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise, product
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvferry.handoff import DataEndpoint
@@ -34,6 +34,8 @@ def takes(offers: Sequence[Offer], given: Counter[int], lacking: int, computing:
 
 
 @given(offers=offered(), stored=st.integers(0, 3), computing=PACES, peers=st.integers(1, 3))
+@example(offers=[Offer(peer, 6, 0.02, near=False) for peer in (A, B, C)], stored=0, computing=0.05, peers=3)  # three stripes
+@example(offers=[Offer(A, 3, 0.01, near=True), Offer(B, 6, 0.02, near=False)], stored=1, computing=0.05, peers=2)  # two
 def test_nothing_is_faster(offers: list[Offer], stored: int, computing: float, peers: int) -> None:
     most = max((offer.blocks for offer in offers), default=0)
     ways = [takes(offers, Counter(), max(0, most - stored), computing)]

@@ -241,8 +241,12 @@ def test_queue_depth_is_fitted_to_the_device(verbs, mlx5, caplog, requested, dep
 
 
 def test_the_sweep_tries_only_depths_that_mlx5_creates(mlx5, caplog):
-    for variant in list_variants(RdmaSettings()):
-        assert allowed_ports(PathPolicy.parse("rdma"), MEMORY, variant.apply(RdmaSettings()))
+    depths = [variant.apply(RdmaSettings()).queue_depth for variant in list_variants(RdmaSettings())]
+    assert sorted(set(depths)) == [2048, 4096, 6144]
+    for depth in set(depths):
+        (port,) = allowed_ports(PathPolicy.parse("rdma"), MEMORY, RdmaSettings(queue_depth=depth))
+        with contextlib.closing(Adapter(port)) as adapter:
+            assert sending_queue(adapter).capacity.sends == depth
     assert not caplog.records
 
 
