@@ -16,7 +16,13 @@ NUM_THREADS, NUM_BLOCKS = 4, 6
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("path", "without_channel"), [("shm", ()), ("tcp", ()), ("shm", (0,)), ("tcp", (1,)), ("tcp", (0, 1))])
+@pytest.mark.parametrize(
+    ("path", "without_channel"),
+    [
+        *(("shm", ()), ("tcp", (0, 1))),
+        *(pytest.param(*case, marks=pytest.mark.extended) for case in [("tcp", ()), ("shm", (0,)), ("tcp", (1,))]),
+    ],
+)
 def test_aborts_leave_nothing_behind_and_spoil_no_other_handoff(connect, start_sidecar, path, without_channel, caplog):
     """A rank without a channel works as it does with a released sidecar."""
     sidecars, source = [start_sidecar(path=path, verify="full") for _ in range(2)], random_kv(NUM_THREADS * NUM_BLOCKS, 4)

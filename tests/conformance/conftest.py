@@ -12,9 +12,9 @@ from tests.conformance.native_rig import FALLBACK, IMPLEMENTATIONS, PAIRS, PATHS
 MakePair = Callable[..., Pair]
 
 
-# The quick suite tests only the core against itself. CI adds the mixed pairs, which cover both sides of the fallback.
+# CI tests only the core against itself here. test_transfer_paths.py and `make test-fallback` hand off through the fallback.
 _MARKS = (pytest.mark.slow, pytest.mark.extended)
-_MARKED_PAIRS = [pytest.param(pair, marks=_MARKS[: pair.count(FALLBACK)]) for pair in PAIRS]
+_MARKED_PAIRS = [pytest.param(pair, marks=_MARKS if FALLBACK in pair else ()) for pair in PAIRS]
 
 
 @pytest.fixture(params=_MARKED_PAIRS, ids=lambda pair: f"{pair[0]}_to_{pair[1]}")

@@ -27,7 +27,7 @@ def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
     model = tiny_llama(tmp_path / "model", seed=6)
     with receiving() as receiver:
         environment = receiver.environment | {"OTEL_BSP_SCHEDULE_DELAY": "50"}
-        with started(model, tmp_path / "run", "--log-format=json", "--pool-bytes=16MiB", env=environment) as cluster:
+        with started(model, tmp_path / "run", "--log-format=json", "--pool-bytes=16MiB", env=environment, mock=True) as cluster:
 
             def complete(headers, **changes):
                 body = {"model": cluster.model, "prompt": PROMPT, "max_tokens": 4, "temperature": 0, "cache_salt": "confidential"}

@@ -121,7 +121,7 @@ _HANG_UP = pytest.param(
 )
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, _HANG_UP])
+@pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.extended), signal.SIGTERM, _HANG_UP])
 def test_ending_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
     mock = number != signal.SIGINT  # Workers get SIGTERM in every case, so one case covers the real worker's shutdown.
     model = tiny_llama(tmp_path / "model")
@@ -157,7 +157,7 @@ def test_a_killed_supervisor_takes_its_processes_along(tmp_path: Path) -> None:
 
 def test_a_dead_process_is_restarted_and_the_event_is_shown(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model")
-    with started(model, tmp_path / "run", "--pool-bytes=64MiB") as cluster:
+    with started(model, tmp_path / "run", "--pool-bytes=64MiB", mock=True) as cluster:
         os.kill(cluster.pid("decode-0-worker"), signal.SIGKILL)
         wait_until(lambda: "decode-0-worker ended (killed by SIGKILL)" in _output(cluster), 60, cluster.output)
         wait_until(lambda: cluster.http.get(f"{cluster.url}/ready").status_code != 200, 60, "not ready while it is gone")

@@ -129,6 +129,7 @@ async def test_blocks_outlive_a_daemon_that_is_killed(tmp_path: Path) -> None:
         assert await all_free(running)
 
 
+@pytest.mark.extended
 async def test_blocks_that_memory_had_no_room_for_come_back(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (running, worker):
         content = await store(worker, KEYS)
@@ -181,6 +182,7 @@ async def test_what_somebody_evicts_is_gone_from_disk_alone_too(tmp_path: Path) 
         assert np.array_equal((await restored(worker, beside))[:, :, -8:], content[:, :, -8:])
 
 
+@pytest.mark.extended
 async def test_what_is_in_use_is_kept_on_disk_too(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (running, worker):
         await store(worker, KEYS)
@@ -195,6 +197,7 @@ async def test_what_is_in_use_is_kept_on_disk_too(tmp_path: Path) -> None:
         await written(tmp_path, 0)
 
 
+@pytest.mark.extended
 async def test_what_is_written_back_goes_to_disk_when_memory_gets_short(tmp_path: Path) -> None:
     """And the rest is lost when the daemon is killed."""
     async with daemon(tmp_path, write="back") as (_, worker):
@@ -239,6 +242,7 @@ async def test_a_neighbour_gets_what_comes_before_a_damaged_block(tmp_path: Path
         assert await all_free(there)
 
 
+@pytest.mark.extended
 async def test_what_was_damaged_is_dropped_and_computed_again(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (_, worker):
         content = await store(worker, KEYS)
@@ -257,6 +261,7 @@ async def test_what_was_damaged_is_dropped_and_computed_again(tmp_path: Path) ->
         assert (await restored(worker)).shape == content.shape
 
 
+@pytest.mark.extended
 async def test_a_full_disk_costs_what_it_would_keep_and_nothing_else(tmp_path: Path) -> None:
     async with daemon(tmp_path, disk_bytes=1 << 50) as (running, worker):
         content = await store(worker, KEYS)

@@ -47,7 +47,7 @@ from tests.integration.daemons import all_free, eventually, worker_info
 from tests.integration.test_draining import store
 from tests.integration.test_hostile_daemon import Scene, all_is_counted, scene
 
-SEEDS = range(1, 4)
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (2, 3))]
 CALLS = 600
 TOKENS = 8
 SECONDS = 30.0
