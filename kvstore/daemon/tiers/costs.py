@@ -18,6 +18,8 @@ _WEIGHT = 0.25  # weight of the newest sample in the moving averages
 # A source's estimate decays each time it is skipped, so that a source that was slow once is tried again.
 _DECAY = 0.98
 _MAX_PEERS = 256
+# An owner that neither seals nor releases its blocks, such as a client that has crashed, is forgotten after this many others.
+_MAX_TIMED = 4096
 # The initial prefill estimate is high enough that every read looks worthwhile.
 _COMPUTING_SECONDS = 1.0
 _COMPLETE = "complete"
@@ -58,6 +60,8 @@ class CostModel:
     def begin(self, owner: OwnerId, now: float) -> None:
         """Record that ``owner`` has acquired its blocks and starts prefill."""
         self._started[owner] = now
+        if len(self._started) > _MAX_TIMED:
+            del self._started[next(iter(self._started))]
 
     def computed(self, owner: OwnerId, blocks: int, now: float) -> None:
         """Record that ``owner`` sealed blocks.

@@ -36,6 +36,8 @@ log = logging.getLogger(__name__)
 _FILE = "pins"
 _POLL_SECONDS = 1.0
 _SETTLE_SECONDS = 2.0
+# While the disk is failed or still opening, its size cannot limit the retained prefixes.
+_MAX_WAITING_BLOCKS = 1 << 20
 
 
 class Keeper:
@@ -96,6 +98,8 @@ class Keeper:
     async def _sync(self) -> None:
         if (store := self._node.store_or_none) is None:
             return
+        if self._disk.index() is None:
+            self._retained.trim(self._node.clock.now(), _MAX_WAITING_BLOCKS, {})
         if store is not self._store:
             await self._load(store)
         if store is not self._store or store is not self._node.store_or_none or (index := self._disk.index()) is None:
