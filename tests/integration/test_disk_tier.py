@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
+import pytest
 
 from kvferry.control import FindBlocks, ListPrompts
 from kvferry.keys import BlockKey, Namespace, block_keys
