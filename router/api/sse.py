@@ -14,29 +14,13 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-__all__ = [
-    "DONE",
-    "TYPED_EVENT_PATHS",
-    "Batch",
-    "BlockReader",
-    "ends_response",
-    "is_normal",
-    "normalize",
-    "split_event",
-    "split_events",
-]
+__all__ = ["DONE", "Batch", "BlockReader", "is_normal", "normalize", "split_event", "split_events"]
 
 DONE = b"data: [DONE]\n\n"
-TYPED_EVENT_PATHS = ("/v1/messages", "/v1/responses")
-"""The APIs whose events have types, and whose streams end with one of those instead of ``[DONE]``."""
 
 _BOM = b"\xef\xbb\xbf"
 _DATA, _PING = b"data: ", b"event: ping\n"
 _COMMENT_LINES = re.compile(rb"(?::[^\n]*\n)+")
-_LAST_TYPED_EVENT = re.compile(
-    rb'^(?:event: |data: \{"type": ?")(?:error|message_stop|response\.(?:completed|incomplete|failed|cancelled))["\n]',
-    re.MULTILINE,
-)
 
 
 class Batch(NamedTuple):
@@ -124,11 +108,6 @@ def split_event(event: bytes) -> tuple[bytes, bytes]:
         return b"", event[len(_DATA) :]
     head, found, data = event.partition(b"\n" + _DATA)
     return head + found[:1], data
-
-
-def ends_response(path: str, events: bytes) -> bool:
-    """Return whether a batch has the last event of a stream at ``path``. A stream that ends without one was cut."""
-    return DONE in events or (path.startswith(TYPED_EVENT_PATHS) and _LAST_TYPED_EVENT.search(events) is not None)
 
 
 def _normalize_block(block: bytes) -> bytes:

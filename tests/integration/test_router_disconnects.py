@@ -30,20 +30,18 @@ STAGES = ("connected", "handshake", "head", "body", "waiting", "first token", *[
 WAYS = ("close", "close", "reset", "half close", "close_notify")
 
 
-async def stream_endlessly(events):
-    yield frame(encode(events[0]))
-    event = frame(encode(events[1]))
-    while True:
-        yield event
-        await asyncio.sleep(0.005)
+def stream_without_end(num_tokens, text):
+    """Return a script that falls silent after some tokens. Otherwise the work would grow with the load on the machine."""
 
+    async def script(events):
+        yield frame(encode(events[0]))
+        event = frame(encode(events[1]).replace(b" The", text))
+        for _ in range(num_tokens):
+            yield event
+            await asyncio.sleep(0.002)
+        await asyncio.Future()
 
-async def stream_large_events(events):
-    yield frame(encode(events[0]))
-    event = frame(encode(events[1]).replace(b" The", b"x" * 50_000))
-    while True:
-        yield event * 4
-        await asyncio.sleep(0.005)
+    return script
 
 
 class Engine(StreamingEngine):
@@ -52,8 +50,8 @@ class Engine(StreamingEngine):
     num_streams = 0
 
     async def _respond(self, request, body):
-        scripts = {"end": [], "behind": [stream_large_events]}
-        self.scripts = scripts.get(body["user"], [stream_endlessly])
+        scripts = {"end": [], "behind": [stream_without_end(8, b"x" * 50_000)]}
+        self.scripts = scripts.get(body["user"], [stream_without_end(8, b"x")])
         self.num_streams += 1
         try:
             return await super()._respond(request, body)
@@ -79,7 +77,7 @@ def visit(port, context, rng):
             sock = stack.enter_context(context.wrap_socket(sock, server_hostname="localhost"))
         if stage not in ("connected", "handshake"):
             sock.sendall({"head": head[:30], "body": head + body[:30]}.get(stage, head + body))
-        num_events = {"first token": 1, "behind": 2, "streaming": rng.randint(3, 8), "pipelining": 4, "end": 99}.get(stage, 0)
+        num_events = {"first token": 1, "behind": 2, "streaming": rng.randint(3, 6), "pipelining": 4, "end": 99}.get(stage, 0)
         received = b""
         while received.count(b"\n\n") < num_events and b"[DONE]" not in received:
             received += (part := sock.recv(1 << 16))

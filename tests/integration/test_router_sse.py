@@ -45,10 +45,8 @@ def freeze_after(num_events, keep_alive=KEEP_ALIVE):
     return script
 
 
-def cut_after(num_events, num_bytes=0):
-    return lambda events: [
-        frame(each) for each in (*map(encode, events[:num_events]), encode(events[num_events])[:num_bytes]) if each
-    ]
+def cut_after(num_events, ending):
+    return lambda events: [frame(each) for each in (*map(encode, events[:num_events]), ending) if each]
 
 
 @pytest.mark.usefixtures("relay")
@@ -112,14 +110,31 @@ async def open_sdks(cluster):
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
 @pytest.mark.parametrize("api", SDK_CALLS)
-@pytest.mark.parametrize("num_bytes", [0, 50], ids=["between events", "inside an event"])
+@pytest.mark.parametrize("ending", [b"", b'data: {"id":"a', b"id: 1\n" + encode(DONE)], ids=["nothing", "half an event", "done"])
 @pytest.mark.filterwarnings("ignore:deprecated")  # The completions API is.
-async def test_sdk_raises_if_a_proxy_ends_a_cut_stream_cleanly(kind, api, num_bytes):
+async def test_sdk_raises_if_a_proxy_ends_a_cut_stream_cleanly(kind, api, ending):
     async with serve_streams(kind) as (cluster, engine), open_sdks(cluster) as sdks:
-        engine.scripts = [cut_after(3, num_bytes)]
+        engine.scripts = [cut_after(3, ending)]
         with pytest.raises((openai.APIError, anthropic.APIStatusError)) as caught:
             _ = [event async for event in await SDK_CALLS[api](*sdks)]
         assert "peer_unavailable" in str(caught.value.body)
+
+
+@pytest.mark.usefixtures("relay")
+@pytest.mark.parametrize("num_events", [0, 5])
+async def test_a_stream_that_a_proxy_ends_with_done_continues_elsewhere(num_events):
+    async with serve_streams() as (cluster, engine):
+        engine.scripts = [cut_after(num_events, encode(DONE))]
+        assert merge(stream_events(await cluster.http.post(PATH, json=STREAM)))["content"] == TEXT
+
+
+@pytest.mark.usefixtures("relay")
+async def test_an_engines_own_error_event_is_the_end_of_its_stream():
+    error = sse.Event("message", {"error": {"message": "the grammar is invalid", "code": 400}})
+    async with serve_streams() as (cluster, engine):
+        engine.scripts = [lambda events: [frame(encode(each)) for each in (*events[:3], error, DONE)]]
+        response = await cluster.http.post(PATH, json=STREAM | {"tools": TOOLS})
+        assert sse.parse(response.content)[3:] == [error, DONE]
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])
@@ -145,7 +160,7 @@ def flood(num_events, size):
         event = encode(events[0]).replace(WORDS[0].encode(), b"x" * size)
         for _ in range(num_events):
             yield frame(event)
-        yield frame(encode(DONE))
+        yield frame(encode(events[-2]) + encode(DONE))
 
     return script
 
@@ -181,7 +196,7 @@ async def test_a_client_that_reads_steadily_gets_no_idle_timeout(kind, num_sampl
                 parts.append(await reader.readexactly(bytes_per_second // 20))
                 await asyncio.sleep(0.05)
             body = b"".join(parts) + await reader.read()
-        assert (body.count(b"data: {"), b'"error"' in body, body[-14:]) == (2000 * num_samples, False, encode(DONE))
+        assert (body.count(b"data: {"), b'"error"' in body, body[-14:]) == (2001 * num_samples, False, encode(DONE))
 
 
 @pytest.mark.slow

@@ -13,11 +13,11 @@ from typing import Any
 from aiohttp import web
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.api import sse
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import edit_events, has_final_event, parse, write
+from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_event
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
 from kvferry.router.blame import EngineError
@@ -87,12 +87,12 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                 continue
             if not exchange.response.prepared:
                 await exchange.start_stream(request.headers)
-                is_typed = request.call.path.startswith(sse.TYPED_EVENT_PATHS)
+                is_typed = request.call.path.startswith(TYPED_EVENT_PATHS)
                 if transport := None if edited or not request.is_chunked else exchange.get_chunk_transport():
                     request.forward = partial(_forward, transport, note_sent if is_typed else None)
                 request.native = NativeStream(exchange.request.app[NATIVE_RELAY], request.run, None if is_typed else transport)
             note_sent(output)
-            if sse.ends_response(request.call.path, output):
+            if has_last_event(request.call.path, output):
                 exchange.outcome = "ok"  # Clients may disconnect as soon as they read this.
             await exchange.send(_annotate_events(output, request))
     exchange.outcome = "ok"

@@ -24,6 +24,7 @@ from kvferry.router.backends.base import Attempt, Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_json, is_set, measure_prompt
 from kvferry.router.backends.proxy.client import quote_response
+from kvferry.router.backends.proxy.endings import EndDetector
 from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
@@ -204,6 +205,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._body = request.call.body
         self._journal = request.journal
         self._continuation: Continuation | None = None
+        self._end = EndDetector(self._call.path)
         self._refusals: dict[str, tuple[bytes, int, Mapping[str, str]]] = {}  # Body, status and headers, by instance.
         self._is_decoding = self._has_output = False
         self._report: asyncio.Future[HandoffReport | None] | None = None
@@ -268,7 +270,8 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def _relay_events(self, response: Response) -> bytes:
         """Emit a stream's events, and return the output that ends it. Raises PeerUnavailableError if it was cut."""
-        batches, is_whole = read_events(response, self._forward, None if self._continuation else self._lend), False
+        batches = read_events(response, self._forward, None if self._continuation else self._lend)
+        has_sent_all = False
         try:
             async with contextlib.aclosing(batches):
                 async for events, is_keep_alive in batches:
@@ -279,14 +282,17 @@ class ProxyAttempt(ABC, Generic[M]):
                         events = self._journal.take_prompt(events)  # noqa: PLW2901
                     elif self._call.folds and not self._continuation:
                         events = await self._call.folds.fold_events(events)  # noqa: PLW2901
-                    await self._emit_events(response, events)
+                    if accepted := self._end.check(events):
+                        await self._emit_events(response, accepted)
                     if self._continuation and self._continuation.has_stopped:
                         return self._request.build_ending() or b""
-                    is_whole = is_whole or sse.ends_response(self._call.path, events)
+                    if len(accepted) < len(events):
+                        break
+                    has_sent_all = self._end.is_whole
         except PeerUnavailableError:
-            if not is_whole:  # Otherwise the client has everything, and an error event would only make its SDK raise.
+            if not has_sent_all:  # Otherwise an error event would only make the client's SDK raise.
                 raise
-        if not is_whole:
+        if not has_sent_all:
             raise response.create_error("the stream ended before the response was complete")
         return b""
 
@@ -346,7 +352,7 @@ class ProxyAttempt(ABC, Generic[M]):
         """Send a framed chunk straight to the client, unless its events need rewriting or end the response."""
         if (journal := self._journal) and (journal.prompt_ids or b'token_ids":[' in chunk):
             return journal.forward(self._send, chunk)
-        is_ordinary = not (self._continuation or sse.ends_response(self._call.path, chunk) or has_final_event(chunk))
+        is_ordinary = not (self._continuation or self._end.must_see(chunk) or has_final_event(chunk))
         return is_ordinary and self._send(chunk)
 
     def _lend(self, connection: Source) -> bool:

@@ -4,7 +4,8 @@ from random import Random
 
 import pytest
 
-from kvferry.router.api.sse import Batch, BlockReader, ends_response, is_normal, normalize
+from kvferry.router.api.sse import Batch, BlockReader, is_normal, normalize
+from kvferry.router.backends.proxy.endings import has_last_event
 from tests.fakes import sse
 
 FRAGMENTS = [
@@ -61,6 +62,6 @@ def test_fields_precede_the_data_and_json_takes_one_line():
 
 def test_generated_text_cannot_end_a_response():
     event = rb'data: {"type":"text","text":"\nevent: message_stop\ndata: [DONE]\n\n"}' + b"\n\n"
-    assert not ends_response("/v1/messages", event)
-    assert not ends_response("/v1/completions", b"event: message_stop\ndata: {}\n\n")
-    assert ends_response("/v1/messages", event + b"event: message_stop\ndata: {}\n\n")
+    assert not has_last_event("/v1/messages", event)
+    assert not has_last_event("/v1/completions", b"event: message_stop\ndata: {}\n\n")
+    assert has_last_event("/v1/messages", event + b"event: message_stop\ndata: {}\n\n")
