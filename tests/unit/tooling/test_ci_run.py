@@ -1,6 +1,7 @@
 """Tests for the control flow of .ci/run, with a fake ``make``."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -9,10 +10,14 @@ from itertools import accumulate
 import pytest
 
 STAGES = (
+    "packages",
     "setup",
+    "collect",
     "test-ci",
     "test-rdma",
     "lint",
+    "lint-ui",
+    "sanitize-router",
     "setup-vllm",
     "test-fallback",
     "test-wheel",
@@ -33,7 +38,7 @@ def run_ci(root, folder, make_script):
     return subprocess.run([folder / ".ci/run"], env=env, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("failing", [None, *STAGES[1:]])
+@pytest.mark.parametrize("failing", [None, *STAGES[2:]])
 def test_all_stages_run_and_any_failure_fails_ci(failing, tmp_path, pytestconfig):
     result = run_ci(pytestconfig.rootpath, tmp_path, f'case " $* " in *" {failing} "*) exit 2;; esac')
     summary = dict(line.split()[:2] for line in result.stdout.partition("=== summary ===\n")[2].splitlines())
@@ -41,10 +46,18 @@ def test_all_stages_run_and_any_failure_fails_ci(failing, tmp_path, pytestconfig
     assert summary == {stage: "FAILED" if stage == failing else "passed" for stage in STAGES}
 
 
-def test_at_most_two_stages_overlap_and_their_output_does_not_interleave(tmp_path, pytestconfig):
-    script = 'echo 1 >>changes; echo "$1 began"; sleep 0.05; echo "$1 ended"; echo -1 >>changes'
+@pytest.mark.parametrize(("target", "stage"), [("system-packages", "packages"), ("setup", "setup")])
+def test_failed_setup_stops_ci(target, stage, tmp_path, pytestconfig):
+    result = run_ci(pytestconfig.rootpath, tmp_path, f'[ "$1" != {target} ]')
+    assert result.returncode == 1
+    assert re.findall(r"^(\S+) +FAILED", result.stdout, re.MULTILINE) == [stage]
+    assert "test-ci" not in result.stdout
+
+
+def test_at_most_three_stages_overlap_and_their_output_does_not_interleave(tmp_path, pytestconfig):
+    script = '[ $1 != fetch-tools ] || exit; echo 1 >>changes; echo "$1 began"; sleep 0.05; echo "$1 ended"; echo -1 >>changes'
     output = run_ci(pytestconfig.rootpath, tmp_path, script).stdout
-    assert max(accumulate(map(int, (tmp_path / "changes").read_text().split()))) <= 2
+    assert max(accumulate(map(int, (tmp_path / "changes").read_text().split()))) <= 3
     for stage in STAGES[STAGES.index("test-fallback") :]:
         assert f"=== {stage} ===\n{stage} began\n{stage} ended\n" in output
 
