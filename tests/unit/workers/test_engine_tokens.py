@@ -23,8 +23,15 @@ CHUNK = 24
 EDGES = [1, 2, 3, 4, 5, 7, 8, 9, 15, 16, 17, 23, 24, 25, 31, 32, 33, 47, 48, 49, 72, 97]
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize(("ours", "theirs"), [(16, 16), (16, 4), (4, 8)])
+@pytest.mark.parametrize(
+    ("kind", "ours", "theirs"),
+    [
+        # The quick suite has each model and each pair of block sizes, but not all their combinations.
+        pytest.param(kind, *sizes, marks=() if row % 3 == column else (pytest.mark.slow, pytest.mark.extended))
+        for row, kind in enumerate(KINDS)
+        for column, sizes in enumerate([(16, 16), (16, 4), (4, 8)])
+    ],
+)
 def test_divided_tokens_equal_the_undivided(
     kind: str, ours: int, theirs: int, pair: Callable[[str], Pair], rng: random.Random
 ) -> None:
