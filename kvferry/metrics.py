@@ -69,8 +69,8 @@ TABLE: tuple[Metric, ...] = (
         "relayed_streams",
         Kind.COUNTER,
         ("relay", "reason"),
-        "Streams from vLLM or SGLang, by relay: native or python. The reason for python is core (not loaded), tls (Python's "
-        "OpenSSL is not a shared library), format (the router rewrites or inspects each event, or the stream has no chunks) "
+        "Streams from vLLM or SGLang, by relay: native or python. The reason for python is core (not loaded), tls (the client "
+        "or the engine uses HTTPS), format (the router rewrites or inspects each event, or the stream has no chunks) "
         "or short (it ended first).",
     ),
     Metric(
