@@ -29,6 +29,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
+from kvferry.kvstore import arena_locks
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.memfd import create_memfd, seal_size
 
@@ -89,9 +90,14 @@ class Arena:
             log.debug("cannot prefault the arena: %s", error)
 
     def close(self) -> None:
-        """Release the arena. The mapping remains until all outstanding array views are gone."""
+        """Release the arena. The mapping remains until all outstanding array views are gone.
+
+        A worker must have stopped copying, because its sidecar then reuses the blocks that it has kept in quarantine.
+        """
         if self.fd < 0:
             return
+        if self.kind is ArenaKind.ATTACHED:
+            arena_locks.unlock(self.fd)
         os.close(self.fd)
         self.fd = -1
         self.array = np.empty(0, dtype=np.uint8)
@@ -137,12 +143,13 @@ def create_arena(pool_bytes: int, arena_dir: Path | None, *, huge_pages: bool = 
     return _reserve(fd, size, ArenaKind.MEMFD)
 
 
-def send_arena(client: socket.socket, arena: Arena, attachment: int, doorbell: tuple[int, int]) -> None:
+def send_arena(client: socket.socket, arena: Arena, attachment: int, doorbell: tuple[int, int], fd: int | None = None) -> None:
     """Send the arena and the ``doorbell`` descriptors (ring buffer, eventfd) over a unix socket to :func:`attach_arena`.
 
-    Raises OSError if the client has disconnected.
+    ``fd`` replaces the arena's own descriptor. Raises OSError if the client has disconnected.
     """
-    socket.send_fds(client, [_MESSAGE.pack(_MAGIC, _VERSION, arena.size, attachment)], [arena.fd, *doorbell])
+    message = _MESSAGE.pack(_MAGIC, _VERSION, arena.size, attachment)
+    socket.send_fds(client, [message], [arena.fd if fd is None else fd, *doorbell])
 
 
 def attach_arena(socket_path: Path, arena_bytes: int, attachment: int, timeout: float) -> AttachedMemory:

@@ -70,6 +70,7 @@ class Hold:
         keys: Key of each block, or None until it is sealed.
         after: Parent key of the first block, if the hold does not start at the first token.
         retention_seconds: How long the stored blocks are protected from eviction after their release.
+        is_unlinked: Some blocks have lost their keys, so a block without one may have other holders.
     """
 
     since: float
@@ -81,6 +82,7 @@ class Hold:
     namespace: Namespace = NO_NAMESPACE
     after: BlockKey | None = None
     retention_seconds: float = 0.0
+    is_unlinked: bool = False
 
     def parent(self, place: int) -> BlockKey | None:
         """Return the parent key of the block at index ``place``."""
@@ -114,7 +116,7 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
         or [entry.quarantined for entry in blocks] != quarantined
         or [entry.writer is not None for entry in blocks] != written
         or [entry.judged() for entry in blocks] != states
-        or [entry for entry in blocks if entry.holders > 1 and entry.key is None]
+        or [entry for entry in blocks if entry.holders > max(1, entry.quarantined) and entry.key is None]
     ):
         raise AssertionError(_describe_mismatch(blocks, holds))
     empty = [entry.id for entry in blocks if entry.key is None and entry.state is BlockState.FREE]

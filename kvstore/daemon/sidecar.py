@@ -65,6 +65,8 @@ log = logging.getLogger(__name__)
 
 _PRIMARY = ""
 _STOP_SECONDS = 0.5
+# Half of the time after which a client or engine kills its embedded sidecar.
+_FLUSH_SECONDS = 5.0
 # Idle time after which a channel to a peer is closed. It is longer than any call.
 _IDLE_SECONDS = 600.0
 _DEFAULT_ENGINE_PORT = "8000"
@@ -138,6 +140,7 @@ class Sidecar:
                 self._spawn(*primary.loops, self._drain.run, partial(self._links.run, prober), self._fabric.run)
                 self._spawn(partial(self._data_port.run, lambda: [pool.node for pool in self._pools.values()]))
                 yield node
+                await asyncio.gather(*(pool.services.flush(_FLUSH_SECONDS) for pool in self._pools.values()))
                 for task in self._tasks:
                     task.cancel()
                 self._tasks.clear()
@@ -266,7 +269,7 @@ class Sidecar:
                 node.max_retention_seconds = config.max_retention
             directory = EmbeddedDirectory(SystemClock()) if _holds_weights(name) else self._directory
             services = PoolServices(node, directory, self._channels, SystemRandom())
-            pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell), services.run])
+            pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
             if isinstance(node, TransferPool):
                 device = stack.enter_context(closing(DeviceSocket(sockets.device, node, memory, self._data_port)))
                 offers = stack.enter_context(closing(OfferSocket(sockets.offers, node)))

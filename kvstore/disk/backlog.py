@@ -43,6 +43,10 @@ class Backlog:
         for block in blocks:
             self._urgent[block.key] = self._waiting.pop(block.key, block)
 
+    def hold_back_none(self) -> None:
+        """Make every block due, from now on."""
+        self._spared = 0
+
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:
         """Apply the pool's changes since :attr:`position`. ``written`` returns whether a key is already on disk."""
         self.position = changes.position

@@ -1,7 +1,7 @@
 """File I/O for the disk tier. Its directory contains ``blocks``, an array of slots, and ``index``, which describes them.
 
-Writes use neither fsync nor barriers. A killed process loses no completed write, and checksums detect writes torn by a power
-failure. Start-up validates only the index records. Block contents are verified when read, because a full scan takes minutes.
+Writes of blocks use neither fsync nor barriers. A killed process loses no completed write, and checksums detect writes torn by a
+power failure. Start-up validates only the index records. Contents are verified when read, because a full scan takes minutes.
 """
 
 from __future__ import annotations
@@ -142,6 +142,10 @@ class DiskFiles:
         """Erase these records from the index file."""
         for record in records:
             _write(self._index, NO_RECORD, DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
+
+    def sync(self) -> None:
+        """Make the changes to the index file survive a power failure."""
+        os.fdatasync(self._index)
 
     def write(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
         """Write blocks to disk. Each record is written only after its block's contents.

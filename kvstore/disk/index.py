@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from enum import IntEnum
 from types import MappingProxyType
 
@@ -53,6 +53,8 @@ class DiskIndex:
         allocated: Iterable[int] | None = None,
     ) -> None:
         self.journal = Journal()
+        self.on_remove: Callable[[Record], None] = lambda record: None
+        """Called with each record that is evicted or forgotten."""
         self._records: dict[BlockKey, Record] = {}
         self._slots: list[Record | None] = [None] * slots
         self._used: dict[BlockKey, int] = {}  # Sequence number of each block's latest use.
@@ -265,6 +267,7 @@ class DiskIndex:
         record = self._records.pop(key)
         self._slots[record.slot] = None
         self.journal.removed(key, Removal.NEEDED)
+        self.on_remove(record)
         del self._used[key]
         if record.tenant in self._blocks:
             self._blocks[record.tenant] -= 1

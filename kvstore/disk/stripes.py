@@ -102,6 +102,14 @@ class StripedFiles:
             with self._blaming(number):
                 self._files[number].forget([record for _, record in blocks])
 
+    def sync(self) -> None:
+        for number, files in enumerate(self._files):
+            with self._blaming(number):
+                files.sync()
+
+    def find_directory(self, slot: int) -> Path:
+        return self.directories[self._locate(slot)[0]]
+
     def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
         for number, own in self._split(blocks).items():
             with self._blaming(number):
@@ -130,11 +138,16 @@ class StripedFiles:
         """Group blocks by the index of their directory, with the slot numbers of that directory."""
         groups: dict[int, list[tuple[int, Record]]] = {}
         for place, record in blocks:
-            row, within = divmod(record.slot, self._stripe_slots * len(self._files))
-            first = row * self._stripe_slots
-            number, offset = divmod(within, self._measure_stripe(first))
-            groups.setdefault(number, []).append((place, _move(record, first + offset)))
+            number, slot = self._locate(record.slot)
+            groups.setdefault(number, []).append((place, _move(record, slot)))
         return groups
+
+    def _locate(self, slot: int) -> tuple[int, int]:
+        """Return the index of a slot's directory, and the slot's number there."""
+        row, within = divmod(slot, self._stripe_slots * len(self._files))
+        first = row * self._stripe_slots
+        number, offset = divmod(within, self._measure_stripe(first))
+        return number, first + offset
 
     def _join(self, number: int, slot: int) -> int:
         """Return the overall number of a slot in the directory with this index."""

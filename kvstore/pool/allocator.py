@@ -416,6 +416,30 @@ class BlockPool:
         self._empty.add(self._uncharge(removed))
         return len(removed)
 
+    def unlink(self, keys: Collection[BlockKey], owners: Collection[OwnerId]) -> int:
+        """Remove those of ``keys`` and their descendants that only the quarantined ``owners`` hold, and return the count.
+
+        The blocks stay in quarantine, but lookups no longer find them. Hard-pinned blocks are skipped.
+        """
+        holds = [self._holds[owner] for owner in owners]
+        found = [
+            entry
+            for entry in (reversed(self.tree.find_descendants(keys).values()) if holds else ())
+            if entry.pin is not Pin.HARD and 0 < entry.holders == sum(entry.id in hold.places for hold in holds)
+        ]
+        for hold in holds:
+            for place in (hold.places[entry.id] for entry in found if entry.id in hold.places):
+                hold.keys[place], hold.is_unlinked = None, True
+        self._cache.unlink(found)
+        return len(found)
+
+    def count_attainable(self, keys: Sequence[BlockKey], since: float) -> int:
+        """Return how many leading ``keys`` could be in the pool at once if the holds that began after ``since`` ended."""
+        lasting = (hold for hold in self._holds.values() if hold.since <= since or hold.state is HoldState.QUARANTINE)
+        taken = {block for hold in lasting for block in hold.blocks}
+        num_there = sum(each.id in taken or (each.pin is Pin.HARD and not each.holders) for each in self._cache.prefix(keys))
+        return min(len(keys), self.usable - len(taken) + num_there)
+
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
         """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(prefixes + count).
 
@@ -564,7 +588,7 @@ class BlockPool:
     def _drop(self, owner: OwnerId, hold: Hold, *, wanted: bool = False) -> None:
         del self._holds[owner]
         self._deadlines.drop(owner)
-        if hold.keys.count(None) == len(hold.keys):
+        if hold.keys.count(None) == len(hold.keys) and not hold.is_unlinked:
             self._free_unsealed(hold)
         else:
             self._return_to_cache(hold)

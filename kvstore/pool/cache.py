@@ -209,6 +209,10 @@ class Cache:
         self._dequeue(evicted)
         return self._remove(evicted, why)
 
+    def unlink(self, blocks: list[Block]) -> None:
+        """Remove held blocks from the cache, children before parents. They become empty when they are released."""
+        self._remove(blocks, Removal.ASKED)
+
     def give_up(self, blocks: list[Block]) -> list[Block]:
         """Evict and return cached blocks that exceed their namespace's quota, together with their descendants.
 

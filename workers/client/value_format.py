@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from kvferry.errors import InvalidRequestError, ProtocolError
 from kvferry.keys import KEY_BYTES, NAMED_SALT, BlockKey, Namespace, hash_names
+from kvferry.kvstore.value_heads import HEAD_MAGIC
 from kvferry.workers.client.spec import KVSpec
 
 __all__ = ["HEADER_BYTES", "NONCE_BYTES", "VALUES_MODEL", "Header", "hash_heads", "make_value_spec"]
 
 NONCE_BYTES = 16
-_MAGIC = b"kvfval01"
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
 VALUES_MODEL = "kvferry values/"
 HEADER_BYTES = _HEADER.size
@@ -35,12 +35,12 @@ class Header(NamedTuple):
     @staticmethod
     def parse(data: bytes) -> Header:
         magic, nbytes, nonce = _HEADER.unpack(data)
-        if magic != _MAGIC:
+        if magic != HEAD_MAGIC:
             raise ProtocolError("the stored value has an unknown format", hint="Delete it, or put it again.")
         return Header(nbytes, nonce)
 
     def pack(self) -> bytes:
-        return _HEADER.pack(_MAGIC, *self)
+        return _HEADER.pack(HEAD_MAGIC, *self)
 
     def count_blocks(self, block_bytes: int) -> int:
         return -(-(HEADER_BYTES + self.nbytes) // block_bytes)

@@ -13,7 +13,7 @@ from typing import TypeVar
 import numpy as np
 
 from kvferry.control import Attached
-from kvferry.errors import ContextLengthError, InvalidRequestError, PeerUnavailableError
+from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.proto.codec import api
 from kvferry.workers.client.store import MAX_KEYS, StoreSession, confirm_read, count_max_keys, run_copy
@@ -28,9 +28,9 @@ __all__ = ["Values"]
 
 T = TypeVar("T")
 
-_MAX_IN_FLIGHT = 4  # per call. A sidecar restores 16 chains at once, and further ones miss.
+_MAX_IN_FLIGHT = 4  # per call. A sidecar restores 16 chains at once.
 _MAX_DELETES = 256  # per request, each of which may wait for the disk
-_RETRY_SECONDS = 0.002
+_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 0.002, 0.25
 
 
 class Values:
@@ -92,7 +92,7 @@ class Values:
         """Return whether the sidecar has each head. A probe would miss a disk that is still opening, but a delete waits."""
         if self._with_open_disk != attachment.attached:
             with suppress(PeerUnavailableError):
-                await attachment.ask(api.DELETE_BLOCKS, ())
+                await _delete(attachment, ())
             self._with_open_disk = attachment.attached
         return await _probe(attachment, heads)
 
@@ -129,19 +129,24 @@ class Values:
 
         async def read(index: int) -> None:
             started = time.monotonic()
-            # The first hold keeps the head from being replaced until the second has the blocks that it names.
-            with self._store.hold(attachment, (heads[index],), retention) as first:
-                if not await first.lease():
-                    return
-                header = Header.parse(self._view(attachment, first).read(0, HEADER_BYTES).tobytes())
-                if header.count_blocks(self._block_bytes) > count_max_keys(attachment):
-                    return
-                with self._store.hold(attachment, header.list_keys(heads[index], self._block_bytes), retention) as second:
-                    hold = second if len(second.keys) > 1 else first
-                    if hold is first or len(await hold.lease()) == len(hold.keys):
-                        work = partial(take, index, self._view(attachment, hold), header.nbytes)
-                        results[index] = await run_copy(work, header.nbytes if copies else 0)
+            keys: tuple[BlockKey, ...] = (heads[index],)
+            # The head names the other blocks. It is released before they are leased, or readers could wait for each other's room.
+            while True:
+                with self._store.hold(attachment, keys, retention) as hold:
+                    if not await hold.lease():
+                        return
+                    stream = self._view(attachment, hold)
+                    header = Header.parse(stream.read(0, HEADER_BYTES).tobytes())
+                    if header.count_blocks(self._block_bytes) > count_max_keys(attachment):
+                        return
+                    if (keys := header.list_keys(heads[index], self._block_bytes)) != hold.keys:
+                        continue
+                    if len(hold.blocks) == len(keys):
+                        results[index] = await run_copy(
+                            partial(take, index, stream, header.nbytes), header.nbytes if copies else 0
+                        )
                         await confirm_read(hold, started)
+                    return
 
         await run_windowed(read, range(len(heads)), _MAX_IN_FLIGHT)
         return results
@@ -155,13 +160,31 @@ async def _probe(attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool
     return [bool(flag) for batch in batches for flag in await attachment.ask(api.PROBE_BLOCKS, batch)]
 
 
+async def _delete(attachment: Attachment, heads: tuple[BlockKey, ...]) -> None:
+    """Delete the chains that are not held, and ask again while the sidecar waits for its disk."""
+    while True:
+        try:
+            await attachment.ask(api.DELETE_BLOCKS, heads)
+        except OverloadedError:
+            await asyncio.sleep(_MIN_RETRY_SECONDS)
+        else:
+            return
+
+
 async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool) -> None:
-    """Delete chains from memory and disk, and wait for those that are held. Unless ``is_strict``, a failed disk is skipped."""
+    """Delete chains from memory and disk, and wait for those that are held.
+
+    Unless ``is_strict``, a failed disk is skipped. The sidecar deals with that when it gets the new head.
+    """
     for first in range(0, len(heads), _MAX_DELETES):
-        left = tuple(heads[first : first + _MAX_DELETES])
+        batch = left = tuple(heads[first : first + _MAX_DELETES])
+        pause = _MIN_RETRY_SECONDS
         while True:
             with suppress(*(() if is_strict else (PeerUnavailableError,))):  # A lost sidecar fails the probe too.
-                await attachment.ask(api.DELETE_BLOCKS, left)
+                await _delete(attachment, left)
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
                 break
-            await asyncio.sleep(_RETRY_SECONDS)
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _MAX_RETRY_SECONDS)
+        if is_strict:  # A head that was held may have been evicted before the probe, which does not erase it durably.
+            await _delete(attachment, batch)

@@ -35,6 +35,7 @@ from kvferry.errors import (
 )
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore import arena_locks
 from kvferry.kvstore.arena import Arena, attach_arena
 from kvferry.kvstore.socket_paths import explain_denied, resolve_socket_dir
 from kvferry.node import WorkerInfo
@@ -203,6 +204,8 @@ class DaemonBlocks:
 def attach_memory(socket_dir: Path, attached: Attached, timeout: float) -> tuple[Arena, Doorbell]:
     """Map a session's arena and doorbell, blocking for up to ``timeout`` seconds. Raises the errors of ``attach_arena``."""
     memory = attach_arena(socket_dir / "memory.sock", attached.arena_bytes, attached.attachment, timeout)
+    if attached.membership:
+        arena_locks.claim(memory.arena.fd, attached.membership)
     where = Where(stage=Stage.ATTACH, peer=str(attached.address))
     try:
         return memory.arena, Doorbell(memory.ring_fd, memory.event_fd)

@@ -78,11 +78,11 @@ class Hold:
 
     async def seal(self, first: int = 0, end: int | None = None) -> None:
         """Make a range of written blocks visible, all at once."""
-        await self._ask(api.SEAL, Seal(self._owner, self.blocks[first:end], self.keys[first:end]))
+        await self._ask_until_admitted(api.SEAL, Seal(self._owner, self.blocks[first:end], self.keys[first:end]))
 
     async def commit(self, first: int) -> None:
         """Seal the blocks from ``first`` on and release the hold, in one call."""
-        await self._ask(api.COMMIT, Seal(self._owner, self.blocks[first:], self.keys[first:]))
+        await self._ask_until_admitted(api.COMMIT, Seal(self._owner, self.blocks[first:], self.keys[first:]))
         self._may_hold = False
 
     async def release(self) -> None:
@@ -98,7 +98,7 @@ class Hold:
         return await asyncio.shield(call)
 
     async def _ask_until_admitted(self, method: rpc.Rpc[Any, T], request: object, seconds: float = _CALL_SECONDS) -> T:
-        """Retry while other operations occupy the pool or the source."""
+        """Retry while other operations occupy the pool, the disk or the source."""
         while True:
             try:
                 return await self._ask(method, request, seconds)

@@ -10,7 +10,7 @@ import socket
 import stat
 import struct
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from kvferry.kvstore import device_export
 from kvferry.kvstore.arena import Arena, send_arena
 from kvferry.kvstore.daemon.attachment.device_loan import serve_loan
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable
+from kvferry.kvstore.daemon.pools.mappings import Mappings
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.transfer.exchange import channel
@@ -147,11 +148,11 @@ class MemorySocket(_Listener):
         super().__init__(path, socket.SOCK_STREAM)
         self.arena = arena
 
-    async def run(self, doorbell: AttachedDoorbell) -> None:
+    async def run(self, doorbell: AttachedDoorbell, mappings: Mappings | None = None) -> None:
         """Serve connections until cancelled. They are closed without a response while no worker is attached."""
-        await self._accept_all(partial(self._respond, doorbell))
+        await self._accept_all(partial(self._respond, doorbell, mappings))
 
-    async def _respond(self, doorbell: AttachedDoorbell, client: socket.socket) -> None:
+    async def _respond(self, doorbell: AttachedDoorbell, mappings: Mappings | None, client: socket.socket) -> None:
         credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
         pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
         if uid not in (os.getuid(), 0):  # Engine images run as root.
@@ -162,10 +163,11 @@ class MemorySocket(_Listener):
             log.info("process %d requested the arena while no worker was attached", pid)
             return
         client.settimeout(_SEND_SECONDS)
-        try:
-            send_arena(client, self.arena, *attached)  # 24 bytes never block on a new socket.
-        except OSError as error:
-            log.info("process %d disconnected before receiving the arena: %s", pid, error)
+        with mappings.open(self.arena) if mappings else nullcontext(self.arena.fd) as fd:
+            try:
+                send_arena(client, self.arena, *attached, fd)  # 24 bytes never block on a new socket.
+            except OSError as error:
+                log.info("process %d disconnected before receiving the arena: %s", pid, error)
 
 
 class DeviceSocket(_Listener):

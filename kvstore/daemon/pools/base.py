@@ -29,6 +29,7 @@ from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers, SendObser
 from kvferry.kvstore.daemon.membership.lifecycle import Lifecycle
 from kvferry.kvstore.daemon.pools.device_grants import DeviceGrants
 from kvferry.kvstore.daemon.pools.lookups import Lookups
+from kvferry.kvstore.daemon.pools.mappings import Mappings
 from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.pool import BlockPool, idle
@@ -159,6 +160,7 @@ class BasePool:
         self.lookups = Lookups(self.clock)
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
         self.incoming = IncomingTransfers(lambda: self.generation.store, self.on_received)
+        self.mappings = Mappings()
         self.refusals = Refusals()
         self.lifecycle = Lifecycle()
         self.changed, self.drained = asyncio.Event(), asyncio.Event()
@@ -256,7 +258,7 @@ class BasePool:
         Raises:
             OverloadedError: Another worker is attached.
             MemoryUnavailableError: The arena is too small.
-            PeerUnavailableError: The node is draining, or the doorbell cannot be created.
+            PeerUnavailableError: The node is draining, the doorbell cannot be created, or a new generation must wait for a fence.
         """
         self.require_vacant()
         needed = worker.layout.pool_bytes if self.grow and worker.gives_blocks else self.min_bytes
@@ -354,6 +356,10 @@ class BasePool:
         if (previous := self.generation_or_none) is not None:
             if is_reusable and previous.serves(layout, worker.fingerprint):
                 return
+            if previous.store.has_fences:
+                why = "an earlier worker lost its session while it held blocks, and its process still maps the pool"
+                where, hint = Where(stage=Stage.ATTACH, peer=str(self.address)), "Resume or kill that process."
+                raise PeerUnavailableError("the pool cannot change its format", where=where, why=why, hint=hint)
             self._pending = in_own_thread(previous.close)
             self.generation_or_none = None
         await self._finish_pending()

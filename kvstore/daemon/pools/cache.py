@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -12,17 +13,20 @@ from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.pools.deletions import Deletions
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import CostModel, ReadCounters
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.node import NodeInfo, NodeStatus
-from kvferry.types import BlockId, OwnerId
+from kvferry.types import BlockId, OwnerId, Pin
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.disk import DiskTier
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["CachePool", "PrefetchOutcome"]
+
+_READER_POLL_SECONDS = 0.01
 
 
 class PrefetchOutcome(Enum):
@@ -49,6 +53,7 @@ class CachePool(BasePool):
         self.replicas = 0
         self.prefetches = dict.fromkeys(PrefetchOutcome, 0)
         self.links = KeyLinks(self._is_stored)
+        self._deletions = Deletions()
         self.disk, self.objects = self.open_tiers(self)
 
     def describe(self) -> NodeInfo:
@@ -93,18 +98,60 @@ class CachePool(BasePool):
         self._sweep_within(seconds)
         return blocks
 
-    async def delete(self, keys: Collection[BlockKey]) -> int:
+    async def delete(self, keys: Collection[BlockKey], *, is_repeated: bool = False) -> int:
         """Remove ``keys`` and their descendants from memory and disk, except held and hard-pinned blocks. Returns the count.
+
+        ``is_repeated`` says that the caller will ask again for held blocks, which then get no new readers.
 
         Raises PeerUnavailableError if the disk is out of service, because it may serve the blocks again when it recovers.
         """
         store, disk = self.last_generation.store, self.disk
-        num_on_disk_alone = await disk.delete(keys) if disk else 0
-        num_in_memory = store.ask(lambda pool, _: pool.evict(keys))
-        if disk and (num_on_disk_alone is None or (num_in_memory and await disk.delete(keys) is None)):
-            why, where = disk.describe_failure() or "the sidecar is stopping", Where(peer=str(self.address))
-            raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
+        unreadable = keys if is_repeated else ()
+        self._deletions.begin(unreadable, self.clock.now())
+        try:
+            num_on_disk_alone = await disk.delete(keys) if disk else 0
+            num_in_memory = store.evict(keys)
+            if disk and (
+                num_on_disk_alone is None
+                or ((num_in_memory or any(map(disk.may_have, keys))) and await disk.delete(keys) is None)
+            ):
+                why, where = disk.describe_failure() or "the sidecar is stopping", Where(peer=str(self.address))
+                raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
+        finally:
+            self._end_deletions(store, unreadable)
         return num_in_memory + (num_on_disk_alone or 0)
+
+    async def retire_head(self, head: BlockKey) -> None:
+        """Return at a moment when neither memory nor any disk directory has the head of a value. It waits for readers.
+
+        Raises PeerUnavailableError if a directory that may have the head cannot be written.
+        """
+        store, disk = self.generation.store, self.disk
+        try:
+            while (is_in_memory := store.count_prefix((head,))) or (disk and disk.may_have(head)):
+                self._deletions.begin((head,), self.clock.now())
+                if disk and not is_in_memory:
+                    await disk.erase(head)
+                elif not store.evict((head,)):
+                    self._end_deletions(store, (head,))
+                    await asyncio.sleep(_READER_POLL_SECONDS)
+        finally:
+            self._end_deletions(store, (head,))
+
+    def is_being_deleted(self, key: BlockKey) -> bool:
+        """Return whether a lookup that starts at ``key`` must miss. The writer of a block may still read it back."""
+        if not self._deletions.is_pending(key, self.clock.now()):
+            return False
+        block = self.generation.store.ask(lambda pool, _: pool.stored().get(key))
+        return block is None or block.writer is None
+
+    def _end_deletions(self, store: Store, keys: Collection[BlockKey]) -> None:
+        """Admit readers again, except to the blocks whose deletion waits only for earlier readers."""
+        stored = store.ask(lambda pool, _: pool.stored())
+        waiting = {key for key in keys if key in stored and stored[key].pin is not Pin.HARD}
+        self._deletions.end(key for key in keys if key not in waiting)
+        if waiting:
+            self._deletions.begin(waiting, self.clock.now())
 
     def _is_stored(self, key: BlockKey) -> bool:
         store, index = self.store_or_none, self.disk.index() if self.disk else None

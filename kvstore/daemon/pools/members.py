@@ -1,23 +1,29 @@
-"""Lets several workers share one store pool: the ranks of an engine, and the engines of a host.
+"""Attaches the workers of a cache pool, and decides when the blocks of one that has left may be reused.
 
-They all join one session. An engine's holds outlive each of its workers but not the last, because any of them may be copying.
+Workers with an ``engine_id`` all join one session: the ranks of an engine, and the engines of a host. An engine's holds outlive
+each of its workers but not the last, because any of them may be copying. A worker that was frozen until its session ended goes on
+copying when it wakes, so those holds stay in quarantine until it has closed the arena or exited (invariant I1).
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from itertools import count
 
 from kvferry.control import Attached
 from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.kvstore.daemon.pools.base import BasePool, WorkerSession
+from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.node import WorkerInfo
-from kvferry.types import OwnerId, membership_of
+from kvferry.types import OwnerId, Role, decode_owner, membership_of, prefill_owner, request_of
 
 __all__ = ["Members"]
+
+_POLL_SECONDS = 0.1
 
 
 @dataclass(slots=True)
@@ -27,7 +33,7 @@ class _Engine:
 
 
 class Members:
-    """The engines that share ``node``. ``release`` frees the blocks of an owner whose engine has left. Event loop only."""
+    """The engines that use ``node``. ``release`` frees the blocks of an owner whose engine has left. Event loop only."""
 
     def __init__(self, node: BasePool, release: Callable[[OwnerId], None]) -> None:
         self._node = node
@@ -35,25 +41,32 @@ class Members:
         self._engines: dict[str, _Engine] = {}
         self._shared: tuple[WorkerSession, Attached] | None = None
         self._joining = asyncio.Lock()
-        self._numbers = count(1)
+        # A late call to a restarted sidecar must not pass for one of a current member.
+        self._numbers = count(1 + int(secrets.token_hex(4), 16))
+        self._fenced: dict[int, tuple[Store, list[OwnerId]]] = {}  # by membership
+        self._has_fenced = asyncio.Event()
 
     @asynccontextmanager
     async def attached(self, worker: WorkerInfo) -> AsyncIterator[tuple[WorkerSession, Attached]]:
-        """Keep a worker with an ``engine_id`` attached.
+        """Keep a worker attached. Without an ``engine_id``, it has the pool to itself.
 
         Raises:
             PeerUnavailableError: Workers with another format are attached, as during a weight update. The caller retries.
             KvferryError: See :meth:`BasePool.attach`.
         """
-        async with self._joining:
-            session, attached = self._shared = self._shared or await self._node.attach(worker)
+        self._lift_fences()
+        async with self._joining if worker.engine_id else nullcontext():
+            session, attached = (self._shared if worker.engine_id else None) or await self._node.attach(worker)
+            self._shared = (session, attached) if worker.engine_id else None
             if not _has_format(worker, session.worker):
                 raise self._make_unavailable("its store is in use for another model or other weights")
             engine = self._engines.get(worker.engine_id) or _Engine(next(self._numbers))
             engine.num_workers += 1
             self._engines[worker.engine_id] = engine
+        self._node.mappings.expect(engine.membership)
         try:
-            yield session, replace(attached, membership=engine.membership)
+            names_holds = worker.engine_id or worker.role is Role.STORE  # The router names those of a prefill or decode worker.
+            yield session, replace(attached, membership=engine.membership if names_holds else 0)
         finally:
             engine.num_workers -= 1
             if not engine.num_workers:
@@ -68,14 +81,39 @@ class Members:
                 self._release(owner)
             raise self._make_unavailable("the engine has detached from the store")
 
+    async def run(self) -> None:
+        """Free the quarantined blocks of engines that can no longer access them, until cancelled."""
+        while await self._has_fenced.wait():
+            await asyncio.sleep(_POLL_SECONDS)
+            self._lift_fences()
+
     def _drop(self, membership: int, session: WorkerSession) -> None:
-        if not self._engines:
+        self._node.mappings.leave(membership)
+        store = self._node.store_or_none
+        owners = [each for each in store.ask(lambda pool, _: pool.owners()) if self._is_of(each, membership)] if store else []
+        if store is not None and owners and self._node.mappings.is_mapped(membership):
+            why = self._make_unavailable("its session has ended, but its process still maps the pool")
+            self._fenced[membership] = store, [owner for owner in owners if store.fence(owner, why)]
+            self._has_fenced.set()
+        if self._engines:
+            for owner in owners:
+                self._release(owner)
+        else:
             self._shared = None
             self._node.detach(session)
-        elif (store := self._node.store_or_none) is not None:
-            for owner in store.ask(lambda pool, _: pool.owners()):
-                if membership_of(owner) == membership:
-                    self._release(owner)
+
+    def _is_of(self, owner: OwnerId, membership: int) -> bool:
+        """Return whether a member that has left had this hold. The last one had all whose names have no membership."""
+        is_unnamed = owner in (prefill_owner(request_of(owner)), decode_owner(request_of(owner)))
+        return membership_of(owner) == membership or (is_unnamed and not self._engines)
+
+    def _lift_fences(self) -> None:
+        for membership in [each for each in self._fenced if not self._node.mappings.is_mapped(each)]:
+            store, owners = self._fenced.pop(membership)
+            for owner in owners:
+                store.lift_fence(owner)
+        if not self._fenced:
+            self._has_fenced.clear()
 
     def _make_unavailable(self, why: str) -> PeerUnavailableError:
         return PeerUnavailableError(f"{self._node.address} cannot serve this engine", where=Where(stage=Stage.ATTACH), why=why)

@@ -106,6 +106,9 @@ class Store:
         self._grants = GrantTable(layout)
         self._ledger = GrantLedger(layout, self._pool, self._grants, numbers, clock, windows, region, checks, self._checked)
         self._counted: set[GrantId] = set()
+        self._fences: dict[OwnerId, bool] = {}  # whether a peer may also still read the owner's blocks
+        self.num_refusals = 0
+        """The number of allocations that have failed for lack of free blocks."""
 
     # Blocks held by the worker.
 
@@ -118,6 +121,7 @@ class Store:
                 try:
                     acquired = self._pool.acquire(owner, keys, blocks, None, now, namespace)
                 except OutOfBlocksError:
+                    self.num_refusals += 1
                     done = self._ledger.break_deadlock(owner, blocks, now)
                     raise
                 self._ledger.deadlocks.served(owner)
@@ -175,15 +179,43 @@ class Store:
     def quarantine(self, owner: OwnerId, why: KvferryError) -> None:
         """Quarantine the owner's blocks, if it has any, because a peer may still read them."""
         with self._lock:
-            if self._pool.blocks_of(owner) and not self._pool.is_quarantined(owner):
+            if owner in self._fences:
+                self._fences[owner] = True
+            elif self._pool.blocks_of(owner) and not self._pool.is_quarantined(owner):
                 self._ledger.enter_quarantine(owner, why)
                 self._ledger.quarantines.tell()
 
     def release_quarantine(self, owner: OwnerId) -> None:
         """Free the owner's quarantined blocks, if any, once no peer can read them."""
         with self._lock:
-            if self._pool.is_quarantined(owner):
+            if owner in self._fences:
+                self._fences[owner] = False
+            elif self._pool.is_quarantined(owner):
                 self._ledger.leave_quarantine(owner)
+
+    def fence(self, owner: OwnerId, why: KvferryError) -> bool:
+        """Quarantine the blocks of a worker that has left, until :meth:`lift_fence`. Return False if it was not using them."""
+        with self._lock:
+            if owner in self._ledger.unadopted or self._pool.is_quarantined(owner):
+                return False
+            self._fences[owner] = False
+            self._ledger.enter_quarantine(owner, why)
+            self._ledger.quarantines.tell()
+            return True
+
+    def lift_fence(self, owner: OwnerId) -> None:
+        """Free the blocks of a worker that can no longer access them, unless a peer may still read them."""
+        with self._lock:
+            if not self._fences.pop(owner):
+                self._ledger.leave_quarantine(owner)
+
+    @property
+    def has_fences(self) -> bool:
+        return bool(self._fences)
+
+    def evict(self, keys: Collection[BlockKey]) -> int:
+        """Evict ``keys`` and their descendants, except hard-pinned blocks and those that a current owner holds."""
+        return self.ask(lambda pool, _: pool.evict(keys) + pool.unlink(keys, self._fences))
 
     def worker_left(self, error: KvferryError) -> None:
         """Fail all open grants with ``error`` and release all blocks that are not quarantined."""
@@ -276,7 +308,11 @@ class Store:
             deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
             keys = request.keys[: request.tokens // self.layout.block_tokens]
             blocks = self.layout.blocks_for(request.tokens)
-            got = self._pool.acquire(owner, keys, blocks, deadline, now, request.namespace, counts=counts)
+            try:
+                got = self._pool.acquire(owner, keys, blocks, deadline, now, request.namespace, counts=counts)
+            except OutOfBlocksError:
+                self.num_refusals += 1
+                raise
             cached_tokens = got.cached_blocks * self.layout.block_tokens
             every = self._get_checksum_interval(request.request) if request.keeps_checksums else 0
             grant, done = self._ledger.create(request.request, got.blocks, request.tokens, cached_tokens, deadline, every)

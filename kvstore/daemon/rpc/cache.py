@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import replace
 from random import Random
 from typing import cast
@@ -24,6 +24,7 @@ from kvferry.control import (
 )
 from kvferry.errors import (
     InvalidRequestError,
+    OverloadedError,
     ProtocolError,
     Stage,
     Where,
@@ -43,15 +44,19 @@ from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.rpc.evictions import EvictionFeed
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
-from kvferry.kvstore.daemon.tiers.restorer import Restorer, Source
+from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer, Source
 from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.value_heads import is_head
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.types import BlockId, OwnerId, RequestId, decode_owner, request_of
+from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, request_of
 
 __all__ = ["CacheServices"]
 
 _MAX_PULL_SECONDS = 15.0  # Longer than a source allows for one read.
+_ARENA_REGION = 0
+# A lease waits for the blocks of younger holds. Older ones may last indefinitely, or wait for that lease themselves.
+_LASTING_HOLD_SECONDS = RESTORE_SECONDS + 1.0
 
 
 class CacheServices:
@@ -95,6 +100,7 @@ class CacheServices:
     def create_work(self) -> list[Coroutine[None, None, None]]:
         """Return the background work, which runs until cancelled."""
         parts = (
+            self.members,
             self._reporter,
             self._node.lookups,
             self._replicator,
@@ -162,6 +168,7 @@ class CacheServices:
         if set(map(len, request.keys)) - {KEY_BYTES}:  # One bad key would make the directory reject the inventory.
             why = f"every block key must have {KEY_BYTES} bytes"
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
+        await self._prepare_seal(request)
         self._store_blocks(request)
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
@@ -170,13 +177,19 @@ class CacheServices:
 
     async def _lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
         """Serve Lease. It dials the source that its caller names, so serve it only on private sockets."""
-        node = self._node
+        node, keys = self._node, request.keys
         node.require_allocator(engine=False)
-        wanted = Acquire(request.owner, request.keys, len(request.keys), request.namespace)
+        store = node.generation.store
+        if keys and node.is_being_deleted(keys[0]):
+            return ()
+        if len(keys) > store.available:
+            keys = keys[: store.ask(lambda pool, now: pool.count_attainable(request.keys, now - _LASTING_HOLD_SECONDS))]
         with self._anchor_tail(request):
             if request.source:
                 await self._pull(request)
-            held = await self._restorer.acquire(wanted, hits_only=True)
+            wanted = Acquire(request.owner, keys, len(keys), request.namespace)
+            # An engine leases only tails, and recomputes them rather than wait.
+            held = await self._restorer.acquire(wanted, hits_only=True, waits=request.after is None)
         self.members.require(request.owner)
         self._retain(request)
         # The statistics are recorded after the response, while the client copies.
@@ -193,7 +206,9 @@ class CacheServices:
         return reserved
 
     async def _commit(self, request: Seal, _: rpc.Call) -> Empty:
+        await self._prepare_seal(request)
         self._node.generation.store.seal(request.owner, request.blocks, request.keys)
+        self.forget(request.owner)
         # This runs after the response, while the client prepares its next call.
         asyncio.get_running_loop().call_soon(self._node.pushes.release, request.owner, self._node.generation)
         return Empty()
@@ -208,7 +223,8 @@ class CacheServices:
         return bytes(block is not None or key in disk for key, block in zip(keys, found, strict=True))
 
     async def _delete_blocks(self, keys: tuple[BlockKey, ...], _: rpc.Call) -> int:
-        return await self._node.delete(keys)
+        async with _limit_wait():
+            return await self._node.delete(keys, is_repeated=True)
 
     async def _copy_prompt(self, request: CopyPrompt, call: rpc.Call) -> AsyncIterator[CopyProgress]:
         key = await Catalog(self._node.last_generation.store.ask(lambda pool, _: pool), None).resolve(request.key)
@@ -222,6 +238,18 @@ class CacheServices:
     def _retain(self, request: Acquire | Lease) -> None:
         if seconds := min(request.retention_seconds, self._node.max_retention_seconds):
             self._node.generation.store.ask(lambda pool, _: pool.retain(request.owner, seconds))
+
+    async def _prepare_seal(self, request: Seal) -> None:
+        """Require a current member, and remove every earlier head of the value that it seals, if any. Seal right afterwards."""
+        self.members.require(request.owner)
+        generation = self._node.generation
+        store, first = generation.store, request.blocks[:1]
+        if self._node.worker.role is not Role.STORE or not first or not request.keys or store.find(request.keys[:1]) == first:
+            return
+        if is_head(generation.regions.memory(_ARENA_REGION), store.layout, first[0]):
+            async with _limit_wait():
+                await self._node.retire_head(request.keys[0])
+            self.members.require(request.owner)
 
     def _store_blocks(self, request: Seal) -> None:
         store, after = self._node.generation.store, request.after
@@ -252,3 +280,14 @@ class CacheServices:
                 wanted = ReadBlocks(ticket, request.keys, background=True, namespace=request.namespace)
                 await self._channels.close_idle(())
                 await read(node, self._channels.to(request.source), request.source, wanted, seconds)
+
+
+@asynccontextmanager
+async def _limit_wait() -> AsyncIterator[None]:
+    """Raise OverloadedError before the caller's timeout, which would end its session."""
+    try:
+        async with asyncio.timeout(RESTORE_SECONDS):
+            yield
+    except TimeoutError:
+        why = "the disk is opening or slow, or the blocks are in use"
+        raise OverloadedError("stored blocks cannot be removed yet", why=why, hint="Retry.") from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
@@ -39,6 +40,8 @@ from kvferry.types import OwnerId, decode_owner
 
 __all__ = ["PoolServices", "with_low_priority"]
 
+log = logging.getLogger(__name__)
+
 # The delay is bounded, because a loaded sidecar always has a hand-off open.
 _MAX_POLLS = 20
 _BUSY_POLL_SECONDS = 0.005
@@ -53,6 +56,7 @@ class PoolServices:
         self._cache = CacheServices(node, directory, channels, random) if isinstance(node, CachePool) else None
         self._keeper = self._cache.keeper if self._cache else None
         self.migration = self._cache.migration if self._cache else None
+        self._is_stopping = False
 
     def build_daemon_handlers(self, drain: Drain) -> rpc.Handlers:
         return [
@@ -81,13 +85,31 @@ class PoolServices:
             for work in (self._announcer.run(), self._node.sweep(), *(self._cache.create_work() if self._cache else ())):
                 group.create_task(work)
 
+    async def flush(self, seconds: float) -> None:
+        """Stop taking blocks, and give the lower tiers up to ``seconds`` to store what they lack. :meth:`run` must be running."""
+        node = self._node
+        if not (tiers := [tier for tier in (node.disk, node.objects) if tier] if isinstance(node, CachePool) else []):
+            return
+        self._stop_serving()
+        try:
+            async with asyncio.timeout(seconds):
+                await asyncio.gather(*(tier.flush() for tier in tiers))
+        except TimeoutError:
+            log.warning("%s stops with blocks that its disk or object store has not taken within %g s", node.address, seconds)
+
     async def leave(self) -> None:
         """End the worker's session and withdraw from the directory."""
-        where = Where(stage=Stage.ATTACH, peer=str(self._node.address))
-        error = PeerUnavailableError("the sidecar ended the session", where=where, why="it is stopping", hint="Attach again.")
-        if (session := self._node.session_or_none) is not None:
-            session.end(error)
+        self._stop_serving()
         await self._announcer.withdraw()
+
+    def _stop_serving(self) -> None:
+        self._is_stopping = True
+        if (session := self._node.session_or_none) is not None:
+            session.end(self._make_stopping_error())
+
+    def _make_stopping_error(self) -> PeerUnavailableError:
+        where = Where(stage=Stage.ATTACH, peer=str(self._node.address))
+        return PeerUnavailableError("the sidecar ended the session", where=where, why="it is stopping", hint="Attach again.")
 
     async def _get_status(self, _: Empty, __: rpc.Call) -> NodeStatus:
         return self._node.status()
@@ -99,7 +121,9 @@ class PoolServices:
         return Empty()
 
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
-        if self._cache is not None and worker.engine_id and not worker.gives_blocks:
+        if self._is_stopping:
+            raise self._make_stopping_error()
+        if self._cache is not None and not worker.gives_blocks:
             async with self._cache.members.attached(worker) as (session, attached):
                 self._restore_pins()
                 yield attached
@@ -107,7 +131,6 @@ class PoolServices:
             return
         session, attached = await self._node.attach(worker)
         try:
-            self._restore_pins()
             yield attached
             await session.over
         finally:

@@ -1,7 +1,8 @@
 """Schedules the disk tier's writes, restores and evictions.
 
 Restores run concurrently, and no write starts during one. An eviction waits for the restores before it and runs alone. A failed
-or full disk causes cache misses but never fails a request, and is reopened with backoff. The other directories serve meanwhile.
+or full disk causes cache misses and is reopened with backoff. The other directories serve meanwhile. The only requests that it
+fails are those that must remove a block from it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks
+from kvferry.kvstore.daemon.tiers.disk_roots import DiskRoots
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
 from kvferry.kvstore.daemon.tiers.drives import Drives
 from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, count_batch_slots, ignore_progress
@@ -46,6 +48,8 @@ _MAX_THREADS = 16
 # A disk on which one batch takes this long is considered stalled.
 _STALL_SECONDS = 1.0
 _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 1.0, 60.0
+# Clients wait this long for a disk that is opening. After that they miss, as they do on a stalled one.
+_MAX_OPEN_SECONDS = 20.0
 
 
 class _Operation(NamedTuple):
@@ -89,6 +93,11 @@ class DiskTier:
         self._kept_in: Store | None = None
         self._queue: deque[_Operation] = deque()
         self._wakeup = asyncio.Event()
+        self._roots: DiskRoots | None = None
+        self._opening = asyncio.Lock()  # also held while a closed directory is changed
+        self._opening_since: float | None = None
+        self._is_flushing = False
+        self._is_idle = asyncio.Event()
         self._numbers = 0
         self._is_stalled = False  # a restore timed out and the disk has not responded since
         self._is_disabled = False
@@ -144,9 +153,54 @@ class DiskTier:
 
         Returns the count, or None if a directory is out of service and may therefore still have them.
         """
-        if self._is_disabled or self._is_stalled:
+        if self._is_disabled or (self._is_stalled and self._blocks is not None):
             return None
         return await self._remove(lambda blocks: blocks.delete(keys))
+
+    def may_have(self, root: BlockKey) -> bool:
+        """Return whether any directory could serve a block without a parent, now or after a repair or a crash."""
+        return bool(self._get_roots().find_directories(root))
+
+    async def erase(self, root: BlockKey) -> None:
+        """Durably erase a block without a parent, unless it is in memory. Check :meth:`may_have` again afterwards.
+
+        Raises PeerUnavailableError if a directory that may have it cannot be written.
+        """
+        if not self._is_disabled:
+            await self._submit(lambda blocks: blocks.delete((root,)), is_exclusive=True)
+        await self._opening.acquire()
+        roots, is_open = self._get_roots(), self.index() is not None and self._files is not None
+        in_service = self._files.directories if is_open and self._files is not None else ()
+        if (directory := next((each for each in roots.find_directories(root) if each not in in_service), None)) is None:
+            self._opening.release()
+            return
+        erasing = roots.erase(directory, root, lambda: is_open or self._threads.is_quiet(None))
+        erasing.add_done_callback(lambda _: self._opening.release())
+        try:
+            await asyncio.shield(erasing)
+        except OSError as error:
+            raise PeerUnavailableError(
+                "the value cannot be stored while a failed drive may have an earlier one",
+                where=Where(peer=str(self._node.address)),
+                why=f"{directory}: {error.strerror or error}",
+                hint="Retry once the drive is repaired.",
+            ) from error
+
+    def can_restore_soon(self, key: BlockKey) -> bool:
+        """Return whether a working disk has a block, or may turn out to have it once it is open."""
+        if (index := self.index()) is not None and self._store is self._node.store_or_none:
+            return key in index and not self._is_stalled
+        since = self._opening_since
+        return not self._failure and (since is None or asyncio.get_running_loop().time() - since < _MAX_OPEN_SECONDS)
+
+    async def flush(self) -> None:
+        """Wait until the pool's blocks are on disk, whatever the write policy, or until the disk has failed."""
+        store = self._node.store_or_none
+        if store is not None and store.ask(lambda pool, _: len(pool.stored())) and not (self._is_disabled and self._failure):
+            self._is_flushing = True
+            self._is_idle.clear()
+            self._wakeup.set()
+            await self._is_idle.wait()
 
     async def evict(self, digits: str) -> int:
         """Evict a prefix from memory and disk, and return the number of blocks.
@@ -223,6 +277,7 @@ class DiskTier:
             finally:
                 self._is_disabled = True
                 self._drop_queue()
+            self._is_idle.set()
             has_recurred = loop.time() - started < _MAX_RETRY_SECONDS
             pause = min(max(2 * pause * has_recurred, _MIN_RETRY_SECONDS), _MAX_RETRY_SECONDS)
             await asyncio.sleep(pause)
@@ -238,6 +293,12 @@ class DiskTier:
             self._drives.unlock()
         else:
             log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._shown))
+
+    def _get_roots(self) -> DiskRoots:
+        store = self._node.last_generation.store
+        if self._roots is None or self._roots.store is not store:
+            self._roots = DiskRoots(store, self.directories)
+        return self._roots
 
     def _abort_restores(self, owner: OwnerId | None = None) -> None:
         if self._blocks is not None:
@@ -287,9 +348,12 @@ class DiskTier:
                         break
                     operation = self._queue.popleft()
                     running[self._start(_run_operation(operation, blocks), operation.done)] = operation
+                if self._is_flushing:
+                    blocks.write_back_all()
                 num_writes = min(blocks.count_writes(), self._num_threads)
                 writers.update([self._start(self._keep_writing(blocks)) for _ in range(num_writes - len(writers))])
                 if not writers and not running:
+                    self._is_idle.set()
                     self._clear_failure()
                 is_busy = store is not None and store.counts().owned
                 await wait_for_event(self._wakeup, _BUSY_POLL_SECONDS if is_busy else _POLL_SECONDS)
@@ -328,10 +392,15 @@ class DiskTier:
                 self._wakeup.clear()
                 await wait_for_event(self._wakeup, _POLL_SECONDS)
                 continue
-            await in_own_thread(lambda: self._threads.is_quiet(None))  # Pending I/O uses descriptors that are about to be closed.
-            blocks = await asyncio.get_running_loop().run_in_executor(self._threads, self._open, store, self._drives.usable)
-            if store is self._node.store_or_none:
-                self._blocks, self._store, self._is_disabled = blocks, store, False
+            loop = asyncio.get_running_loop()
+            self._opening_since = self._opening_since or loop.time()
+            async with self._opening:
+                # Pending I/O uses descriptors that are about to be closed.
+                await in_own_thread(lambda: self._threads.is_quiet(None))
+                blocks = await loop.run_in_executor(self._threads, self._open, store, self._drives.usable)
+            if store is self._node.store_or_none and self._files is not None:
+                self._blocks, self._store, self._is_disabled, self._opening_since = blocks, store, False, None
+                self._get_roots().follow(self._files, blocks)
                 for key, level in self._kept.items() if self._kept_in is store else ():
                     blocks.keep(key, level)
                 return blocks
@@ -348,6 +417,7 @@ class DiskTier:
         index = DiskIndex(files.slots, records, quotas, files.list_allocated())
         index.keep_to_quotas()
         files.forget([record for record in records if index.get(record.key) is not record])  # A duplicate could outlive an evict.
+        files.sync()  # What an earlier sidecar has erased may still be in the page cache.
         fields = logs.shown(folder=self._shown, room=files.slots, found=len(index), direct=files.direct)
         if files.slots:
             log.info("disk tier opened: %s", fields)

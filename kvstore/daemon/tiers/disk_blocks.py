@@ -2,6 +2,8 @@
 
 The event loop decides, and threads copy, checksum and do the I/O. A block gets its slot before it is copied, and its record only
 if it stayed in the pool until its contents were on disk. The index file is updated in the order in which the loop decided.
+
+A block that is stored again while the disk has it is not rewritten. Its copy is verified instead, and replaced if it is corrupt.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 
 from kvferry import logs
 from kvferry.errors import OutOfBlocksError
@@ -40,6 +42,7 @@ log = logging.getLogger(__name__)
 
 # Fraction of the pool that may be dirty under write-back. The rest can be evicted at once without losing data.
 _MAX_DIRTY_FRACTION = 0.75
+_MAX_UNSYNCED_ROOTS = 4096
 THREADS = 4
 """Number of batches in flight for each directory. Some are copied and checksummed while the others wait for the disk."""
 
@@ -82,6 +85,10 @@ class DiskBlocks:
         self._buffers = SlotBuffers(store.layout, files.slot_bytes, count_batch_slots(files.slot_bytes))
         self._restores: dict[OwnerId, Restore] = {}
         self._unwritten: set[BlockKey] = set()  # blocks that have a slot, but whose contents are not on disk yet
+        self._unverified: dict[BlockKey, None] = {}  # blocks that were stored again while the disk had them
+        # Removed records without a parent that a crash could bring back. Any of them may be the head of a value.
+        self._unsynced: dict[BlockKey, list[Record]] = {}
+        index.on_remove = self._note_removal
         self._placing = asyncio.Lock()
         self._slot_unlocked = asyncio.Event()
         self._updates: deque[Callable[[], None]] = deque()  # of the index file
@@ -97,10 +104,22 @@ class DiskBlocks:
         self._apply_journal()
         if self._restores or not self._has_arena():
             return 0
-        return -(-self._backlog.num_due // self._buffers.slots) or bool(self._updates)
+        return -(-(self._backlog.num_due + len(self._unverified)) // self._buffers.slots) or bool(self._updates)
+
+    def list_slots(self, key: BlockKey) -> list[int]:
+        """Return the slots from which a block without a parent could be restored, now or after a crash."""
+        return [record.slot for record in (self.index.get(key), *self._unsynced.get(key, ())) if record]
+
+    def write_back_all(self) -> None:
+        """Stop holding blocks back, as the write-back policy does."""
+        self._backlog.hold_back_none()
 
     async def write(self) -> int:
-        """Write one batch of newly cached blocks and return its size."""
+        """Write one batch of newly cached blocks and return its size. If none is due, verify a batch instead."""
+        if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
+            await self._sync()
+        if self._unverified and not self._backlog.num_due:
+            await self._verify_batch()
         async with self._placing:
             placed = await self._place_batch()
         placed.sort(key=lambda block: block[1].slot)  # Adjacent slots share one request.
@@ -156,18 +175,24 @@ class DiskBlocks:
             return first
         restore = Restore(self._store, self._arena, self._files, self._buffers, owner, held.blocks, records[first - stored :])
         self._restores[owner] = restore
+        num_reported = first
+
+        def on_progress() -> None:
+            nonlocal num_reported
+            self._apply_journal()
+            for key in keys[num_reported : restore.num_ready]:
+                self._unverified.pop(key, None)
+            num_reported = restore.num_ready
+            came(len(held.blocks), restore.num_ready)
+
         try:
             came(len(held.blocks), first)
-            await restore.run(self._threads, 2 * self._num_threads, lambda: came(len(held.blocks), restore.num_ready))
+            await restore.run(self._threads, 2 * self._num_threads, on_progress)
         finally:
             if self._restores.get(owner) is restore:
                 del self._restores[owner]
             self._restored += restore.num_ready - first
-        if (record := restore.corrupt) is not None and self.index.get(record.key) is record:
-            self.index.forget(record.key)
-            self._num_corrupt += 1
-            log.warning("dropping a corrupt block from disk: %s", logs.shown(slot=record.slot, key=record.key.hex()))
-            await self._update(partial(self._files.forget, [record]))
+        await self._drop_corrupt(restore.damaged)
         return restore.num_ready
 
     def abort(self, owner: OwnerId | None = None) -> None:
@@ -207,8 +232,52 @@ class DiskBlocks:
     async def _forget_from(self, keys: Collection[BlockKey]) -> list[Record]:
         gone = self.index.forget_from(keys, self._store.ask(lambda pool, _: pool.stored()))
         self._unwritten.difference_update(record.key for record in gone)
-        await self._update(partial(self._files.forget, gone))
+        if gone:
+            await self._update(partial(self._files.forget, gone))
+        if any(key in self._unsynced for key in keys):
+            await self._sync()
         return gone
+
+    def _note_removal(self, record: Record) -> None:
+        if record.parent is None:
+            self._unsynced.setdefault(record.key, []).append(record)
+
+    async def _sync(self) -> None:
+        """Make the removal of all roots so far durable. The write that reuses a slot may not have erased its record yet."""
+        removed = {key: list(records) for key, records in self._unsynced.items()}
+        records = [record for each in removed.values() for record in each]
+        left = [each for each in records if (new := self.index.slots[each.slot]) is None or new.key in self._unwritten]
+        self._updates.append(partial(self._files.forget, left))
+        await self._update(self._files.sync)
+        for key, synced in removed.items():
+            if self._unsynced.get(key) == synced:
+                del self._unsynced[key]
+
+    async def _verify_batch(self) -> None:
+        keys = list(islice(self._unverified, self._buffers.slots))
+        for key in keys:
+            del self._unverified[key]
+        records = [record for key in keys if key not in self._unwritten and (record := self.index.get(key))]
+
+        def find_corrupt() -> list[Record]:
+            with self._buffers.borrow() as buffer:
+                return [records[place] for place in self._files.read_into(buffer.memory, list(enumerate(records)))]
+
+        await self._drop_corrupt(await asyncio.get_running_loop().run_in_executor(self._threads, find_corrupt))
+
+    async def _drop_corrupt(self, records: Sequence[Record]) -> None:
+        """Forget records that failed their checksums, and write again those of their blocks that the pool has."""
+        self._apply_journal()
+        if not (records := [record for record in records if self.index.get(record.key) is record]):
+            return
+        for record in records:
+            self.index.forget(record.key)
+        self._num_corrupt += len(records)
+        fields = logs.shown(slot=records[0].slot, key=records[0].key.hex(), blocks=len(records))
+        log.warning("dropping a corrupt block from disk: %s", fields)
+        stored = self._store.ask(lambda pool, _: pool.stored())
+        self._backlog.hurry(Stored(record.key, record.parent) for record in records if record.key in stored)
+        await self._update(partial(self._files.forget, records))
 
     async def _place_batch(self) -> list[tuple[BlockId, Record]]:
         """Give locked slots to the next blocks of the backlog. Inactive formats shrink before any block is evicted."""
@@ -250,6 +319,10 @@ class DiskBlocks:
         evicted, expired = set[BlockKey](), set[BlockKey]()
         changed = set(self._unwritten if changes.anew else ())  # Their copies may hold another block's bytes.
         for event in changes.events:
+            if isinstance(event, Removed):
+                self._unverified.pop(event.key, None)
+            elif event.key in self.index:
+                self._unverified[event.key] = None
             if isinstance(event, Removed) and event.key in self._unwritten:
                 changed.add(event.key)
             if isinstance(event, Removed) and event.why is Removal.ASKED:

@@ -30,6 +30,7 @@ class Restore:
     Attributes:
         num_ready: Number of leading blocks of ``held`` that are sealed.
         corrupt: The record at which the restore stopped, if it failed its checksum.
+        damaged: All records that failed. The rest of the prefix is verified too, so that one put can replace them all.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class Restore:
     ) -> None:
         self.num_ready = len(held) - len(records)
         self.corrupt: Record | None = None
+        self.damaged: list[Record] = []
         self._store = store
         self._arena = arena
         self._files = files
@@ -56,24 +58,24 @@ class Restore:
         self._is_aborted = False
 
     async def run(self, threads: Executor, max_batches: int, on_progress: Callable[[], None]) -> None:
-        """Keep ``max_batches`` submitted until the end, a corrupt block or an abort. Raises OSError if the disk fails."""
+        """Keep ``max_batches`` submitted until the end or an abort. Raises OSError if the disk fails."""
         loop, size = asyncio.get_running_loop(), self._buffers.slots
         batches = (self._blocks[first : first + size] for first in range(0, len(self._blocks), size))
         reads = ((batch, loop.run_in_executor(threads, self._load, batch)) for batch in batches)
         reading = deque(islice(reads, max_batches))
         try:
-            while reading and self.corrupt is None:
+            while reading:
                 batch, read = reading.popleft()
-                num_intact = await read
+                failed = await read
                 if not self._is_held():
                     return
-                if num_intact < len(batch):
-                    self.corrupt = batch[num_intact][1]
-                else:
-                    reading.extend(islice(reads, 1))
-                if intact := batch[:num_intact]:
+                reading.extend(islice(reads, 1))
+                intact = [] if self.damaged else batch[: min(failed, default=len(batch))]
+                self.damaged += (batch[index][1] for index in failed)
+                self.corrupt = next(iter(self.damaged), None)
+                if intact:
                     self._store.seal(self._owner, [block for block, _ in intact], [record.key for _, record in intact])
-                    self.num_ready += num_intact
+                    self.num_ready += len(intact)
                     on_progress()
         finally:
             self.abort()
@@ -90,16 +92,16 @@ class Restore:
     def _is_held(self) -> bool:
         return not self._is_aborted and self._store.blocks_of(self._owner) == self._held
 
-    def _load(self, batch: Sequence[tuple[BlockId, Record]]) -> int:
-        """Read a batch into the arena on this thread, and return how many blocks precede the first corrupt one."""
+    def _load(self, batch: Sequence[tuple[BlockId, Record]]) -> list[int]:
+        """Read a batch into the arena on this thread, and return the sorted indices of its corrupt blocks."""
         if self._is_aborted:
-            return 0
+            return []
         order = sorted(range(len(batch)), key=lambda index: batch[index][1].slot)  # Adjacent slots share one request.
         with self._buffers.borrow() as buffer:
             failed = self._files.read_into(buffer.memory, [(place, batch[index][1]) for place, index in enumerate(order)])
             with self._copying:
                 if not self._is_held():
-                    return 0
+                    return []
                 self._num_copying += 1
             try:
                 buffer.empty(self._arena, [batch[index][0] for index in order])  # Corrupt blocks are never sealed.
@@ -107,4 +109,4 @@ class Restore:
                 with self._copying:
                     self._num_copying -= 1
                     self._copying.notify()
-        return min((order[place] for place in failed), default=len(batch))
+        return sorted(order[place] for place in failed)

@@ -89,17 +89,16 @@ class ObjectTier:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
         keys = keys[: len(keys) // RUN_BLOCKS * RUN_BLOCKS]
         min_blocks = self.find_min_blocks(len(keys), stored)
-        if min_blocks is None or self._reading.locked():  # A running restore could use up this request's time.
+        if min_blocks is None or (pool := self._current()) is None:
+            return stored
+        if not await self.has_run(pool.folder, keys[:min_blocks]):  # A miss need not wait for other restores.
             return stored
         async with self._reading:
-            if (pool := self._current()) is None:
+            if not self._node.serves(pool.store):  # A new generation may own the arena by now.
                 return stored
             owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
             started = self._clock.now()
             try:
-                exists = await self._bucket.has(name_of(pool.folder, keys[:min_blocks]))
-                if not exists or not self._node.serves(pool.store):  # A new generation may own the arena by now.
-                    return stored
                 read = partial(self._read, pool, keys, deadline=started + _READ_SECONDS)
                 restored = await fill(pool.store, self._arena, owner, keys, stored, read, namespace=namespace)
             except KvferryError:  # The bucket logs its errors.
@@ -127,7 +126,7 @@ class ObjectTier:
             self._cost.took(max(1, num_blocks), max(0.0, seconds - _LATENCY_SECONDS))
 
     async def has_run(self, folder: str, keys: Sequence[BlockKey]) -> bool:
-        """Return whether another format's ``folder`` has the run that ends ``keys``. A failing bucket has none."""
+        """Return whether a format's ``folder`` has the run that ends ``keys``. A failing bucket has none."""
         with contextlib.suppress(KvferryError):  # The bucket logs its errors.
             return await self._bucket.has(name_of(folder, keys))
         return False
@@ -158,6 +157,14 @@ class ObjectTier:
         while True:
             if (pool := self._current()) is not None:
                 await self._upload_backlog(pool)
+            await asyncio.sleep(_POLL_SECONDS)
+
+    async def flush(self) -> None:
+        """Wait until the pool's complete runs are uploaded, or until the bucket fails."""
+        while (pool := self._current()) is not None and self._bucket.works(Ask.HAS, Ask.WRITE):
+            pool.backlog.follow(pool.store.changes(pool.backlog.position))
+            if not pool.backlog.next(1):
+                return
             await asyncio.sleep(_POLL_SECONDS)
 
     async def close(self) -> None:
@@ -222,7 +229,7 @@ class ObjectTier:
         runs = (keys[at : at + RUN_BLOCKS] for at in range(first - skip, len(keys), RUN_BLOCKS))
         tasks = (asyncio.create_task(self._get(pool, run, deadline)) for run in runs)
         reading = deque(islice(tasks, pool.read_at_once))
-        batch = max(1, BATCH_BYTES // size)
+        batch, num_damaged = max(1, BATCH_BYTES // size), pool.damaged
         try:
             while reading and (memory := await reading.popleft()) is not None:
                 for place in range(skip, RUN_BLOCKS, batch):
@@ -230,6 +237,12 @@ class ObjectTier:
                     await asyncio.sleep(0)  # Let other tasks run.
                 skip = 0
                 reading.extend(islice(tasks, 1))
+            # Uploads skip objects that exist, so delete the later corrupt ones too. One put can then replace them all.
+            while pool.damaged > num_damaged and self._clock.now() < deadline:
+                reading.extend(islice(tasks, 1))
+                if not reading:
+                    break
+                await reading.popleft()
         finally:
             for task in reading:
                 task.cancel()

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Protocol
 
 from kvferry.control import Acquire, Acquired
-from kvferry.errors import CancelledByCallerError, Stage, Where
+from kvferry.errors import CancelledByCallerError, OverloadedError, Stage, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
@@ -26,6 +26,8 @@ RESTORE_SECONDS = 4.0
 """Total time for all sources: half of the worker's RPC timeout."""
 
 _MAX_AT_ONCE = 16
+_MAX_WAITING = 1024
+_RETRY_SECONDS = 0.02
 _LEASE_SECONDS = RESTORE_SECONDS + 1.0
 
 
@@ -53,13 +55,17 @@ class Restorer:
         self._leases: dict[OwnerId, OwnerId] = {}  # for each waiting owner, the lease on its cached prefix
         self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # by lease
         self._in_flight: dict[asyncio.Future[None], Sequence[BlockKey]] = {}  # with the keys being restored
+        self._turns = asyncio.Semaphore(_MAX_AT_ONCE)
         self._numbers = count(1)
 
-    async def acquire(self, request: Acquire, *, hits_only: bool = False) -> Acquired:
+    async def acquire(self, request: Acquire, *, hits_only: bool = False, waits: bool = False) -> Acquired:
         """Restore as much of the prefix as possible, then acquire the request's blocks, or with ``hits_only`` that prefix.
+
+        With ``waits``, it tries again for as long as only a lack of free blocks, or a slow or opening disk, causes a miss.
 
         Raises:
             CancelledByCallerError: The owner was released or the worker detached in the meantime.
+            OverloadedError: With ``waits``, the time for one call is over. The caller asks again until its own deadline.
         """
         store, owner = self._node.generation.store, request.owner
 
@@ -72,17 +78,37 @@ class Restorer:
                 return Acquired((), 0)
             return store.acquire(owner, request.keys, num_blocks, request.namespace)
 
-        can_restore = self._sources and owner not in self._leases and len(self._leases) < _MAX_AT_ONCE
-        if not can_restore or count_hits() == len(request.keys):
+        def would_find_more() -> bool:
+            if not waits or (num_hits := count_hits()) == len(request.keys):
+                return False
+            disk = self._node.disk
+            is_on_disk = disk is not None and disk.can_restore_soon(request.keys[num_hits])
+            return is_on_disk or store.num_refusals > num_refusals
+
+        if not self._sources or owner in self._leases or count_hits() == len(request.keys):
+            return take()
+        if len(self._leases) >= _MAX_WAITING:
+            if waits:
+                raise _make_busy_error()
             return take()
         self._node.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
+        num_refusals = -1  # A request that never gets its turn counts as refused.
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RESTORE_SECONDS) as self._timeouts[lease]:
-                    await self._restore(lease, request)
+                    while True:
+                        async with self._turns:
+                            num_refusals = store.num_refusals
+                            await self._restore(lease, request, hits_only=hits_only)
+                        if not would_find_more():
+                            break
+                        store.release(lease, wanted=True)  # Waiting requests must not keep the room from each other.
+                        await asyncio.sleep(_RETRY_SECONDS)
             if self._leases.get(owner) != lease:
                 raise CancelledByCallerError(f"{owner} was cancelled", where=Where(stage=Stage.PREFILL))
+            if would_find_more():
+                raise _make_busy_error()
             return take()
         finally:
             self._timeouts.pop(lease, None)
@@ -101,10 +127,10 @@ class Restorer:
         for owner in list(self._leases):
             self.give_up(owner)
 
-    async def _restore(self, lease: OwnerId, request: Acquire) -> None:
+    async def _restore(self, lease: OwnerId, request: Acquire, *, hits_only: bool) -> None:
         """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""
         keys, before = request.keys, -1
-        while (stored := self._hold(lease, keys)) > before and self._has_room(request, stored):
+        while (stored := self._hold(lease, keys)) > before and self._should_restore(request, stored, hits_only=hits_only):
             other = next((done for done, theirs in self._in_flight.items() if keys[stored] in theirs[stored : stored + 1]), None)
             if other is None:
                 stored = await self._try_sources(lease, request, stored)
@@ -112,7 +138,7 @@ class Restorer:
             await asyncio.wait({other})
             before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
         # Each request tries this itself, because the restore that it waited for may have had no tokens, like a prefetch.
-        if self._has_room(request, stored) and await self._shards.bring(request, stored) > stored:
+        if self._should_restore(request, stored, hits_only=hits_only) and await self._shards.bring(request, stored) > stored:
             self._hold(lease, keys)
 
     async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int) -> int:
@@ -140,7 +166,10 @@ class Restorer:
         self._node.generation.store.release(lease, wanted=True)
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False))
 
-    def _has_room(self, request: Acquire, stored: int) -> bool:
-        """Return whether blocks are missing and the pool has room for the whole request."""
-        missing = request.blocks - stored
-        return stored < len(request.keys) and missing <= self._node.generation.store.available
+    def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:
+        """Return whether blocks are missing, unless the request also needs new blocks and the pool lacks room for those."""
+        return stored < len(request.keys) and (hits_only or request.blocks - stored <= self._node.generation.store.available)
+
+
+def _make_busy_error() -> OverloadedError:
+    return OverloadedError("the store is busy", why="a restore waits for free blocks or for the disk", hint="Retry.")

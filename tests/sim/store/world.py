@@ -23,7 +23,7 @@ from tests.sim.store.machine import MAX_RETRY_SECONDS, POLL_SECONDS, Machine
 from tests.sim.store.oracle import Chain, Media, Value
 from tests.sim.store.threads import ThreadLoop
 
-_SHM = "/dev/shm"  # noqa: S108 - for a private directory
+_SHM = "/dev/shm"
 _SESSION_SECONDS = 7.0  # after which a sidecar ends the session of a frozen client
 _WRITE_SECONDS = 2.0  # after which an idle disk has written everything
 _MAX_OVERTAKING_READS = 30

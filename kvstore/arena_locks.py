@@ -1,0 +1,55 @@
+"""Tells a sidecar whether a worker can still access its arena, even if the worker is frozen or in another PID namespace.
+
+Each worker gets its own open file description of the arena, with a lock on one byte offset, its *number*. The kernel keeps such a
+lock until every descriptor and mapping of the description is gone, so the worker need not know about it.
+
+The sidecar cannot tell which attachment a request for the arena belongs to, so it first locks a number from
+``FIRST_UNCLAIMED`` on. A current worker then moves the lock to the number of its membership.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+from contextlib import suppress
+
+__all__ = ["FIRST_UNCLAIMED", "claim", "is_locked", "open_locked", "unlock"]
+
+FIRST_UNCLAIMED = 1 << 48
+_FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
+
+
+def open_locked(fd: int, number: int) -> int:
+    """Return a descriptor for a new description of ``fd``'s file, which has the lock ``number``. Raises OSError."""
+    opened = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
+    try:
+        _set_lock(opened, fcntl.F_RDLCK, number, 1)
+    except OSError:
+        os.close(opened)
+        raise
+    return opened
+
+
+def is_locked(fd: int, number: int) -> bool:
+    """Return whether another description of ``fd``'s file has the lock ``number``."""
+    found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, number, 1, 0))
+    return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
+
+
+def claim(fd: int, membership: int) -> None:
+    """Move a worker's lock to ``membership``. If that fails, the sidecar goes on watching the first lock."""
+    with suppress(OSError):
+        _set_lock(fd, fcntl.F_RDLCK, membership, 1)
+        _set_lock(fd, fcntl.F_UNLCK, FIRST_UNCLAIMED, 0)
+
+
+def unlock(fd: int) -> None:
+    """Acknowledge that a worker has stopped accessing the arena, although array views or forked children may still map it."""
+    with suppress(OSError):
+        _set_lock(fd, fcntl.F_UNLCK, 0, 0)
+
+
+def _set_lock(fd: int, kind: int, start: int, length: int) -> None:
+    """Lock or unlock a range. A ``length`` of 0 extends it without limit."""
+    fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))

@@ -1,0 +1,28 @@
+"""Keeps new readers away from blocks that are being deleted, so that overlapping reads cannot delay a deletion for ever. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kvferry.keys import BlockKey
+
+__all__ = ["Deletions"]
+
+_SECONDS = 1.0  # Callers repeat a deletion more often than this while it finds readers.
+
+
+class Deletions:
+    """The keys whose deletion has begun recently and has not ended."""
+
+    def __init__(self) -> None:
+        self._until: dict[BlockKey, float] = {}
+
+    def begin(self, keys: Iterable[BlockKey], now: float) -> None:
+        self._until = {key: until for key, until in self._until.items() if until > now} | dict.fromkeys(keys, now + _SECONDS)
+
+    def end(self, keys: Iterable[BlockKey]) -> None:
+        for key in keys:
+            self._until.pop(key, None)
+
+    def is_pending(self, key: BlockKey, now: float) -> bool:
+        return self._until.get(key, now) > now

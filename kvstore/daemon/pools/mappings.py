@@ -1,0 +1,73 @@
+"""Tracks which members of a cache pool can still access its arena, through the locks of ``arena_locks``."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+
+from kvferry.kvstore import arena_locks
+from kvferry.kvstore.arena import Arena
+
+__all__ = ["Mappings"]
+
+log = logging.getLogger(__name__)
+
+_TRANSIENT_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOLCK)
+
+
+class Mappings:
+    """Event loop only.
+
+    A released worker never claims its lock, so the lock counts for every member that was waiting for the arena when it was taken.
+    """
+
+    def __init__(self) -> None:
+        self._arena: Arena | None = None
+        self._numbers = count(arena_locks.FIRST_UNCLAIMED)
+        self._unclaimed: dict[int, frozenset[int]] = {}  # the members that may have each lock
+        self._waiting: set[int] = set()
+        self._num_expected = 0  # workers that have attached, but not requested the arena
+
+    def expect(self, membership: int) -> None:
+        """Record that a worker has attached, and will request the arena once."""
+        self._waiting.add(membership)
+        self._num_expected += 1
+
+    def leave(self, membership: int) -> None:
+        """Record that a member can no longer get blocks."""
+        self._waiting.discard(membership)
+
+    @contextmanager
+    def open(self, arena: Arena) -> Iterator[int]:
+        """Yield the descriptor of ``arena`` that the next worker gets. Raises OSError if this process lacks resources."""
+        number = next(self._numbers)
+        try:
+            fd = arena_locks.open_locked(arena.fd, number)
+        except OSError as error:
+            if error.errno in _TRANSIENT_ERRORS:
+                raise
+            log.warning("cannot lock the arena, so a frozen worker may overwrite blocks after its session has ended: %s", error)
+            yield arena.fd
+            return
+        self._arena = arena
+        self._unclaimed = {each: members for each, members in self._unclaimed.items() if self._is_locked(each)}
+        self._unclaimed[number] = frozenset(self._waiting)
+        self._num_expected = max(0, self._num_expected - 1)
+        if not self._num_expected:
+            self._waiting.clear()
+        try:
+            yield fd
+        finally:
+            os.close(fd)
+
+    def is_mapped(self, membership: int) -> bool:
+        """Return whether a worker of this member may still access the arena."""
+        numbers = [number for number, members in self._unclaimed.items() if membership in members]
+        return any(map(self._is_locked, (*numbers, membership)))  # This order cannot miss a lock that is being claimed.
+
+    def _is_locked(self, number: int) -> bool:
+        return self._arena is not None and self._arena.fd >= 0 and arena_locks.is_locked(self._arena.fd, number)

@@ -1,0 +1,57 @@
+"""Knows which directories may have a *root*, a block without a parent, even while they are out of service.
+
+A value's head is a root. If a directory kept an old head while the value was replaced, it would serve the old value when it
+returns, perhaps to a later sidecar.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
+from kvferry.kvstore.disk.records import describe
+from kvferry.kvstore.disk.roots import erase_root
+from kvferry.kvstore.disk.stripes import StripedFiles
+
+__all__ = ["DiskRoots"]
+
+
+class DiskRoots:
+    """What ``directories`` hold in the format of ``store``. One that has never been read may hold anything. Event loop only."""
+
+    def __init__(self, store: Store, directories: Sequence[Path]) -> None:
+        self.store = store
+        self._may_have: dict[Path, Callable[[BlockKey], bool]] = dict.fromkeys(directories, lambda _: True)
+
+    def find_directories(self, key: BlockKey) -> list[Path]:
+        """Return the directories from which ``key`` could be restored, now or after a crash."""
+        return [directory for directory, may_have in self._may_have.items() if may_have(key)]
+
+    def follow(self, files: StripedFiles, blocks: DiskBlocks) -> None:
+        """Use the index of files that were just opened. It still describes a directory after that has failed."""
+
+        def may_have(directory: Path, key: BlockKey) -> bool:
+            return directory in map(files.find_directory, blocks.list_slots(key))
+
+        self._may_have.update({directory: partial(may_have, directory) for directory in files.directories})
+
+    def erase(self, directory: Path, key: BlockKey, wait_for_io: Callable[[], object]) -> asyncio.Future[set[bytes]]:
+        """Start to erase ``key`` in a directory that stays closed meanwhile, after a thread has called ``wait_for_io``."""
+
+        def erase() -> set[bytes]:
+            wait_for_io()
+            return erase_root(directory, describe(self.store.layout, self.store.fingerprint), key)
+
+        def record(done: asyncio.Future[set[bytes]]) -> None:
+            if done.exception() is None:
+                self._may_have[directory] = done.result().__contains__
+
+        erasing = in_own_thread(erase)
+        erasing.add_done_callback(record)
+        return erasing
