@@ -124,7 +124,7 @@ _HANG_UP = pytest.param(
 @pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.extended), signal.SIGTERM, _HANG_UP])
 def test_ending_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
     mock = number != signal.SIGINT  # Workers get SIGTERM in every case, so one case covers the real worker's shutdown.
-    model = tiny_llama(tmp_path / "model")
+    model, before = tiny_llama(tmp_path / "model"), set(SHM.iterdir())
     with started(model, tmp_path / "run", "--pool-bytes=64MiB", env={MARK: str(tmp_path)}, mock=mock) as cluster:
         processes = children(cluster.process.pid)
         assert len(processes) == 5
@@ -133,7 +133,7 @@ def test_ending_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
     assert not [pid for pid in processes if command_line(pid)]
     assert _marked_processes(tmp_path) == []
     assert [path for path in (tmp_path / "run").rglob("*") if path.is_socket()] == []
-    assert [path for path in SHM.iterdir() if "kvferry" in path.name] == []
+    assert [path for path in set(SHM.iterdir()) - before if "kvferry" in path.name] == []
 
 
 @pytest.mark.extended

@@ -51,7 +51,7 @@ class World:
         self._all_clients = []
 
     def run(self):
-        root = self._root = Path(tempfile.mkdtemp(prefix="kvferry-sim-", dir=_SHM if os.access(_SHM, os.W_OK) else None))
+        root = self._root = Path(tempfile.mkdtemp(prefix="sim-store-", dir=_SHM if os.access(_SHM, os.W_OK) else None))
         self._machine = Machine(self.plan, self.loop, self.random, root, lambda _: None)
         try:
             with self._machine.installed(), self._capturing_logs():
