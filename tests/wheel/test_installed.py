@@ -116,17 +116,19 @@ def test_put_get_example(installed):
     assert installed["base"].run("python", "-c", example) == "64 tokens were cached\n"
 
 
-def test_demo_serves_with_the_reference_engine_and_exports_traces(installed, folder):
+@pytest.mark.extended
+def test_demo_serves_with_the_reference_engine_and_exports_traces(full, folder):
     from tests.tiny_models import tiny_llama
 
     model = tiny_llama(folder / "demo", max_position_embeddings=8192)
     demo = ("kvferry", "demo", "--json", f"--model={model}", "--pool-bytes=64MiB")
     with otlp.receiving() as receiver:
-        assert json.loads(installed["full"].run(*demo, **receiver.environment))  # The demo fails if tokens differ.
+        assert json.loads(full.run(*demo, **receiver.environment))  # The demo fails if tokens differ.
     assert {"kvferry-router", "kvferry-sidecar"} <= {span.attributes["service.name"] for span in receiver.spans}
 
 
-def test_client_uses_redis_and_restores_from_the_object_tier(installed, tmp_path):
+@pytest.mark.extended
+def test_client_uses_redis_and_restores_from_the_object_tier(full, tmp_path):
     script = """
 import pathlib, sys, time, numpy as np, kvferry
 spec = kvferry.KVSpec("m", layers=1, heads=1, head_dim=8, dtype="float32")
@@ -146,13 +148,14 @@ with kvferry.Client(spec, sidecar=sidecar) as client:
     wait_for(lambda: np.array_equal(client.get(tokens), kv))
 """
     with contextlib.ExitStack() as stack:
-        installed["full"].run("python", "-c", script, SingleRig(tmp_path, stack).url, tmp_path / "objects")
+        full.run("python", "-c", script, SingleRig(tmp_path, stack).url, tmp_path / "objects")
 
 
-def test_certs_and_sim_commands(installed, tmp_path):
-    installed["full"].run("kvferry", "certs", tmp_path / "certs")
+@pytest.mark.extended
+def test_certs_and_sim_commands(full, tmp_path):
+    full.run("kvferry", "certs", tmp_path / "certs")
     assert "BEGIN CERTIFICATE" in (tmp_path / "certs/sidecar/tls.crt").read_text()
-    installed["full"].run("kvferry", "sim", "plan", "--rate=1", "--requests=50", f"--plot={tmp_path}/plan.svg")
+    full.run("kvferry", "sim", "plan", "--rate=1", "--requests=50", f"--plot={tmp_path}/plan.svg")
     assert "<svg" in (tmp_path / "plan.svg").read_text()
 
 

@@ -30,6 +30,7 @@ def test_wheel_has_every_module_and_asset(wheel):
     assert core.startswith("kvferry/transfer/native/_core.")
 
 
+@pytest.mark.extended
 def test_wheel_runs_on_manylinux_2_28(wheel):
     assert re.search(r"-(cp311-cp311|cp312-abi3)-manylinux_2_28_", wheel.name)
     report = " ".join(subprocess.check_output([sys.executable, "-m", "auditwheel", "show", wheel], text=True).split())
@@ -38,6 +39,7 @@ def test_wheel_runs_on_manylinux_2_28(wheel):
     assert "GLIBCXX" not in report
 
 
+@pytest.mark.extended
 def test_core_exports_only_its_entry_point_and_names_no_build_directory(wheel):
     with zipfile.ZipFile(wheel) as archive:
         [core] = [ELFFile(io.BytesIO(archive.read(name))) for name in archive.namelist() if name.endswith(".so")]
