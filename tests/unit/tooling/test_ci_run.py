@@ -26,6 +26,7 @@ STAGES = (
     "test-vllm",
     "test-vllm-cpu",
     "test-sglang",
+    "sim-vllm",
 )
 
 
