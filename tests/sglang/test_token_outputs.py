@@ -60,6 +60,7 @@ EQUAL = {
         FLAT_MASK | DETAILS | {"sampling_logprobs_mode": "support", "return_flat_raw_sampling_mask_b64": True},
         {"return_prompt_token_ids": True},
         EXPERTS | STREAM | {"return_input_ids_in_sglext": True, "return_output_ids_in_sglext": True},
+        EXPERTS | STREAM | {"return_output_ids_in_sglext": True, "n": 2},
     ],
     RESPONSES: [{"include": ["message.output_text.logprobs"], "top_logprobs": 2}],
 }
@@ -69,7 +70,12 @@ EQUAL_AFTER_ONE_TOKEN = {
     CHAT: [LAST_STATE, LAST_STATE | STREAM, LAST_STATE | DETAILS],
 }
 REFUSED = {
-    GENERATE: [{"return_indexer_topk": True}, ALL_STATES, {"return_hidden_states": [False, True], "text": ["a", "b"]}],
+    GENERATE: [
+        {"return_indexer_topk": True},
+        EXPERTS | {"sampling_params": {"max_new_tokens": 0}},
+        ALL_STATES,
+        {"return_hidden_states": [False, True], "text": ["a", "b"]},
+    ],
     COMPLETIONS: [EXPERTS | STREAM | {"prompt": ["a", "b"]}],
     CHAT: [ALL_STATES | DETAILS],
 }
@@ -155,7 +161,7 @@ def test_output_equals_that_of_a_single_server(moe, single, path, fields, num_to
     assert bool(re.search(r'"routed_experts":"[^"]{32}', response.text)) == ("return_routed_experts" in fields)
 
 
-@pytest.mark.parametrize("fields", [EXPERTS, LOGPROBS | {"token_ids_logprob": [5, 6]}], ids=["experts", "logprobs"])
+@pytest.mark.parametrize("fields", [LOGPROBS, LOGPROBS | {"token_ids_logprob": [5, 6]}], ids=["top", "token IDs"])
 def test_request_without_output_equals_that_of_a_single_server(moe, single, fields):
     build_case(GENERATE, fields, 0).compare(single.url, moe.router.url)
 

@@ -79,12 +79,18 @@ class PrefillOutput:
             self._identity = self._identity or {name: target[name] for name in _IDENTITY if name in target}
         for choice in target.get("choices", ()):
             self._merge_choice(source["choices"][choice["index"]], choice, is_whole=is_whole)
-        if source.get("sglext") and is_whole and not self._is_aborted:
-            target["sglext"] = target.get("sglext") or {}
-        if source.get("sglext") and (own := target.get("sglext")) is not None:
-            self._has_experts |= "routed_experts" in own
-            if is_whole or "routed_experts" in own:
-                _merge_details(source["sglext"], own, is_last=is_whole and not self._is_aborted)
+        if source.get("sglext") and (is_whole or target.get("sglext")):
+            self._merge_extension(source["sglext"], target, is_whole=is_whole)
+
+    def _merge_extension(self, source: Mapping[str, Any], target: dict[str, Any], *, is_whole: bool) -> None:
+        """Complete ``sglext``. In a stream, the routed experts belong in the first event that has this field."""
+        own = target.get("sglext") or {}
+        if not is_whole:
+            source = {name: value for name, value in source.items() if name == "routed_experts" and not self._has_experts}
+        _merge_details(source, own, is_last=not self._is_aborted)
+        self._has_experts = True
+        if own:
+            target["sglext"] = own
 
     def _check_hidden_states(self) -> None:
         if self._lacks_hidden_state:
@@ -120,6 +126,8 @@ def _merge_details(source: Mapping[str, Any], target: dict[str, Any], *, is_last
             target[name] = value
         elif name.startswith("output_") and isinstance(own, list) and value and own[:1] in ([None], [[]]):
             own[0] = value[0]  # A placeholder for the first token, which the prefill instance sampled.
+    if target.get("completion_tokens") == 0 and target.get("output_token_logprobs"):  # Prefill samples even if none is wanted.
+        target |= {"output_token_logprobs": [], "output_token_logprobs_length": 0}
 
 
 def is_aborted(path: str, response: bytes) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from kvferry.errors import InvalidRequestError
+from kvferry.router.api.sse import DONE, split_event, split_events
 from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.sglang.bodies import is_batch
 
@@ -16,7 +17,6 @@ __all__ = ["StreamJoiner", "join", "split"]
 
 _MAX_SAMPLES = 128
 _SEED_STRIDE = 0x9E3779B97F4A7C15  # SGLang's step between the seeds of a request's samples.
-_DONE = b"data: [DONE]\n\n"
 
 
 def split(path: str, body: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -72,13 +72,15 @@ class StreamJoiner:
     def add(self, sample: int, events: bytes) -> bytes:
         """Return what the client should receive now for a batch of whole events."""
         output: list[bytes] = []
-        for raw in events.split(b"\n\n")[:-1]:
-            head, _, data = raw.partition(b"data: ")
+        for raw in split_events(events):
+            head, data = split_event(raw)
+            if raw.startswith(b":"):  # A keep-alive.
+                output.append(raw)
             if not data.startswith(b"{"):
                 continue
             if "error" in (event := parse(data)):
                 self.has_failed = True
-                return b"".join((*output, raw, b"\n\n", _DONE))
+                return b"".join((*output, raw, DONE))
             if "choices" in event:
                 self._identity = self._identity or {name: event[name] for name in ("id", "created")}
                 event |= self._identity
@@ -96,7 +98,7 @@ class StreamJoiner:
             (head, _join_completions([events[sample] for sample in sorted(events)]))
             for (head, _), events in sorted(self._summaries.items(), key=lambda item: item[0][1])
         )
-        return b"".join(b"%bdata: %b\n\n" % (head, write(event)) for head, event in joined) + _DONE
+        return b"".join(b"%bdata: %b\n\n" % (head, write(event)) for head, event in joined) + DONE
 
 
 def _join_completions(bodies: Sequence[dict[str, Any]]) -> dict[str, Any]:

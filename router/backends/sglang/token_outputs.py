@@ -25,6 +25,8 @@ def check(path: str, body: Mapping[str, Any]) -> None:
     if has_meta_info and _wants_all_hidden_states(body):
         hint = 'For the last state, set it to "last" on /v1/completions or /v1/chat/completions.'
         raise make_refusal(HIDDEN_STATES, "a prefill instance does not return the prompt's states", hint)
+    if path == "/generate" and is_set(body, ROUTED_EXPERTS) and _wants_no_output(body):
+        raise make_refusal(ROUTED_EXPERTS, "a pair returns one row too many if max_new_tokens is 0", hint="Set that to 1.")
     if path == "/v1/completions" and is_set(body, ROUTED_EXPERTS) and is_set(body, "stream") and is_batch(body):
         why = "a stream of several prompts has the rows of only one, and the two instances may choose different ones"
         raise make_refusal(ROUTED_EXPERTS, why, hint="Use /generate, or send one prompt per request.")
@@ -44,4 +46,9 @@ def make_refusal(field: str, why: str, hint: str = "") -> InvalidRequestError:
 
 def _wants_all_hidden_states(body: Mapping[str, Any]) -> bool:
     given = body.get(HIDDEN_STATES)
-    return any(mode != "last" and is_set({"": mode}, "") for mode in (given if isinstance(given, list) else [given]))
+    return any(given) if isinstance(given, list) else given != "last" and is_set(body, HIDDEN_STATES)
+
+
+def _wants_no_output(body: Mapping[str, Any]) -> bool:
+    groups = given if isinstance(given := body.get("sampling_params"), list) else [given]
+    return any(isinstance(each, Mapping) and each.get("max_new_tokens") == 0 for each in groups)
