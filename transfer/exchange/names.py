@@ -27,7 +27,7 @@ class Names:
         return name in self._ended
 
     def keep_cause(self, name: RequestId, error: KvferryError) -> None:
-        """Remember why an offer was rejected, because its other readers arrive later and need to know."""
+        """Remember why an offer has failed, because some of its readers arrive later and need to know."""
         _put_bounded(self._causes, name, error)
 
     def explain_end(self, name: RequestId, *, is_client: bool) -> KvferryError:

@@ -171,7 +171,10 @@ class OfferTable:
     def _withdraw(self, event: m.Withdraw) -> None:
         if (offer := self._offers.get(event.key)) is not None:
             offer.is_aborted |= not offer.is_closed and isinstance(event.error, PeerUnavailableError | None)
-            self._close(offer, event.error or _explain_withdrawal(offer.terms, event), may_return=event.may_return)
+            error = event.error or _explain_withdrawal(offer.terms, event)
+            if event.may_return and offer.has_readers and not offer.is_closed:  # Their next requests must name this cause too.
+                self._names.keep_cause(offer.terms.name, error)
+            self._close(offer, error, may_return=event.may_return)
 
     def _cancel(self, event: Cancelled) -> None:
         if (send := self._sends.get(event.call)) is not None:
@@ -266,6 +269,7 @@ class OfferTable:
                 self._abandon(send, DeadlineExceededError(f"the hand-off of {send.request.name} timed out", where=WHERE, why=why))
         for offer in [offer for offer in self._named.values() if offer.deadline <= self._now and not offer.sends]:
             self._close(offer, DeadlineExceededError("no decode instance requested the KV in time", where=WHERE))
+            self._names.keep_cause(offer.terms.name, make_refusal(offer.terms.name, "it was released after keep_seconds"))
         self._device_failures = {peer: failure for peer, failure in self._device_failures.items() if failure[0] > self._now}
 
     # --- requests -----------------------------------------------------------------------------------------------------
