@@ -109,6 +109,7 @@ class SchedulerSide:
         self._kept: dict[RequestId, Record] = {}  # finished requests whose blocks vLLM keeps for a hand-off
         self._requests = RequestView(self._unfinished)
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}  # the unfinished requests to offer, with transfer IDs
+        self._recomputing: set[Record] = set()  # the requests that wait for blocks after a failed load
         self._renewals = Renewals(lease_seconds)
 
         # These collect the next step's work.
@@ -177,6 +178,8 @@ class SchedulerSide:
         if record.has_failed_load:
             record.has_failed_load = False
             return None, False
+        if self._recomputing and record not in self._recomputing:
+            return None, False
         if record.source is None:
             self._split_prompt(record, computed)
             stored = self.store.count_stored(request, computed)
@@ -202,6 +205,7 @@ class SchedulerSide:
         """Plan the load of ``tokens`` external tokens into the request's newly allocated ``blocks``."""
         record = self._unfinished[request.request_id]
         record.num_earlier_outputs = request.num_output_tokens
+        self._recomputing.discard(record)
         source, record.source = record.source, None  # After a preemption the prompt is recomputed locally.
         if source is None:
             self.store.follow_prompt(request)  # A connector that is listed later may have shortened it since the count.
@@ -240,14 +244,16 @@ class SchedulerSide:
             self._renewals.discard(req_id)
 
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
-        """Make requests whose loads failed yield their place in the queue once.
+        """Schedule requests whose loads failed after those that hold blocks, and before all others.
 
         vLLM schedules them first. With sliding windows, recomputing can need more blocks than receiving, so they could deadlock
-        with waiting requests that hold the rest.
+        with waiting requests that hold the rest. They therefore yield their place once. But vLLM keeps blocks reserved for them,
+        so a new load that overtook them could wait for those blocks at the head of the queue forever.
         """
         for req_id in map(RequestId, requests):
             if (record := self._unfinished.get(req_id)) is not None:  # It may have been aborted.
                 record.has_failed_load = True
+                self._recomputing.add(record)
 
     def evict_failed_split(self) -> None:
         """Evict the blocks of a failed split prefill, which vLLM has already put into its prefix cache."""
@@ -267,6 +273,7 @@ class SchedulerSide:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
         record = self._unfinished.pop(request.request_id)
         self.prefills.pop(record.id, None)
+        self._recomputing.discard(record)
         self._renewals.discard(record.id)
         self.splits.ended(record.id)
         if record.source is not None:  # The request was aborted before allocation.

@@ -17,6 +17,7 @@ __all__ = [
     "has_plain_prompt",
     "has_succeeded",
     "is_loading",
+    "mark_checkpoint",
     "mark_junction",
     "may_reuse_kv",
     "rehash_blocks",
@@ -96,6 +97,12 @@ def mark_junction(request: Request, num_tokens: int) -> None:
     """Have vLLM save the recurrent state after ``num_tokens`` tokens, as it does where a prompt leaves its own prefix cache."""
     if hasattr(request, "shared_prefix_boundary"):
         request.shared_prefix_boundary = max(request.shared_prefix_boundary, num_tokens)
+
+
+def mark_checkpoint(request: Request, num_tokens: int, num_computed: int) -> None:
+    """Like :func:`mark_junction`, unless vLLM already has to save a state after the first ``num_computed`` tokens."""
+    if getattr(request, "shared_prefix_boundary", 0) <= num_computed < num_tokens:
+        mark_junction(request, num_tokens)
 
 
 def can_hold_back(request: Request, num_tokens: int) -> bool:

@@ -5,7 +5,8 @@ vLLM does not tell connectors about weight updates, so the watcher intercepts th
 same for any tensor-parallel size, and covers weights that cannot be read back afterwards.
 
 Code that writes to parameters directly is detected by checksumming the parameters again after a prefix cache reset, a pause or
-sleep, and any worker call that can run such code. The weights are then unknown until the operator names them or a complete update follows.
+sleep, and any worker call that can run such code. The weights are then unknown until the operator names them or a complete update
+follows.
 """
 
 from __future__ import annotations
@@ -104,8 +105,9 @@ class WeightWatcher:
 
     def _advance(self, num_checks: int) -> None:
         self._may_have_changed = self._is_reported = False
-        rank, sequence = self.report.rank, self.report.sequence + 1
-        self._publish(WeightReport(rank, self._identify(), sequence, num_checks, self._num_adapter_swaps))
+        before, identity, num_swaps = self.report, self._identify(), self._num_adapter_swaps
+        has_changed = (identity, num_swaps) != (before.identity, before.num_adapter_swaps)  # Otherwise planned steps stay valid.
+        self._publish(WeightReport(before.rank, identity, before.sequence + has_changed, num_checks, num_swaps))
 
     def _publish(self, report: WeightReport) -> None:
         self.report = report

@@ -134,7 +134,7 @@ class WeightReport:
     """The state of one rank's weights, sent to the scheduler at start and whenever they may have changed.
 
     Attributes:
-        sequence: Increases with each report of this rank. It orders events inside one engine and is not an identity.
+        sequence: Increases with each change of this rank's weights. It orders events inside one engine and is not an identity.
         num_checks: How many of the scheduler's requests to check the weights have been served.
         num_adapter_swaps: How often a LoRA adapter was replaced by different weights under the same name or ID.
     """

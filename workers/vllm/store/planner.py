@@ -15,7 +15,19 @@ from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.types import KVCacheBlock
 from kvferry.workers.vllm.store.blocks import EngineBlocks, Noted
 from kvferry.workers.vllm.store.chains import Chains
-from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Copy, Find, Inputs, Order, Release, Reserve, Seal, StoreReport
+from kvferry.workers.vllm.store.messages import (
+    CHAIN,
+    HIT_TAIL,
+    Answer,
+    Copy,
+    Find,
+    Inputs,
+    Order,
+    Release,
+    Reserve,
+    Seal,
+    StoreReport,
+)
 
 __all__ = ["StorePlanner", "Tables"]
 

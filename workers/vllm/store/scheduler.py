@@ -13,7 +13,7 @@ from itertools import count
 from kvferry.keys import Namespace
 from kvferry.types import RequestId
 from kvferry.workers.vllm.compat.hints import read_retention_seconds
-from kvferry.workers.vllm.compat.requests import can_store, disable_cascade_attention, get_adapter, mark_junction
+from kvferry.workers.vllm.compat.requests import can_store, disable_cascade_attention, get_adapter
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
 from kvferry.workers.vllm.events import Change, EventAggregator
 from kvferry.workers.vllm.groups import Groups
@@ -56,6 +56,7 @@ class StoreScheduler:
         self._events, self._generation = EventAggregator(1), 0
         self._retracted: list[Change] = []
         self._accesses: dict[int, StoreAccess | None] = {}
+        self._latest: dict[int, StoreAccess] = {}  # the pool that each rank is or was last attached to
         self._local: list[StoreAccess] = []
         self._relays: dict[int, StoreAccess] = {}
         self._relayed: list[Order] = []
@@ -69,7 +70,7 @@ class StoreScheduler:
     @property
     def is_busy(self) -> bool:
         """Whether the engine must run further steps, even without requests. KV events are published only with a step."""
-        awaits_events = self._has_events and self._indexes is not None and self._indexes.is_busy
+        awaits_events = self._has_events and bool(self._planner.pools) and self._indexes is not None and self._indexes.is_busy
         return self._planner.is_busy or self._tails.is_busy or bool(self._relayed) or awaits_events
 
     def close(self) -> None:
@@ -83,8 +84,10 @@ class StoreScheduler:
         if accesses.items() <= self._accesses.items():
             return
         self._accesses.update(accesses)
-        attached = {rank: access for rank, access in sorted(self._accesses.items(), reverse=True) if access is not None}
-        firsts = {access.pool: (rank, access) for rank, access in attached.items()}
+        attached = {rank: access for rank, access in self._accesses.items() if access is not None}
+        # A stalled sidecar may never notice that a rank left and returned, so a pool gets its orders until another replaces it.
+        self._latest.update(attached)
+        firsts = {access.pool: (rank, access) for rank, access in sorted(self._latest.items(), reverse=True)}
         sizes = Counter(access.pool for access in attached.values())
         is_whole = len(attached) == self._num_ranks and all(sizes[each.pool] == each.num_ranks for each in attached.values())
         self.reset(list(firsts) if is_whole else [])
@@ -145,8 +148,7 @@ class StoreScheduler:
             pass
         if hit is None:
             return None
-        if junction := self._planner.find_junction(name):
-            mark_junction(request, junction * self.chains.unit_tokens)
+        self._tails.request_states(name, request, max(num_cached, hit * self.chains.unit_tokens))
         self._offered[name] = num_cached
         return max(0, hit * self.chains.unit_tokens - num_cached)
 

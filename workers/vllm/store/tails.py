@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from kvferry.types import RequestId
+from kvferry.workers.vllm.compat.requests import mark_checkpoint, mark_junction
 from kvferry.workers.vllm.compat.types import KVCacheBlock, Request, Step
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains, Entry
@@ -40,6 +41,17 @@ class Tails:
         self._planner = planner
         self._edges: dict[RequestId, _Blocks] = {}  # held blocks that have just left a decoding request's windows
         self._responses: list[_Response] = []
+
+    def request_states(self, name: RequestId, request: Request, num_computed: int) -> None:
+        """Have vLLM save the next recurrent state that a prompt's tails need, after its first ``num_computed`` tokens.
+
+        vLLM saves one at the prompt's last block boundary. Under decode context parallelism, that need not end a unit.
+        """
+        unit = self._chains.unit_tokens
+        if junction := self._planner.find_junction(name):
+            mark_junction(request, junction * unit)
+        if self._planner.has(name) and any(group.is_state and group.block_tokens < unit for group in self._chains.groups):
+            mark_checkpoint(request, (request.num_prompt_tokens - 1) // unit * unit, num_computed)
 
     def follow(self, step: Step, requests: Mapping[RequestId, Request]) -> None:
         """Write the tails that a step completes, and those of the responses that have finished since the last step."""
@@ -95,7 +107,9 @@ class Tails:
 
         if junction and start <= junction * unit < end and not (is_last_step and junction >= last - 1):
             self._write(name, request, (junction,), get)
-        if is_last_step and last > hit:
+        if not is_last_step:
+            self.request_states(name, request, end)
+        elif last > hit:
             self._write(name, request, (each for each in (last - 1, last) if each > hit), get)
 
     def _write(
