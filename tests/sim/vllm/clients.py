@@ -1,0 +1,210 @@
+"""Conversations, and the router that splits their requests between the engines."""
+
+import asyncio
+import copy
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import count
+
+from vllm import SamplingParams
+from vllm.lora.request import LoRARequest
+from vllm.v1.request import Request
+
+from kvferry.errors import KvferryError
+from kvferry.proto.codec import api, rpc
+from tests.sim.data_net import Violation
+from tests.sim.vllm.caches import find_adapter
+from tests.sim.vllm.model import VOCAB_SIZE, generate, hash_text
+from tests.sim.vllm.plan import ADAPTERS, MAX_UNITS
+
+# Most of these last only for a step or two, so a client that leaves at a random time would seldom hit them.
+_STATES = (
+    "WAITING",
+    "WAITING_FOR_REMOTE_KVS",
+    "RUNNING",
+    "RESUMED_PREEMPTED",
+    "RESUMED_WAITING_FOR_REMOTE_KVS",
+    "RESUMED_RUNNING",
+)
+
+
+@dataclass(frozen=True)
+class Job:
+    """What a client asks for. With a ``stop`` of "string" or "token", that ends the response after ``num_tokens`` tokens."""
+
+    prompt: list
+    num_tokens: int
+    stop: str = ""
+    salt: str | None = None
+    adapter: str | None = None
+    has_logprobs: bool = False
+    priority: int = 0
+
+
+@dataclass
+class Response:
+    name: str
+    done: asyncio.Future
+    tokens: list = field(default_factory=list)
+    params: dict | None = None
+    is_aborted: bool = False
+
+
+class Clients:
+    def __init__(self, world):
+        self._world = world
+        self._numbers, self._num_concurrent = count(), 0
+        self._source = None  # the latest kv_transfer_params of the prefill instance
+        random, unit = world.make_random("prefixes"), world.unit_tokens
+        self._prefixes = [self.draw_tokens(random, 5 * unit) for _ in range(2)]
+
+    @staticmethod
+    def draw_tokens(random, count):
+        return random.choices(range(VOCAB_SIZE), k=count)
+
+    def draw_length(self, random, max_units):
+        """Return a length that is usually at a block boundary or next to one."""
+        unit = self._world.unit_tokens
+        return max(1, random.randint(0, max_units) * unit + random.choice((-1, 0, 0, 1, 1, 2, random.randrange(unit))))
+
+    async def converse(self, random):
+        """Send a few turns, each of which continues, repeats or shortens the previous one."""
+        world, traffic, unit = self._world, self._world.plan.traffic, self._world.unit_tokens
+        await asyncio.sleep(random.random() * world.plan.arrival_seconds)
+        length = self.draw_length(random, 5)
+        prompt = random.choice(self._prefixes)[: random.choice((length, length, self.draw_length(random, 4)))]
+        prompt = (prompt + self.draw_tokens(random, length))[:length]
+        salt = random.choice(("a", "b")) if random.random() < traffic.salted else None
+        adapter = random.choice((None, *ADAPTERS)) if world.plan.has_adapters else None
+        for _ in range(random.randint(1, 3)):
+            to_boundary = -len(prompt) % unit
+            num_tokens = random.choice((1, 2, 3, to_boundary + random.randint(1, 3) if to_boundary < 16 else 4))
+            stop = "string" if random.random() < traffic.stop_string else "token" if random.random() < traffic.stop_token else ""
+            job = Job(prompt, num_tokens, stop, salt, adapter, random.random() < traffic.prompt_logprobs / 3, random.randrange(3))
+            output = await self.route(job, random, traffic)
+            await asyncio.sleep(random.choice((0, 0.01, 0.1)))
+            longer = prompt + output + self.draw_tokens(random, self.draw_length(random, 0))
+            prompt = random.choice((longer, longer, prompt, prompt[: self.draw_length(random, 4)]))[: (MAX_UNITS - 2) * unit]
+
+    async def route(self, job, random, traffic):
+        """Serve a job, check its hand-off, and return the tokens that its client receives."""
+        world, name, sent = self._world, f"r{next(self._numbers)}", []
+        prefill, decode = world.engines[0], world.engines[-1]
+        num_samples = 2 if random.random() < traffic.several_samples / 2 else 1
+        has_left = []
+
+        def leave():
+            has_left.append(True)
+            for engine, response in sent:
+                self._abort(engine, response)
+
+        async def send(engine, side, job, params):
+            names = [f"{name}{side}"] if num_samples == 1 else [f"{index}_{name}{side}" for index in range(num_samples)]
+            responses = [] if has_left else [self.send(engine, each, job, params) for each in names]
+            sent.extend((engine, response) for response in responses)
+            finished = [await each for each in asyncio.as_completed([response.done for response in responses])]
+            if not finished or any(response.is_aborted for response in finished):
+                leave()
+                return None
+            return replace(responses[0], params=finished[-1].params)
+
+        if random.random() < traffic.aborted:
+            if random.random() < 0.3:
+                world.loop.call_later(random.random() * random.choice((0.01, 0.05, 0.2)), leave)
+            else:
+                states = random.choices(_STATES, (1, 1, 1, 1, 4, 1), k=2)
+                world.watch(lambda: any(engine.get_state(each.name) in states for engine, each in sent), leave)
+        if prefill is decode or random.random() < traffic.local / 2:
+            response = await send(random.choice(world.engines), "", job, None)
+            return response.tokens if response else []
+        first_job = replace(job, num_tokens=1, stop="")
+        # Like the router, leave half of the decode instance's cache to the prompts whose prefill has finished.
+        may_overlap = self._source and world.plan.sibling != "NixlStandIn" and self._num_concurrent < decode.spec.room // 1.5
+        if is_concurrent := bool(may_overlap) and random.random() < traffic.concurrent_dispatch:
+            params, self._num_concurrent = self._source | {"transfer_id": name}, self._num_concurrent + 1
+            first, response = await asyncio.gather(
+                send(prefill, "p", first_job, {"do_remote_decode": True, "transfer_id": name}), send(decode, "d", job, params)
+            )
+            self._num_concurrent -= 1
+        else:
+            first = await send(prefill, "p", first_job, {"do_remote_decode": True})
+            params = first and first.params
+            await asyncio.sleep(random.random() * random.choice((0.001, 0.02)))
+            response = await send(decode, "d", job, copy.deepcopy(params))
+        if first and first.params and first.params["do_remote_prefill"]:
+            self._source = first.params
+        if has_left:
+            await self._decline(params)
+            return []
+        is_withdrawn = is_concurrent and prefill.num_starts[first.name] > 1
+        if (
+            not job.has_logprobs
+            and (world.is_probing or world.plan.sibling != "OtherStore")
+            and world.plan.sibling != "NixlStandIn"
+        ):
+            self._check_handoff(job, response, is_withdrawn=is_withdrawn)
+        return response.tokens
+
+    def send(self, engine, name, job, params=None):
+        """Submit one request as vLLM's API server does, and check its tokens."""
+        world, expected = self._world, generate(job.prompt, job.num_tokens)
+        response = Response(name, world.loop.create_future())
+        sampling = SamplingParams(
+            max_tokens=job.num_tokens + 8 * bool(job.stop),
+            stop_token_ids=expected[-1:] if job.stop == "token" else None,
+            prompt_logprobs=1 if job.has_logprobs else None,
+            extra_args=params and {"kv_transfer_params": params},
+        )
+        number = job.adapter and 1 + (ADAPTERS.index(job.adapter) + world.engines.index(engine)) % len(ADAPTERS)
+        adapter = job.adapter and LoRARequest(f"adapter{number}", number, find_adapter(job.adapter))
+        fields = {"lora_request": adapter, "cache_salt": job.salt, "priority": job.priority, "arrival_time": world.loop.time()}
+        request = Request(name, list(job.prompt), sampling, None, block_hasher=engine.core.request_block_hasher, **fields)
+        world.inputs[name] = hash_text(job.salt, job.adapter)
+
+        def on_output(output):
+            if response.done.done():
+                return
+            response.tokens += output.new_token_ids
+            response.params = copy.deepcopy(output.kv_transfer_params)
+            reason = None if output.finish_reason is None else str(output.finish_reason)
+            response.is_aborted = reason == "abort"
+            if reason == "error":
+                Violation(f"{name} fails")
+            if job.stop == "string" and len(response.tokens) >= len(expected):  # The API server aborts such a request.
+                del response.tokens[len(expected) :]
+                world.loop.call_later(world.control.latency(), engine.abort, name)
+            elif reason is None:
+                return
+            is_prefill = (params or {}).get("do_remote_decode")  # Its prompt may be shortened, and its token is discarded.
+            if not (response.is_aborted or is_prefill or response.tokens == expected[: len(response.tokens)]):
+                Violation(f"{name} gets wrong tokens")
+            response.done.set_result(response)
+
+        world.log(f"send {name}: {len(job.prompt)} tokens, {replace(job, prompt=job.prompt[:1])}")
+        engine.submit(request, on_output)
+        return response
+
+    @staticmethod
+    def _abort(engine, response):
+        if not response.done.done():
+            response.is_aborted = True
+            response.done.set_result(response)
+            engine.abort(response.name)
+
+    async def _decline(self, params):
+        if params and params.get("do_remote_prefill") and self._world.plan.sibling != "NixlStandIn":
+            name, address = params.get("transfer_id", params["remote_request_id"]), f"{params['remote_host']}:1"
+            with suppress(KvferryError):
+                await rpc.call(rpc.connect(address), api.DECLINE, name, 5.0, address)
+
+    def _check_handoff(self, job, response, *, is_withdrawn):
+        """Without faults, the decode instance computes only the prompt's last tokens, or logs that its prefill was preempted."""
+        world, decode = self._world, self._world.engines[-1]
+        if world.faults.can_fail_handoffs:
+            return
+        causes = [warning for warning in world.warnings if f"request={response.name} " in warning]
+        if is_withdrawn and causes and "its prefill was preempted" in causes[0]:
+            return
+        num_computed, num_held_back = len(job.prompt) - decode.first_starts[response.name], max(1, decode.spec.config.lookahead)
+        if response.name in decode.failed_loads or num_computed > max(num_held_back, 41 * (decode.spec.config.model == "v4.1")):
+            Violation(f"{response.name} computes {num_computed} prompt tokens instead of receiving them: {causes}")

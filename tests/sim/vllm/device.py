@@ -1,0 +1,96 @@
+"""A GPU whose kernels and copies take simulated time. Kernels run in order, and copies run beside them."""
+
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from kvferry.errors import InternalError
+from kvferry.workers.device import base
+from kvferry.workers.device.pages import PageCopy
+from tests.sim.control_net import TICK
+from tests.sim.data_net import Violation
+
+
+class Event(NamedTuple):
+    loop: object
+    due: float
+
+    def query(self):
+        return self.loop.time() >= self.due
+
+
+class Device(base.Device):
+    """The GPUs of one engine, which run their kernels in lockstep."""
+
+    start_copy = base.HostDevice.start_copy
+    pin = unpin = base.HostDevice.pin
+
+    def __init__(self, world, name):
+        self.world = world
+        self.random = world.make_random(f"device {name}")
+        self.is_mapped = True  # Sleep mode unmaps the KV cache.
+        self._busy_until = 0.0
+
+    def launch(self, seconds, kernel, *arguments):
+        self._busy_until = max(self._busy_until, self.world.loop.time()) + seconds + 2 * TICK
+        self.world.loop.call_at(self._busy_until, kernel, *arguments)
+
+    def record_event(self):
+        return Event(self.world.loop, self._busy_until + TICK if self._busy_until > self.world.loop.time() else 0.0)
+
+    def synchronize(self):
+        event = self.record_event()
+        self.world.loop.run_until(event.query, event.due - self.world.loop.time() + TICK)
+
+
+class Copier:
+    """The copier of one rank. A copy happens at one moment, some time after its event."""
+
+    def __init__(self, device):
+        self.device = device
+        self._loop = device.world.loop
+        self._busy_until = {True: 0.0, False: 0.0}
+
+    def download(self, copy, after):
+        return self._submit(copy, after, to_host=True)
+
+    def upload(self, copy, after):
+        return self._submit(copy, after, to_host=False)
+
+    def wait(self, event):
+        return self.download(PageCopy((), (), (), ()), event)
+
+    def pin(self, _):
+        return True
+
+    def unpin(self, _):
+        pass
+
+    def _submit(self, copy, after, *, to_host):
+        future, device = Future(), self.device
+        faults, random = device.world.faults, device.random
+        seconds = random.random() * (0.3 if random.random() < faults.slow_copies else 0.002)
+        has_failed = random.random() < faults.failed_copies
+
+        def enqueue():
+            self._busy_until[to_host] = max(self._busy_until[to_host], self._loop.time()) + seconds + TICK
+            self._loop.call_at(self._busy_until[to_host], run)
+
+        def run():
+            if not future.set_running_or_notify_cancel():
+                return
+            if has_failed:
+                future.set_exception(InternalError("cannot copy KV", why="the device has failed"))
+                return
+            if len(copy.blocks) and copy.device:
+                if not device.is_mapped:
+                    Violation("a copy accesses the KV cache of a sleeping engine")
+                copy.validate()
+                device.start_copy(copy, to_host=to_host)
+            future.set_result(None)
+
+        self._loop.call_at(_find_due(after), enqueue)
+        return future
+
+
+def _find_due(event):
+    return event.due if isinstance(event, Event) else max(map(_find_due, event.events), default=0.0)

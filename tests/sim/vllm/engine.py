@@ -1,0 +1,191 @@
+"""One vLLM instance: vLLM's own engine core, which the world steps, and the calls of its API server."""
+
+import queue
+import traceback
+from collections import Counter, deque
+from concurrent.futures import Future
+from itertools import chain
+
+from vllm.v1.engine import EngineCoreRequestType
+from vllm.v1.engine.core import EngineCore, EngineCoreProc, EngineShutdownState
+
+from tests.sim.data_net import Violation
+from tests.sim.loop import Process
+from tests.sim.vllm.caches import build_config, measure, open_cache
+from tests.sim.vllm.device import Device
+from tests.sim.vllm.model import Sequence
+from tests.sim.vllm.plan import MAX_UNITS
+from tests.sim.vllm.worker import Executor
+
+
+class _Core(EngineCoreProc):
+    """The engine core without its sockets. A function in its input queue stands for a utility call."""
+
+    def __init__(self, config):
+        self.input_queue, self.output_queue, self._deferred_inputs = queue.Queue(), queue.SimpleQueue(), deque()
+        self.engines_running = self.reject_new_requests = self.process_input_queue_block = False
+        self.shutdown_state = EngineShutdownState.RUNNING
+        EngineCore.__init__(self, config, Executor, collect_stats=False)
+
+    def _initialize_kv_caches(self, config):
+        return config.simulated_engine.kv_cache.scheduled
+
+    def _handle_client_request(self, kind, request):
+        return request() if kind is None else super()._handle_client_request(kind, request)
+
+
+class Engine:
+    """An engine's processes.
+
+    Attributes:
+        outdated: The requests that held KV when the weights changed.
+        first_starts: The number of tokens that each request had before its first step.
+        next_turn: When it runs its next step, if it has work.
+    """
+
+    def __init__(self, world, spec, unit_tokens):
+        self.world, self.spec = world, spec
+        self.unit_tokens = measure(spec.config)[0]
+        self.process = Process(spec.name, world.loop)
+        self.device = Device(world, spec.name)
+        self.kv_cache = open_cache(spec.name, spec.config, MAX_UNITS * unit_tokens, spec.room)
+        self.model = self.kv_cache.model
+        self.model.discard()
+        self.config = build_config(spec, world.plan, unit_tokens, self.kv_cache)
+        self.config.simulated_engine = self
+        self.outdated, self.failed_loads, self.first_starts, self.num_starts = set(), set(), {}, Counter()
+        self.next_turn = 0.0
+        self._idle_seconds = 0.0
+        self._listeners = {}
+        self.core = self.process.context.copy().run(_Core, self.config)
+        self.scheduler = self.core.scheduler
+        if spec.num_drafts:
+            self.scheduler.num_spec_tokens = self.scheduler.num_lookahead_tokens = spec.num_drafts
+            self.scheduler._spec_decode_step_blocks = len(self.kv_cache.scheduled.kv_cache_groups)
+            self.core.check_for_draft_tokens = True
+        self.workers = self.core.model_executor.workers
+
+    @property
+    def weights(self):
+        return int(self.workers[0].get_model().weight)
+
+    @property
+    def has_work(self):
+        core = self.core
+        return bool(core.input_queue.queue or core._deferred_inputs or core._idle_state_callbacks or core.has_work())
+
+    @property
+    def connectors(self):
+        """kvferry's connector in the scheduler and in each rank."""
+        connectors = (self.scheduler.connector, *(worker.connector for worker in self.workers))
+        children = chain.from_iterable(getattr(each, "sub_connectors", [each]) for each in connectors)
+        return [each for each in children if type(each).__name__ == "KvferryConnector"]
+
+    def is_first_rank(self, sibling):
+        return sibling in self.workers[0].connector.sub_connectors
+
+    def describe(self, request, tables):
+        sequence = Sequence(request.request_id, self.world.inputs[request.request_id], tables, request.num_prompt_tokens)
+        sequence.append(list(request.all_token_ids))
+        return sequence
+
+    def take_turn(self):
+        """Run one iteration of the engine core's loop. Steps that compute nothing become rarer, to save time."""
+        try:
+            is_busy = self.process.context.copy().run(self._step)
+        except Violation:
+            raise
+        except Exception as error:
+            where = "".join(traceback.format_tb(error.__traceback__)[-3:])
+            raise Violation(f"{self.spec.name} dies of {error!r}:\n{where}") from error
+        self._idle_seconds = 0.0 if is_busy else min(1.0, max(0.001, 1.6 * self._idle_seconds))
+        self.next_turn = self.world.loop.time() + self._idle_seconds * self.device.random.random()
+        while not self.core.output_queue.empty():
+            for output in self.core.output_queue.get()[1].outputs:
+                self._listeners[output.request_id](output)
+
+    def get_state(self, name):
+        """Return the name of a request's status, with a prefix once it has been preempted."""
+        request = self.scheduler.requests.get(name)
+        return request and f"{'RESUMED_' * bool(request.num_preemptions)}{request.status.name}"
+
+    def observe(self, step, output):
+        self.failed_loads |= output.failed_recving
+        for new in step.scheduled_new_reqs:
+            self.first_starts.setdefault(new.req_id, new.num_computed_tokens)
+            self.num_starts[new.req_id] += 1
+        if self.world.is_traced:
+            starts = {new.req_id: (new.num_computed_tokens, new.block_ids) for new in step.scheduled_new_reqs}
+            news = {"step": step.num_scheduled_tokens, "new": starts, "preempted": step.preempted_req_ids}
+            news |= {"finished": step.finished_req_ids, "sent": output.finished_sending, "loaded": output.finished_recving}
+            self.world.log(" ".join(f"{name} {value}" for name, value in news.items() if value) or "idle")
+
+    def preempt(self, request):
+        self.scheduler.running.remove(request)
+        self.scheduler._preempt_request(request, 0.0, drop_stale_output=self.scheduler.requires_kv_delivery)
+
+    def note_new_weights(self):
+        """Call this just before the weights change."""
+        self.device.synchronize()
+        requests = self.scheduler.requests.items()
+        self.outdated |= {name for name, each in requests if each.num_computed_tokens or "REMOTE" in each.status.name}
+
+    def list_leaks(self):
+        pool = self.scheduler.kv_cache_manager.block_pool
+        found = {"work": self.has_work, "requests": self.scheduler.requests}
+        found["held blocks"] = pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
+        return [f"{self.spec.name} has {what}" for what, left in found.items() if left]
+
+    # --- the API server -----------------------------------------------------------------------------------------------
+
+    def submit(self, request, on_output):
+        self._listeners[request.request_id] = on_output
+        self._put(EngineCoreRequestType.ADD, (request, 0))
+
+    def abort(self, name):
+        self.world.log(f"abort {name}")
+        self.core.aborts_queue.put([name])
+        self._put(EngineCoreRequestType.ABORT, [name])
+
+    async def call(self, function, *arguments):
+        """Run a function between two steps, and return its result. A RuntimeError is returned too, as vLLM's API does."""
+        answer = self.world.loop.create_future()
+
+        def run():
+            self.world.log(f"call {getattr(function, '__name__', '')}{arguments}")
+            try:
+                result = function(*arguments)
+            except RuntimeError as error:
+                result = error
+            if isinstance(result, Future):
+                result.add_done_callback(lambda done: answer.set_result(done.exception() or done.result()))
+            else:
+                answer.set_result(result)
+
+        self._put(None, run)
+        return await answer
+
+    def _put(self, kind, payload):
+        self.core.input_queue.put((kind, payload))
+        self.next_turn = self._idle_seconds = 0.0
+
+    def _step(self):
+        self.core._process_input_queue()
+        if not self.core.has_work():
+            return False
+        if self.device.is_mapped:
+            self._apply_pressure()
+        return self.core._process_engine_step()
+
+    def _apply_pressure(self):
+        """Do what other requests cause: preempt a running request, and overwrite the free blocks."""
+        scheduler, random, faults = self.scheduler, self.device.random, self.world.faults
+        if scheduler.running and random.random() < faults.preemptions:
+            victim = random.choice(scheduler.running)
+            if victim.num_preemptions < 2 and scheduler._request_blocks_can_be_freed(victim):
+                self.preempt(victim)
+        pool = scheduler.kv_cache_manager.block_pool
+        if pool.get_num_free_blocks() and self._idle_seconds < 0.01 and random.random() < faults.evictions:
+            blocks = pool.get_new_blocks(pool.get_num_free_blocks())
+            self.device.launch(0, self.model.discard, [block.block_id for block in blocks])
+            pool.free_blocks(blocks)

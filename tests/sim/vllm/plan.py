@@ -1,0 +1,155 @@
+"""Draws a run from a seed: its engines, and which features and faults are turned on."""
+
+from dataclasses import dataclass, fields, replace
+from random import Random
+
+from tests.vllm.gpu_configs import COMPATIBLE, Config
+
+MAX_UNITS = 8
+"""The longest request, in the fewest tokens that end on a block boundary in every group of every engine."""
+
+ADAPTERS = ("red", "green")
+# HiSparse needs its own connector and kernels.
+_PAIRS = [pair for pair in COMPATIBLE.values() if not any(config.hisparse for config in pair)]
+FAMILIES = sorted({config.model for pair in COMPATIBLE.values() for config in pair})
+_STATE_FAMILIES = ("mamba", "gdn", "kimi", "glm5")
+# The model has no states or rings for draft tokens, and the DFlash cache is declared without room for them.
+_WITHOUT_DRAFTS = (*_STATE_FAMILIES, "v4.1", "dflash")
+_BLOCK_MAJOR_FAMILIES = ("v4.1", "glm5", "mla draft")
+
+
+@dataclass(frozen=True)
+class EngineSpec:
+    """``room`` is the size of vLLM's cache in requests of the greatest length, and ``store_blocks`` that of each store pool."""
+
+    name: str
+    role: str
+    config: Config
+    is_async: bool
+    room: float
+    step_units: float
+    step_seconds: float
+    max_running: int
+    policy: str
+    reserves_prompts: bool
+    has_prefix_cache: bool
+    has_partial_hits: bool
+    store_blocks: int
+    staging_bytes: int
+    is_listed_first: bool
+    has_events: bool
+    num_drafts: int
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """The probability of each kind of request."""
+
+    aborted: float = 0.0
+    stop_string: float = 0.0
+    stop_token: float = 0.0
+    salted: float = 0.0
+    concurrent_dispatch: float = 0.0
+    several_samples: float = 0.0
+    prompt_logprobs: float = 0.0
+    local: float = 0.0
+
+
+@dataclass(frozen=True)
+class Faults:
+    """Probabilities are per copy or per step, and counts are the most events in a run. A stall of the first
+    sidecar is shorter than any timeout.
+    """
+
+    slow_copies: float = 0.0
+    failed_copies: float = 0.0
+    preemptions: float = 0.0
+    evictions: float = 0.0
+    sidecar_stalls: int = 0
+    sidecar_restarts: int = 0
+    sidecar_freezes: int = 0
+    cache_resets: int = 0
+    weight_updates: int = 0
+    sleeps: int = 0
+
+    @property
+    def can_fail_handoffs(self):
+        return any((self.failed_copies, self.sidecar_restarts, self.sidecar_freezes, self.weight_updates, self.sleeps))
+
+
+@dataclass(frozen=True)
+class Plan:
+    """With two engines, the first prefills for the second. ``sibling`` is the other child of a MultiConnector."""
+
+    seed: int
+    engines: tuple[EngineSpec, ...]
+    sibling: str
+    has_adapters: bool
+    has_remote_ranks: bool
+    num_conversations: int
+    arrival_seconds: float
+    traffic: Traffic
+    faults: Faults
+
+
+# Each fault's rate, and the share of the runs that have it.
+_FAULTS = {
+    "slow_copies": (0.3, 0.2),
+    "failed_copies": (0.1, 0.15),
+    "preemptions": (0.25, 0.4),
+    "evictions": (0.5, 0.6),
+    "sidecar_stalls": (2, 0.2),
+    "sidecar_restarts": (2, 0.15),
+    "sidecar_freezes": (1, 0.05),
+    "cache_resets": (3, 0.2),
+    "weight_updates": (2, 0.2),
+    "sleeps": (2, 0.2),
+}
+
+
+def draw_plan(seed, family=None):
+    random = Random(f"{seed} plan")
+    configs = _draw_configs(random, family or random.choice([*FAMILIES, *_STATE_FAMILIES]))
+    roles = random.choice((("kv_producer", "kv_consumer"), ("kv_producer", "kv_consumer"), ("kv_both", "kv_both")))
+    if random.random() < 0.25:
+        configs, roles = configs[:1], (random.choice(("kv_both", "kv_producer")),)
+    engines = tuple(map(_draw_engine, [random] * 2, "pd", roles, configs))
+    sibling = random.choice(("", "", "", "", "NixlStandIn", "NixlStandIn", "OtherStore"))
+    if sibling == "NixlStandIn" and any(config.pp * config.pcp > 1 for config in configs):
+        sibling = ""
+    traffic = Traffic(*(random.choice((0.0, 0.0, 0.2, 0.6)) for _ in fields(Traffic)))
+    traffic = replace(traffic, aborted=random.choice((0.0, 0.3, 0.7)), concurrent_dispatch=random.choice((0.0, 0.5, 1.0)))
+    faults = Faults(**{name: worst for name, (worst, share) in _FAULTS.items() if random.random() < share})
+    has_adapters, num_conversations = random.random() < 0.2, random.randint(1, 5)
+    has_remote_ranks, arrival_seconds = random.random() < 0.15, random.choice((0.0, 0.02, 0.2))
+    return Plan(seed, engines, sibling, has_adapters, has_remote_ranks, num_conversations, arrival_seconds, traffic, faults)
+
+
+def _draw_configs(random, family):
+    """Return a pair that differs in parallelism, blocks or layout, or else two equal engines."""
+    if (pairs := [pair for pair in _PAIRS if pair[0].model == family]) and random.random() < 0.3:
+        return random.choice(pairs)
+    layout, dtype = "BLHNC" if family in _BLOCK_MAJOR_FAMILIES else "LBHNC", "fp8_ds_mla" if family == "v3.2" else "auto"
+    return (Config(family, dtype, tp=random.choice((1, 1, 1, 2)), layout=layout),) * 2
+
+
+def _draw_engine(random, name, role, config):
+    return EngineSpec(
+        name,
+        role,
+        config,
+        is_async=random.random() < 0.7,
+        room=random.choice((1, 3)),
+        step_units=random.choice((1, 2.5, 4, 16)),
+        step_seconds=random.choice((0.002, 0.02)),
+        max_running=random.choice((2, 8, 8)),
+        policy=random.choice(("fcfs", "fcfs", "priority")),
+        reserves_prompts=random.random() < 0.5,
+        has_prefix_cache=random.random() < 0.85,
+        has_partial_hits=random.random() < 0.3,
+        store_blocks=random.choice((0, 12, 400, 400, 400)),
+        staging_bytes=random.choice((2 << 20, 8 << 20)),
+        is_listed_first=random.random() < 0.6,
+        has_events=random.random() < 0.3,
+        num_drafts=0 if config.model in _WITHOUT_DRAFTS else random.choice((0, 0, 3)),
+    )

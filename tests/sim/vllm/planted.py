@@ -1,0 +1,132 @@
+"""Bugs that the simulation must find. Each replaces one function of the connector, and gets the original as first argument."""
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+from unittest import mock
+
+from kvferry.workers.vllm import scheduler_side
+from kvferry.workers.vllm.chunks import StagingPlanner
+from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.identity.watcher import WeightWatcher
+from kvferry.workers.vllm.scheduler_side import SchedulerSide
+from kvferry.workers.vllm.store import index
+from kvferry.workers.vllm.store.blocks import EngineBlocks
+from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.planner import StorePlanner
+from kvferry.workers.vllm.store.rank import RankStore
+from kvferry.workers.vllm.store.scheduler import StoreScheduler
+from kvferry.workers.vllm.store.tails import Tails
+
+_WRONG_KV, _LEAK, _MISS = "reads wrong KV", "does not end", "hits [0-9]+ tokens instead"
+
+
+class Planted(NamedTuple):
+    target: object
+    attribute: str
+    replacement: Callable
+    symptom: re.Pattern
+
+
+PLANTED = {}
+
+
+def plant(name):
+    """Return a context in which the product has this bug."""
+    target, attribute, replacement, _ = PLANTED[name]
+    original = getattr(target, attribute)
+    return mock.patch.object(target, attribute, lambda *arguments, **named: replacement(original, *arguments, **named))
+
+
+def _replaces(target, attribute, symptom):
+    def register(replacement):
+        PLANTED[replacement.__name__] = Planted(target, attribute, replacement, re.compile(symptom))
+        return replacement
+
+    return register
+
+
+@_replaces(WeightWatcher, "start", _WRONG_KV)
+def new_baseline_after_waking(original, watcher):
+    watcher._baseline = None
+    return original(watcher)
+
+
+@_replaces(SchedulerSide, "_isolate_stale_kv", _WRONG_KV)
+def prefix_cache_survives_update(_, scheduler):
+    scheduler.store.reset()
+
+
+@_replaces(StoreScheduler, "follow_prompt", _WRONG_KV)
+def lookup_ignores_shortened_prompt(*_):
+    pass
+
+
+@_replaces(StagingPlanner, "_take_abandoned", "dies of AssertionError")
+def preempted_offer_is_reported_as_sent(original, planner, prefills):
+    offered = {name for name, attempt in planner._started.items() if attempt.is_offered}
+    return tuple(name for name in original(planner, prefills) if name not in offered)
+
+
+@_replaces(scheduler_side, "has_failed", _MISS)
+def stop_string_is_not_stored(_, request):
+    return not scheduler_side.has_succeeded(request)
+
+
+@_replaces(StoreScheduler, "finish_request", _WRONG_KV)
+def last_token_is_stored(original, store, request, tables, weights):
+    with mock.patch.object(type(request), "num_tokens", request.num_tokens + 1):
+        original(store, request, tables, weights)
+
+
+@_replaces(EngineBlocks, "claim", _WRONG_KV)
+def reused_block_is_stored(original, blocks, noted, first):
+    current = [each._replace(hash=each.block.block_hash) if each.hash and each.block else each for each in noted]
+    blocks.hold([each.block for each, old in zip(current, noted, strict=True) if each.hash is None and old.hash])
+    return original(blocks, current, first)
+
+
+@_replaces(RankStore, "_has_succeeded", _WRONG_KV)
+def failed_copy_counts(*_):
+    return True
+
+
+@_replaces(index, "block_keys", _WRONG_KV)
+def keys_omit_cache_salt(original, _, *arguments):
+    return original("", *arguments)
+
+
+@_replaces(Chains, "find_max_hit", _WRONG_KV)
+def state_is_read_at_prompt_end(_, chains, num_tokens):
+    return num_tokens // chains.unit_tokens
+
+
+@_replaces(Group, "find_needed", _WRONG_KV)
+def window_is_too_short(original, group, num_tokens):
+    return original(replace(group, window=group.window - 8) if group.window and not group.is_state else group, num_tokens)
+
+
+@_replaces(Groups, "count_missing", _WRONG_KV)
+def uncached_group_is_not_received(original, groups, *arguments):
+    return original(replace(groups, members=tuple(replace(each, is_cached=True) for each in groups.members)), *arguments)
+
+
+@_replaces(Tails, "forget", _LEAK)
+def window_blocks_stay_held(_, tails, name):
+    tails._edges.pop(name, None)
+
+
+@_replaces(StorePlanner, "_forget_waiting", _LEAK)
+def cancelled_write_keeps_its_prompt(*_):
+    pass
+
+
+@_replaces(SchedulerSide, "release_sent", "remembers a finished request")
+def record_outlives_its_handoff(*_):
+    pass
+
+
+@_replaces(SchedulerSide, "_compute_digest", "instead of receiving them")
+def digest_covers_held_back_token(original, scheduler, record, _):
+    return original(scheduler, record, record.request.num_prompt_tokens)

@@ -1,0 +1,142 @@
+"""Fixed schedules for faults that the connector has had. The model checks them as it does the random ones."""
+
+import asyncio
+from dataclasses import replace
+
+from tests.sim.data_net import Violation
+from tests.sim.vllm.clients import Clients, Job
+from tests.sim.vllm.plan import EngineSpec, Faults, Plan, Traffic
+from tests.vllm.gpu_configs import Config
+
+_ENGINE = EngineSpec("p", "kv_producer", Config(), True, 3, 16, 0.02, 8, "fcfs", True, True, False, 400, 8 << 20, True, False, 0)
+_DECODE = replace(_ENGINE, name="d", role="kv_consumer")
+_PROMPT = list(range(1000, 1200))
+_PREFILL = {"do_remote_decode": True}
+
+SCENARIOS = {}
+
+
+def _scenario(*engines, sibling=""):
+    def register(script):
+        async def run(world):
+            await script(world, Clients(world).send, *world.engines)
+            await world.settle()
+
+        SCENARIOS[script.__name__] = Plan(1, engines, sibling, False, False, 0, 0.0, Traffic(), Faults()), run
+        return script
+
+    return register
+
+
+def _require(actual, expected, what):
+    if actual != expected:
+        raise Violation(f"{what} is {actual!r} instead of {expected!r}")
+
+
+async def _reach(world, is_reached):
+    world.watch(is_reached, (reached := asyncio.Event()).set)
+    await reached.wait()
+
+
+async def _store(world, send, engine, job):
+    """Serve a job, and then leave its KV only in the store."""
+    response = await send(engine, "first", job).done
+    await world.settle()
+    _require(await engine.call(engine.core.reset_prefix_cache), True, "the reset")
+    return response.tokens
+
+
+async def _write_weights(engine):
+    def write():
+        engine.note_new_weights()
+        engine.workers[0].get_model().weight.add_(1)
+
+    await engine.call(write)
+
+
+@_scenario(replace(_ENGINE, config=Config(block=32)))
+async def weights_are_written_while_waking(world, send, engine):
+    await _store(world, send, engine, Job(_PROMPT, 2))
+    await engine.call(engine.core.sleep, 1)
+    await engine.call(engine.core.wake_up, ["weights"])
+    await _write_weights(engine)
+    await engine.call(engine.core.wake_up, ["kv_cache"])
+    await engine.call(engine.core.reset_prefix_cache)
+    await send(engine, "second", Job(_PROMPT, 2)).done
+    _require(engine.first_starts["second"], 0, "the hit")
+
+
+@_scenario(_ENGINE)
+async def weights_are_written_during_a_pause(world, send, engine):
+    await _store(world, send, engine, Job(_PROMPT[:100], 2))
+    await engine.call(engine.core.pause_scheduler, "abort", True)
+    send(engine, "queued", Job([1], 1))
+    engine.abort("queued")  # The step that reports this also checks the weights.
+    await world.settle()
+    await _write_weights(engine)
+    await engine.call(engine.core.resume_scheduler)
+    await send(engine, "second", Job(_PROMPT[:100], 2)).done
+    _require(engine.first_starts["second"], 0, "the hit")
+
+
+@_scenario(_ENGINE, sibling="NixlStandIn")
+async def weights_are_written_before_the_first_step(world, send, engine):
+    await _write_weights(engine)
+    await _store(world, send, engine, Job(_PROMPT[:100], 2))
+    await send(engine, "second", Job(_PROMPT[:100], 2)).done
+    _require(engine.first_starts["second"], 0, "the hit under unknown weights")
+
+
+@_scenario(replace(_ENGINE, config=Config("mamba", block=64)), sibling="NixlStandIn")
+async def nixl_shortens_a_prompt_after_its_lookup(world, send, engine):
+    await _store(world, send, engine, Job(_PROMPT[:140], 1))
+    await send(engine, "tiny", Job([1], 1)).done
+    await send(engine, "second", Job(_PROMPT[:129], 1), dict(_PREFILL)).done
+    await send(engine, "third", Job(_PROMPT[:130], 1), dict(_PREFILL)).done
+
+
+@_scenario(replace(_ENGINE, has_prefix_cache=False))
+async def preempted_prefill_is_aborted_while_it_reloads(world, send, engine):
+    await _store(world, send, engine, Job(_PROMPT[:50], 1))
+    send(engine, "second", Job(_PROMPT[:60], 1), dict(_PREFILL))
+    await _reach(world, lambda: engine.get_state("second") == "RUNNING")
+    engine.preempt(engine.scheduler.requests["second"])
+    await _reach(world, lambda: engine.get_state("second") == "RESUMED_WAITING_FOR_REMOTE_KVS")
+    engine.abort("second")
+
+
+@_scenario(replace(_ENGINE, config=Config(block=32)))
+async def stop_string_ends_a_response(world, send, engine):
+    output = await _store(world, send, engine, Job(_PROMPT[:120], 12, "string"))
+    await send(engine, "second", Job([*_PROMPT[:120], *output, 1], 1)).done
+    _require(engine.first_starts["second"], 128, "the hit")
+
+
+@_scenario(replace(_ENGINE, config=Config("kimi", tp=2, dcp=2)))
+async def state_is_stored_under_context_parallelism(world, send, engine):
+    await _store(world, send, engine, Job(_PROMPT[:59], 1))
+    await send(engine, "second", Job(_PROMPT[:59], 1)).done
+    _require(engine.first_starts["second"], 32, "the hit")
+
+
+@_scenario(replace(_ENGINE, step_seconds=0.2), _DECODE)
+async def prefill_is_preempted_under_concurrent_dispatch(world, send, prefill, decode):
+    source = (await send(prefill, "known", Job([1], 1), dict(_PREFILL)).done).params
+    await send(decode, "known-d", Job([1], 1), dict(source)).done
+    job, transfer = Job(_PROMPT[:60], 1), {"transfer_id": "t"}
+    response = send(decode, "d", job, source | transfer)
+    await asyncio.sleep(0.1)
+    send(prefill, "p", job, _PREFILL | transfer)
+    await _reach(world, lambda: prefill.get_state("p") == "RUNNING")
+    prefill.preempt(prefill.scheduler.requests["p"])
+    await response.done
+    _require("its prefill was preempted" in world.warnings[-1], True, f"the cause in {world.warnings[-1]!r}")
+
+
+@_scenario(_ENGINE, replace(_DECODE, room=1, policy="priority"))
+async def urgent_handoff_follows_a_failed_one(world, send, prefill, decode):
+    failing, urgent = Job(_PROMPT[:96], 1, priority=1), Job(_PROMPT[100:196], 1)
+    source = (await send(prefill, "p", urgent, dict(_PREFILL)).done).params
+    response = send(decode, "failing", failing, source | {"remote_request_id": "unknown"})
+    await _reach(world, lambda: decode.get_state("failing") == "WAITING_FOR_REMOTE_KVS")
+    await asyncio.gather(response.done, send(decode, "urgent", urgent, source).done)

@@ -1,0 +1,222 @@
+"""vLLM's executor and workers, around vLLM's own ``ActiveKVConnector`` and the symbolic model."""
+
+from contextlib import suppress
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.v1.executor import abstract
+from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
+from vllm.v1.worker.gpu import kv_connector
+
+from kvferry.workers.vllm import connector
+from kvferry.workers.vllm.cache import rank
+from tests.sim.data_net import Violation
+from tests.sim.vllm.caches import INITIAL_WEIGHTS
+from tests.sim.vllm.model import Sequence, sample
+
+
+class _Weights:
+    """A model with one parameter."""
+
+    def __init__(self):
+        self.weight = torch.tensor([INITIAL_WEIGHTS])
+        self.is_mapped = True
+
+    def named_parameters(self):
+        if not self.is_mapped:
+            Violation("the weights of a sleeping engine are read")
+        return [("weight", self.weight)]
+
+    def load_weights(self, weights):
+        for _, tensor in weights:
+            self.weight.copy_(tensor)
+        return {"weight"}
+
+
+class _Adapters:
+    def __init__(self, config):
+        self.lora_config = config
+        self._loaded = set()
+
+    def list_adapters(self):
+        return self._loaded
+
+    def activate(self, request):
+        if request.lora_int_id not in self._loaded:
+            self._load_adapter(request)
+            self._loaded.add(request.lora_int_id)
+
+    def _load_adapter(self, lora_request):
+        pass
+
+
+class WorkerBase:
+    """One rank. The connector finds it on the call stack by this name."""
+
+    def __init__(self, engine, topology):
+        self.vllm_config = engine.config
+        self.model_runner = SimpleNamespace(lora_manager=_Adapters(engine.config.lora_config))
+        self._engine = engine
+        self._topology = topology
+        self._model = _Weights()
+
+    def initialize(self, cache_config, tensors):
+        topology, stages = self._topology, self._engine.kv_cache.stages
+        groups = [SimpleNamespace(rank_in_group=each) for each in (topology.tp_rank, topology.pp_rank, topology.pcp_rank)]
+
+        def gather(own, count):
+            stages[topology.pp_rank] = own
+            return [stages[stage] for stage in range(count)]
+
+        self.connector = KVConnectorFactory.create_connector(self.vllm_config, KVConnectorRole.WORKER, cache_config)
+        connector.get_process_groups, rank.gather_stages = lambda: groups, gather
+        kv_connector.get_kv_transfer_group = lambda: self.connector
+        self.hooks = kv_connector.ActiveKVConnector(self.vllm_config, tensors)
+
+    def compile_or_warm_up_model(self):
+        pass
+
+    def get_model(self):
+        return self._model
+
+    def get_kv_connector_handshake_metadata(self):
+        metadata = self.connector.get_handshake_metadata()
+        return metadata and {(self._topology.pp_rank, self._topology.tp_rank): metadata}
+
+    def apply_model(self, function):
+        return function(self._model)
+
+    def reload_weights(self, weights_iterator=None, weights_path=None, is_checkpoint_format=True):
+        self._model.load_weights(weights_iterator)
+
+    def sleep(self, level):
+        self.connector.unregister_kv_caches()
+        self._model.is_mapped = self._engine.device.is_mapped = False
+        self._engine.model.discard()
+        if level == 2:
+            self._model.weight.zero_()
+
+    def wake_up(self, tags=None):
+        self._model.is_mapped |= tags is None or "weights" in tags
+        if tags is None or "kv_cache" in tags:
+            self._engine.device.is_mapped = True
+            self.connector.restore_kv_caches()
+
+    def synchronize_device(self):
+        pass
+
+    reset_mm_cache = reset_encoder_cache = synchronize_device
+
+
+class _Output:
+    """The future of a step. While the engine core polls it, it also accepts new requests and aborts."""
+
+    def __init__(self, loop, event, output):
+        self._loop, self._event, self._output = loop, event, output
+        self.poll = event.query
+        loop.call_at(event.due, self.poll)
+
+    def wait_briefly(self, inputs, _):
+        self._loop.run_until(lambda: inputs or self.poll())
+
+    def result(self):
+        self._loop.run_until(self.poll)
+        return self._output
+
+
+class Executor(abstract.Executor):
+    """Calls the hooks of all ranks at once, and queues the step's kernels."""
+
+    def _init_executor(self):
+        self._engine = engine = self.vllm_config.simulated_engine
+        self._sequences = {}
+        self.workers = []
+        for topology, cache_config, tensors in engine.model.ranks:
+            if topology.pp_size > len(engine.kv_cache.stages):  # Stages learn of each other's layers, which needs two passes.
+                with suppress(KeyError), mock.patch.object(rank.RankCache, "_find_storable_layout", side_effect=KeyError):
+                    WorkerBase(engine, topology).initialize(cache_config, tensors)
+        for topology, cache_config, tensors in engine.model.ranks:
+            self.workers.append(WorkerBase(engine, topology))
+            self.workers[-1].initialize(cache_config, tensors)
+        self.collective_rpc("compile_or_warm_up_model")
+
+    def check_health(self):
+        pass
+
+    def collective_rpc(self, method, timeout=None, args=(), kwargs=None, non_block=False):
+        self._engine.device.synchronize()
+        if callable(method):
+            return [method(worker, *args, **kwargs or {}) for worker in self.workers]
+        return [getattr(worker, method)(*args, **kwargs or {}) for worker in self.workers]
+
+    def execute_model(self, step, non_block):
+        engine, device = self._engine, self._engine.device
+        batch, sampled = self._update_sequences(step), []
+        self._scheduled = list(step.num_scheduled_tokens)
+        if step.new_block_ids_to_zero:
+            device.launch(0, engine.model.zero, step.new_block_ids_to_zero)
+        if step.kv_cache_block_copies:
+            device.launch(0, engine.model.copy, step.kv_cache_block_copies)
+        if batch:
+            for worker in self.workers:
+                worker.hooks.pre_forward(step)
+            for request in filter(None, (each.lora_request for each in step.scheduled_new_reqs)):
+                for worker in self.workers:
+                    worker.model_runner.lora_manager.activate(request)
+            device.launch(device.random.random() * engine.spec.step_seconds, self._forward, batch, sampled)
+            results = [worker.hooks.post_forward(step.finished_req_ids) for worker in self.workers]
+            outputs = [ModelRunnerOutput(list(step.num_scheduled_tokens), sampled, kv_connector_output=each) for each in results]
+        else:
+            outputs = [worker.hooks.no_forward(step) for worker in self.workers]
+            outputs[0] = ModelRunnerOutput([], kv_connector_output=outputs[0].kv_connector_output)
+        output = self.kv_output_aggregator.aggregate(outputs)
+        engine.observe(step, output.kv_connector_output)
+        self._output = _Output(engine.world.loop, device.record_event(), output)
+        return self._output
+
+    def sample_tokens(self, *_, **__):
+        return self._output
+
+    def take_draft_token_ids(self):
+        return DraftTokenIds(self._scheduled, [[0] * self._engine.spec.num_drafts for _ in self._scheduled])
+
+    def _forward(self, batch, sampled):
+        """Accept a random number of each request's draft tokens. The others leave wrong KV behind."""
+        engine, spans = self._engine, []
+        if not engine.device.is_mapped:
+            Violation("a sleeping engine computes")
+        for sequence, start, end, num_drafts in batch:
+            first = min(start, sequence.num_tokens - 1)  # An asynchronous scheduler assumes that all drafts are accepted.
+            last, accepted = first + end - start, []
+            for _ in range(engine.device.random.randint(0, num_drafts)):
+                accepted.append(sample(int(sequence.hashes[sequence.num_tokens])))
+                sequence.append(accepted[-1:])
+            spans.append((sequence, first, last - num_drafts + len(accepted)))
+            sampled.append(accepted)
+            if num_drafts:
+                engine.model.spoil(sequence, spans[-1][2], last)
+        for tokens, more in zip(sampled, engine.model.forward(spans, engine.weights, engine.outdated), strict=True):
+            tokens.extend(more)
+
+    def _update_sequences(self, step):
+        """Return each scheduled sequence, the tokens [start, end) that the step computes, and how many of them are drafts."""
+        for name in step.finished_req_ids:
+            self._sequences.pop(name, None)
+        starts, cached = {}, step.scheduled_cached_reqs
+        for new in step.scheduled_new_reqs:
+            inputs, tables = self._engine.world.inputs[new.req_id], [*map(list, new.block_ids)]
+            sequence = self._sequences[new.req_id] = Sequence(new.req_id, inputs, tables, new.prompt_len, new.replay_start)
+            sequence.append(list(new.prefill_token_ids))
+            starts[new.req_id] = new.num_computed_tokens
+        for name, tables, start in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True):
+            starts[name] = start
+            for table, blocks in zip(self._sequences[name].tables, tables or (), strict=False):
+                table.extend(blocks)
+        drafts = step.scheduled_spec_decode_tokens
+        return [
+            (self._sequences[name], starts[name], starts[name] + count, len(drafts.get(name, ())))
+            for name, count in step.num_scheduled_tokens.items()
+        ]

@@ -1,0 +1,33 @@
+"""Runs ``tests.sim.vllm``, which simulates the connector under vLLM's own scheduler, in vLLM's environment."""
+
+import os
+import subprocess
+
+import pytest
+
+from tests.vllm.conftest import IS_OFFICIAL, PYTHON
+from tests.vllm.engines import ENVIRONMENT
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(not IS_OFFICIAL, reason="needs the newest vLLM: run make test-vllm"),
+]
+
+
+def simulate(*arguments):
+    command = PYTHON, "-m", "tests.sim.vllm", "--first=0", *arguments
+    result = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.vllm_ci
+def test_scenarios_and_seeds_violate_nothing():
+    output = simulate("--scenarios", "--seeds=300")
+    assert "stop_string_ends_a_response: passed" in output
+    assert "0 of the seeds 0 to 299 violate an invariant" in output
+
+
+def test_planted_bugs_are_found():
+    assert simulate("--plant=each", "--seeds=200").count("found by seed") >= 10
