@@ -13,6 +13,7 @@ Fix a failure in the code, never in the snapshots. To record a new release, add 
     "$checkout/.venv/bin/python" -m tests.compat.record_interface
     "$checkout/.venv/bin/python" -m tests.compat.record_data
     "$checkout/.venv/bin/python" -m tests.compat.record_stores
+    "$checkout/.venv/bin/python" -m tests.compat.vllm_caches "$checkout/.venv-vllm-0.35.0/bin/python"
 
 Also copy each ``unreleased.json`` under ``tests/unit/wire`` to the release's name. Only the first two releases stored each rank's
 heads separately: ``record_shards COMMIT`` runs in their exports, with that release's ``router`` extra installed.

@@ -26,6 +26,7 @@ from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.store.chains import Chains
+from tests.compat import snapshots, vllm_caches
 from tests.fakes.device import EmulatedDevice
 from tests.fakes.vllm_store import StoreEngine, describe_rank
 from tests.integration.daemons import eventually, worker_info
@@ -270,6 +271,15 @@ def test_requested_block_major_cache_keeps_fingerprints_and_stored_data(allocate
 
 def test_cache_stays_layer_major_where_block_major_would_fail(allocated):
     assert allocated[Config()].layouts == dict.fromkeys(("backend", "max_tp_size", "MultiConnector", "kernel blocks"), "LBHNC")
+
+
+@pytest.mark.parametrize("release", snapshots.list_releases("vllm_caches.json"))
+def test_released_formats_are_kept(allocated, release):
+    """An earlier vLLM cannot allocate every recorded configuration."""
+    current = vllm_caches.describe(allocated)
+    released = {name: formats for name, formats in snapshots.load("vllm_caches", release).items() if name in current}
+    assert len(released) > len(COMPATIBLE)
+    assert list(snapshots.find_changes(released, current)) == []
 
 
 @pytest.mark.skipif(OTHER_PYTHON in ("", PYTHON), reason="needs a second vLLM")
