@@ -16,8 +16,9 @@ import pytest
 
 import kvferry
 from kvferry import errors
-from kvferry.kvstore.daemon.tiers import disk, restorer
+from kvferry.kvstore.daemon.tiers import disk, keeper, restorer
 from kvferry.kvstore.disk.files import DiskFiles
+from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.workers.client import values
 from tests import released
 from tests.client.conftest import wait_until
@@ -115,7 +116,7 @@ def wait_for_end_of_session(sidecar):
 def test_frozen_client_never_touches_another_tenants_blocks(
     connect, start_sidecar, freeze, tmp_path, num_ranks, call, when, release
 ):
-    sidecar = start_sidecar(store_bytes=64 * BLOCK // num_ranks)
+    sidecar = start_sidecar(store_bytes=64 * BLOCK // num_ranks, eviction="lru")
     frozen = freeze(sidecar, num_ranks, call, when, released.check_out(tmp_path / "old", release) if release else ())
     other = connect(replace(SPEC, tp_size=num_ranks), sidecar, namespace="other", ranks_per_sidecar=num_ranks)
     wait_for_end_of_session(sidecar)

@@ -356,7 +356,8 @@ class BasePool:
         if (previous := self.generation_or_none) is not None:
             if is_reusable and previous.serves(layout, worker.fingerprint):
                 return
-            if previous.store.has_fences:
+            gets_new_arena = self.grow is not None and layout.pool_bytes > self.arena_bytes
+            if previous.store.has_fences and not gets_new_arena:
                 why = "an earlier worker lost its session while it held blocks, and its process still maps the pool"
                 where, hint = Where(stage=Stage.ATTACH, peer=str(self.address)), "Resume or kill that process."
                 raise PeerUnavailableError("the pool cannot change its format", where=where, why=why, hint=hint)

@@ -59,6 +59,10 @@ class FileSystem:
             if owner is process:
                 fcntl.flock(fd, fcntl.LOCK_UN)
 
+    def write_back(self):
+        """Make all writes so far durable, as the kernel does after a while."""
+        self._unsynced.clear()
+
     def lose_power(self, drives):
         """Undo a random number of each file's latest writes, unless they were synced."""
         for path in [path for path in self._unsynced if self._find_drive(path) in drives]:

@@ -8,7 +8,7 @@ from random import Random
 BLOCK_BYTES = 4096
 # Freezing is listed more often, because it must hit a short moment of a call.
 PROCESS_FAULTS = ("freeze", "freeze", "freeze", "kill_client", "freeze_sidecar", "stop", "crash")
-DRIVE_FAULTS = ("fail", "read_only", "stall", "slow_open", "fill_up", "damage", "power_loss")
+DRIVE_FAULTS = ("fail", "read_only", "stall", "slow_open", "fill_up", "damage", "power_loss", "power_loss")
 
 
 @dataclass(frozen=True, slots=True)

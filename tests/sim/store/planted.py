@@ -51,11 +51,6 @@ def no_checksum(read_into, *arguments):
     return []
 
 
-@_replaces("kvstore.disk.files.DiskFiles.sync", "stale value")
-def erasure_is_not_synced(*_):
-    pass
-
-
 @_replaces("kvstore.daemon.tiers.disk.DiskTier.may_have", "stale value")
 def failed_drive_keeps_the_old_value(*_):
     return False

@@ -25,7 +25,7 @@ from tests.sim.store.threads import ThreadLoop
 
 _SHM = "/dev/shm"
 _SESSION_SECONDS = 7.0  # after which a sidecar ends the session of a frozen client
-_WRITE_SECONDS = 2.0  # after which an idle disk has written everything
+_WRITE_SECONDS = 1.2  # after which an idle disk has written everything
 _MAX_OVERTAKING_READS = 30
 _LASTING_FAULTS = ("fail", "read_only", "stall", "slow_open", "fill_up")
 
@@ -93,6 +93,8 @@ class World:
                 self._add_client(host, *owners[rank % 2], rank)
         await self._recover()
         await self._put_all()
+        if self._host.drives and random.random() < 0.6:
+            await self._settle()
         for _ in range(plan.num_rounds):
             if self.violations:
                 return
@@ -114,11 +116,11 @@ class World:
             await play()
         if has_frozen := bool(self._frozen):
             await self._outlast_frozen()
-        if faults and random.random() < 0.3 and {"crash", "power_loss"} & {*plan.faults}:
+        if has_crashed := bool(faults and random.random() < 0.6 and {"crash", "power_loss"} & {*plan.faults}):
             self._crash(loses_power="power_loss" in plan.faults)
         if faults:
             await self._recover()
-        if has_frozen:
+        if has_frozen or has_crashed:
             await self._audit()
         if plan.pool == "own" and random.random() < 0.3:
             await self._change_tenant()
@@ -225,6 +227,8 @@ class World:
         await asyncio.sleep(_WRITE_SECONDS + 30 * self.plan.io_seconds)
         if self.plan.disk_write == "through":
             self._check_written("an idle disk")
+        if self.random.random() < 0.8:
+            self._machine.files.write_back()
 
     async def _restart(self):
         self.log("the sidecar is stopped")
