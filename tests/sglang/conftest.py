@@ -51,11 +51,11 @@ def moe(tmp_path_factory):
     """A router over a pair that returns every per-token output. It combines features, so that CI starts only these two servers.
 
     The prefill instance has two DP ranks, a store and small chunks. The decode instance has a prefix cache, and retracts a
-    request from each batch of several as if it were out of memory. Tests leave the pair healthy.
+    request from each batch of several as if it were out of memory. Both use the overlap scheduler. Tests leave the pair healthy.
     """
     with Servers(tmp_path_factory.mktemp("moe"), tiny_moe(tmp_path_factory.mktemp("qwen3-moe"))) as servers:
         router, flags = servers.start_router("router"), ("--enable-return-routed-experts", "--enable-return-hidden-states")
-        options = {"router": router, "SGLANG_ENABLE_DISAGG_SAMPLING_MASK": "1"}
+        options = {"router": router, "overlaps": True, "SGLANG_ENABLE_DISAGG_SAMPLING_MASK": "1"}
         prefill = servers.start_instance(
             *("prefill", "prefill", *flags, "--dp-size=2", "--chunked-prefill-size=128"),
             has_store=True,

@@ -112,14 +112,16 @@ class Servers(contextlib.ExitStack):
         self.callback(server.kill)
         return server
 
-    def start_sglang(self, name, *arguments, tp_size=1, port=None, **environment):
-        """Start SGLang. ``arguments`` override the defaults."""
+    def start_sglang(self, name, *arguments, tp_size=1, port=None, overlaps=False, **environment):
+        """Start SGLang. ``arguments`` override the defaults. ``overlaps`` selects the scheduler that GPUs use by default."""
         port, cores = port or next(ports), sorted(os.sched_getaffinity(0))
         command = [
             *(PYTHON, "-m", "sglang.launch_server", f"--model-path={self.model}", "--served-model-name=tiny", "--dtype=float32"),
             *("--host=127.0.0.1", f"--port={port}", f"--tp-size={tp_size}", *CPU_ARGUMENTS),
             *("--max-total-tokens=4096", "--max-running-requests=8", f"--page-size={PAGE_SIZE}", *arguments),
         ]
+        if overlaps:
+            command.remove("--disable-overlap-schedule")
         if tp_size > 1:
             environment["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(str(cores[rank % len(cores)]) for rank in range(tp_size))
         return self.start(name, command, port, CPU_ENVIRONMENT | environment)

@@ -91,7 +91,7 @@ def test_store_hit_on_a_server_without_handoffs(moe, servers, tp_size):
     sidecar = servers.start_sidecar(f"tp{tp_size}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
     flags = f"--model-path={moe.servers.model}", *moe.flags, "--chunked-prefill-size=128"
     flags += build_hicache_arguments(sidecar.socket_dir)
-    server = servers.start_sglang(f"tp{tp_size}", *flags, tp_size=tp_size, TORCHDYNAMO_DISABLE="1").wait()
+    server = servers.start_sglang(f"tp{tp_size}", *flags, tp_size=tp_size, overlaps=tp_size > 1, TORCHDYNAMO_DISABLE="1").wait()
     check_store_hits(server.generate, server, moe.servers.model)
     server.kill()
 
@@ -100,7 +100,7 @@ def test_store_hit_on_a_server_without_handoffs(moe, servers, tp_size):
 def test_rows_survive_two_retracting_pauses(moe):
     prompt, decode = draw_prompt("pause", 40), moe.decode
     body = {"input_ids": prompt, "sampling_params": {"temperature": 0, "max_new_tokens": 30, "ignore_eos": True}, "stream": True}
-    decode.post("/slow_down", forward_sleep_time=0.1).raise_for_status()
+    decode.post("/slow_down", forward_sleep_time=0.3).raise_for_status()
     try:
         with http.stream("POST", moe.router.url + "/generate", json=body | EXPERTS) as response:
             events = (json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: {"))
