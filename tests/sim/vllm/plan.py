@@ -134,11 +134,13 @@ def _draw_configs(random, family):
 
 
 def _draw_engine(random, name, role, config):
+    is_async = random.random() < 0.7
+    has_drafts = config.model not in _WITHOUT_DRAFTS and (is_async or config.pp == 1)
     return EngineSpec(
         name,
         role,
         config,
-        is_async=random.random() < 0.7,
+        is_async=is_async,
         room=random.choice((1, 3)),
         step_units=random.choice((1, 2.5, 4, 16)),
         step_seconds=random.choice((0.002, 0.02)),
@@ -151,5 +153,5 @@ def _draw_engine(random, name, role, config):
         staging_bytes=random.choice((2 << 20, 8 << 20)),
         is_listed_first=random.random() < 0.6,
         has_events=random.random() < 0.3,
-        num_drafts=0 if config.model in _WITHOUT_DRAFTS else random.choice((0, 0, 3)),
+        num_drafts=random.choice((0, 0, 3)) if has_drafts else 0,
     )
