@@ -111,9 +111,11 @@ def fake_sglang():
         def register_mem_pool_host(self, mem_pool_host):
             self.mem_pool_host = mem_pool_host
 
+    context = {name: mock.Mock() for name in ("get_exec", "get_model", "get_parallel", "get_server_args", "get_serving")}
+    context["get_exec"].return_value.features.enable_return_routed_experts = False
     model_config = mock.Mock(**{"from_server_args.return_value.dtype": "torch.bfloat16"})
     for module, names in {
-        "runtime_context": {name: mock.Mock() for name in ("get_model", "get_parallel", "get_server_args", "get_serving")},
+        "runtime_context": context,
         "configs.model_config": {"ModelConfig": model_config},
         "managers.scheduler": {"Scheduler": mock.Mock()},
         "mem_cache.hicache_storage": {"HiCacheStorage": HiCacheStorage},
