@@ -161,6 +161,7 @@ class BasePool:
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
         self.incoming = IncomingTransfers(lambda: self.generation.store, self.on_received)
         self.mappings = Mappings()
+        self.has_fences = asyncio.Event()  # set while a worker that has left may still access the blocks that it held
         self.refusals = Refusals()
         self.lifecycle = Lifecycle()
         self.changed, self.drained = asyncio.Event(), asyncio.Event()
@@ -357,7 +358,7 @@ class BasePool:
             if is_reusable and previous.serves(layout, worker.fingerprint):
                 return
             gets_new_arena = self.grow is not None and layout.pool_bytes > self.arena_bytes
-            if previous.store.has_fences and not gets_new_arena:
+            if self.has_fences.is_set() and not gets_new_arena:
                 why = "an earlier worker lost its session while it held blocks, and its process still maps the pool"
                 where, hint = Where(stage=Stage.ATTACH, peer=str(self.address)), "Resume or kill that process."
                 raise PeerUnavailableError("the pool cannot change its format", where=where, why=why, hint=hint)

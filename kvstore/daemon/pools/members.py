@@ -44,7 +44,6 @@ class Members:
         # A late call to a restarted sidecar must not pass for one of a current member.
         self._numbers = count(1 + int(secrets.token_hex(4), 16))
         self._fenced: dict[int, tuple[Store, list[OwnerId]]] = {}  # by membership
-        self._has_fenced = asyncio.Event()
 
     @asynccontextmanager
     async def attached(self, worker: WorkerInfo) -> AsyncIterator[tuple[WorkerSession, Attached]]:
@@ -83,7 +82,7 @@ class Members:
 
     async def run(self) -> None:
         """Free the quarantined blocks of engines that can no longer access them, until cancelled."""
-        while await self._has_fenced.wait():
+        while await self._node.has_fences.wait():
             await asyncio.sleep(_POLL_SECONDS)
             self._lift_fences()
 
@@ -94,7 +93,7 @@ class Members:
         if store is not None and owners and self._node.mappings.is_mapped(membership):
             why = self._make_unavailable("its session has ended, but its process still maps the pool")
             self._fenced[membership] = store, [owner for owner in owners if store.fence(owner, why)]
-            self._has_fenced.set()
+            self._node.has_fences.set()
         if self._engines:
             for owner in owners:
                 self._release(owner)
@@ -113,7 +112,7 @@ class Members:
             for owner in owners:
                 store.lift_fence(owner)
         if not self._fenced:
-            self._has_fenced.clear()
+            self._node.has_fences.clear()
 
     def _make_unavailable(self, why: str) -> PeerUnavailableError:
         return PeerUnavailableError(f"{self._node.address} cannot serve this engine", where=Where(stage=Stage.ATTACH), why=why)

@@ -209,10 +209,6 @@ class Store:
             if not self._fences.pop(owner):
                 self._ledger.leave_quarantine(owner)
 
-    @property
-    def has_fences(self) -> bool:
-        return bool(self._fences)
-
     def evict(self, keys: Collection[BlockKey]) -> int:
         """Evict ``keys`` and their descendants, except hard-pinned blocks and those that a current owner holds."""
         return self.ask(lambda pool, _: pool.evict(keys) + pool.unlink(keys, self._fences))

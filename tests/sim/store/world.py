@@ -106,7 +106,17 @@ class World:
         """Run one or two kinds of traffic, perhaps under faults, and then some of the checks."""
         plan, random = self.plan, self.random
         faults = random.sample(plan.faults, min(len(plan.faults), random.choice((0, 1, 1, 1, 1, 2))))
-        kinds = (self._put_all, self._put_all, self._mix, self._mix, self._evict_all, self._contend, self._audit)
+        kinds = (
+            self._put_all,
+            self._put_all,
+            self._put_new,
+            self._put_new,
+            self._mix,
+            self._mix,
+            self._evict_all,
+            self._contend,
+            self._audit,
+        )
         traffic = random.sample(kinds, random.choice((1, 1, 2)))
         self.log(f"round of {[each.__name__ for each in traffic]} with {faults}")
         self.is_calm = not faults
@@ -130,6 +140,17 @@ class World:
 
     async def _put_all(self):
         await self._run([(each, self._calls.put, item) for item in self._items for each in self._pick_client(item)], 0.02)
+
+    async def _put_new(self):
+        """Have each client put something that no pool has yet, and that later rounds read."""
+        calls = []
+        for tenant in [each for each in self._host.clients if each.process.life is Life.RUNNING]:
+            if self.plan.pool == "values":
+                self._items.append(Value(tenant.tenant, tenant.model, f"new{len(self._items)}"))
+            else:
+                self._items.append(self._calls.make_chain(tenant.tenant, tenant.model, self.plan.max_chain_blocks))
+            calls.append((tenant, self._calls.put, self._items[-1]))
+        await self._run(calls, 0.02)
 
     async def _mix(self):
         calls, random, chosen = self._calls, self.random, []
@@ -283,7 +304,7 @@ class World:
         elif fault in ("freeze", "kill_client"):
             tenant = random.choice([each for each in host.clients if any(map(each.owns, self._items))] or host.clients)
             end = tenant.process.kill if fault == "kill_client" else lambda: self._freeze(tenant)
-            self._interrupt(tenant.process, 10, fault, end)
+            self._interrupt(tenant.process, self.random.choice((6, 6, 20)), fault, end)
         elif fault == "freeze_sidecar":
             self._interrupt(host.process, 100, fault, lambda: self._pause(host.process, random.choice((2.0, 9.0))))
         elif fault == "stop":
@@ -323,11 +344,10 @@ class World:
 
     async def _outlast_frozen(self):
         """Let other tenants use the pool for longer than a frozen client's session lasts."""
-        await asyncio.sleep(self.random.choice((1.0, _SESSION_SECONDS + 0.5, _SESSION_SECONDS + 0.5)))
+        await asyncio.sleep(self.random.choice((1.0, *[_SESSION_SECONDS + 0.5] * 4)))
         if self.plan.pool == "own":
             await self._change_tenant()
-        await self.random.choice((self._evict_all, self._mix, self._put_all))()
-        await self._put_all()
+        await self.random.choice((self._evict_all, self._put_new, self._put_new))()
 
     async def _change_tenant(self):
         """Give a pool that is not shared to a new client. The earlier one closes, unless it is frozen."""
