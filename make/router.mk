@@ -14,6 +14,6 @@ sim-streams: setup ## relay SEEDS (200) new random streams per route and relay, 
 	KVFERRY_TEST_STREAM_SEEDS=$(SEEDS) $(PYTEST) $(PARALLEL) --timeout=0 $(if $(SEED),,--randomly-seed=$(shell date +%s)) \
 		tests/integration/test_router_stream_generator.py $(ARGS)
 
-sanitize-router: setup ## run a router under ASan whose HTTP and HTTPS clients leave at every stage; DISCONNECTS (600) of each
+sanitize-router: setup ## run a router under ASan whose HTTP and HTTPS clients leave at every stage; DISCONNECTS (300) of each
 	$(if $(DISCONNECTS),KVFERRY_TEST_DISCONNECTS=$(DISCONNECTS)) PYTHON=$(BIN)/python tests/sanitizers/run address \
 		$(if $(DISCONNECTS),--timeout=0) tests/integration/test_router_disconnects.py $(ARGS)

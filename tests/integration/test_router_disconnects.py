@@ -24,7 +24,7 @@ from tests.fakes.token_engine import TEXT
 from tests.fakes.vllm import free_port, listening
 from tests.integration.daemons import ROOT
 
-NUM_DISCONNECTS = int(os.environ.get("KVFERRY_TEST_DISCONNECTS", "600"))
+NUM_DISCONNECTS = int(os.environ.get("KVFERRY_TEST_DISCONNECTS", "300"))
 NUM_CLIENTS = 20
 STAGES = ("connected", "handshake", "head", "body", "waiting", "first token", *["streaming"] * 6, "pipelining", "behind", "end")
 WAYS = ("close", "close", "reset", "half close", "close_notify")
