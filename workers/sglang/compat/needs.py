@@ -60,10 +60,7 @@ RUNTIME = (
         },
     ),
     *_list_needs("to locate a rank", {_PARALLEL: "tp_size tp_rank pp_size pp_rank dp_rank attn_dp_size nnodes"}),
-    *_list_needs(
-        "to see whether the server returns routed experts",
-        {"runtime_context:": "get_exec", "arg_groups.fields.exec_:ExecFeatures.": "enable_return_routed_experts"},
-    ),
+    *_list_needs("to see which outputs are enabled", {"arg_groups.fields.exec_:ExecFeatures.": "enable_return_routed_experts"}),
     *_list_needs(
         "to notice weight updates",
         {

@@ -10,7 +10,7 @@ from typing import Any
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
-from sglang.srt.runtime_context import get_exec, get_model, get_parallel, get_server_args, get_serving
+from sglang.srt.runtime_context import get_model, get_parallel, get_server_args, get_serving
 
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.workers.engine_check import intercept
@@ -87,7 +87,7 @@ def observe_requests(callback: Callable[[Any, Any], None]) -> None:
 @cache
 def protect_routed_experts() -> None:
     """Keep ``routed_experts`` right, if the server returns them. Raises ConfigError if this release cannot be patched."""
-    if get_exec().features.enable_return_routed_experts:
+    if get_server_args().enable_return_routed_experts:
         needs.require(needs.ROUTED_EXPERTS)
         from kvferry.workers.sglang.compat import routed_experts
 
