@@ -162,6 +162,9 @@ class World:
         turn = prompt + response.tokens + [1] if random.random() < 0.7 else [*prompt, 1]
         await clients.send(engine, "second", Job(turn, 1)).done
         promised = (len(turn) - 1 - (len(turn) > len(prompt) + 1)) // unit * unit
+        # vLLM allocates a DFlash drafter's blocks only for the window behind the whole prompt, which starts later.
+        if engine.spec.config.model == "dflash" and (len(prompt) - 40) // unit > max(0, promised - 39) // unit:
+            return
         replayed = max(group.prefix_replay_tokens for group in engine.kv_cache.scheduled.kv_cache_groups)
         if (hit := engine.first_starts["second"]) < promised - replayed:
             Violation(f"the turn after a response with the stop {job.stop!r} hits {hit} tokens instead of {promised}")
