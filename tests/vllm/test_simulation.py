@@ -22,7 +22,6 @@ def simulate(*arguments):
     return result.stdout
 
 
-@pytest.mark.vllm_ci
 def test_scenarios_and_seeds_violate_nothing():
     output = simulate("--scenarios", "--seeds=300")
     assert "stop_string_ends_a_response: passed" in output
