@@ -157,8 +157,8 @@ def worker(tmp_path):
 
     def step():
         scheduler.request_check()
-        assert not watcher.refresh(scheduler.view)
-        scheduler.update(watcher.take_reports())
+        is_current = watcher.refresh(scheduler.view)
+        assert scheduler.update(watcher.take_reports()) != is_current
         assert watcher.refresh(scheduler.view)
         return scheduler.identity
 
