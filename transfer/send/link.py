@@ -9,6 +9,7 @@ The link's lock guards its state and the sessions of its hand-offs. Futures and 
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
 import struct
@@ -280,7 +281,7 @@ class Link:
             self._handle_disconnect()
         with self._lock:
             if self._error is not None:
-                raise self._error
+                raise copy.copy(self._error) from self._error.__cause__
             self._handoffs[handoff] = None
             self._last_deadline = deadline
             needs_wakeup = deadline < self._sleeps_until

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import logging
 import os
 import threading
@@ -87,14 +88,14 @@ class DoorbellReader:
         """Start queueing records for a push. Raises ProtocolError if its ID was used before."""
         with self._lock:
             if self._close_error is not None:
-                raise self._close_error
+                raise copy.copy(self._close_error) from self._close_error.__cause__
             self._announced.expect(push, grant)
 
     def feed(self, push: int, handoff: Handoff) -> None:
         """Submit the pages of ``push`` to ``handoff`` as they become ready, then finish it. An invalid record aborts it."""
         with self._lock:
             if self._close_error is not None:
-                raise self._close_error
+                raise copy.copy(self._close_error) from self._close_error.__cause__
             self._feeds[push] = handoff
         self._doorbell.wake()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import threading
 from collections.abc import Callable, Sequence
@@ -65,7 +66,7 @@ class DeviceGrants:
         require_whole_blocks(self.layout, request)
         with self._lock:
             if self._error is not None:
-                raise self._error.with_traceback(None)
+                raise copy.copy(self._error) from self._error.__cause__
             grant = Grant(*self._numbers.next(), request.request, request.blocks, request.tokens, request.cached_tokens)
             try:
                 commands = self._table.open(grant, decode_owner(request.request), self._clock.now() + request.timeout_seconds)

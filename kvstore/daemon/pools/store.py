@@ -5,6 +5,7 @@ One lock covers both. Nothing under it blocks or copies KV.
 
 from __future__ import annotations
 
+import copy
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -456,7 +457,8 @@ class Store:
 
     def _adopt(self, grant: GrantId, epoch: Epoch) -> OwnerId | None:
         if (failure := self._ledger.failures.get(grant)) is not None:
-            raise failure.with_traceback(None)
+            # Raising the stored error would attach the callers' frames to it, and keep their variables alive.
+            raise copy.copy(failure) from failure.__cause__
         if self._grants.state(grant, epoch) is not GrantState.COMPLETE:
             return None
         _, owner = self._grants.adopt(grant, epoch)

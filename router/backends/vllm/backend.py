@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import math
 from collections import Counter
@@ -64,7 +65,7 @@ class VllmBackend(ProxyBackend[Monitor]):
         if not pair.is_aggregated:
             until, cause = self._degraded.get(pair.key, (-math.inf, None))
             if cause is not None and self.cluster.clock.now() < until:
-                raise cause.with_traceback(None)
+                raise copy.copy(cause) from cause.__cause__
             self._degraded.pop(pair.key, None)
             return
         monitor = self.monitors[pair.decode.name]

@@ -76,9 +76,10 @@ def test_grant_without_a_writer_ends_at_once(grants, windows, settled):
 
 def test_closing_fails_all_grants_once_their_queue_pairs_are_destroyed(grants, settled):
     grant = grants.receive(WANTED)
-    grants.close(PeerUnavailableError("recalled"))
-    with pytest.raises(PeerUnavailableError):
+    grants.close(error := PeerUnavailableError("recalled"))
+    with pytest.raises(PeerUnavailableError, match="recalled"):
         grants.receive(replace(WANTED, blocks=(1, 2)))
+    assert error.__traceback__ is None, "the stored error keeps no frames"
     assert not settled
     grants.settle_all()
     assert settled == [grant.grant]
