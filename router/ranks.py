@@ -6,8 +6,10 @@ from 0 within their API server.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Sequence
+
+from kvferry.router.recent import RecentHashes
 
 __all__ = ["RankHistory", "RankLoads"]
 
@@ -45,17 +47,16 @@ class RankLoads:
 
 
 class RankHistory:
-    """An LRU map from an instance and a prefix to the ranks that have received it. A prefix is (hash, fraction of the prompt)."""
+    """A map from an instance and a recent prefix to the ranks that received it. A prefix is (hash, fraction of the prompt)."""
 
     def __init__(self, max_prefixes: int = 200_000) -> None:
-        self._max_prefixes = max_prefixes
-        self._ranks: OrderedDict[int, int] = OrderedDict()  # Bit masks.
+        self._ranks = RecentHashes[int](max_prefixes)  # Bit masks.
 
     def match(self, name: str, prefixes: Sequence[tuple[int, float]], num_ranks: int) -> list[float]:
         """Return the fraction of the prompt that each rank has received before."""
         hits, unmatched, scope = [0.0] * num_ranks, (1 << num_ranks) - 1, hash(name)
         for key, ratio in reversed(prefixes):
-            found = self._ranks.get(key ^ scope, 0) & unmatched
+            found = (self._ranks.get(key ^ scope) or 0) & unmatched
             unmatched ^= found
             while found:
                 rank = found.bit_length() - 1
@@ -65,6 +66,5 @@ class RankHistory:
     def record(self, name: str, prefixes: Sequence[tuple[int, float]], rank: int) -> None:
         scope = hash(name)
         for key, _ in prefixes:
-            self._ranks[key ^ scope] = self._ranks.pop(key ^ scope, 0) | (1 << rank)
-        while len(self._ranks) > self._max_prefixes:
-            self._ranks.popitem(last=False)
+            self._ranks.current[key ^ scope] = (self._ranks.get(key ^ scope) or 0) | (1 << rank)
+        self._ranks.trim()

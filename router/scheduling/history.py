@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 from itertools import accumulate, pairwise
 
 from xxhash import xxh3_64_intdigest
+
+from kvferry.router.recent import RecentHashes
 
 __all__ = ["RoutingHistory", "hash_prefixes"]
 
@@ -31,33 +32,29 @@ def hash_prefixes(scope: Hashable, prompt: bytes) -> list[_Prefix]:
 
 
 class RoutingHistory:
-    """An LRU map from prefixes to the instances that last received them. A stale entry only costs a cache miss."""
+    """A map from recent prefixes to the instances that last received them. A stale entry only costs a cache miss."""
 
     def __init__(self, max_prefixes: int = 200_000) -> None:
-        self._max_prefixes = max_prefixes
-        self._instances: OrderedDict[int, tuple[str, ...]] = OrderedDict()
+        self._instances = RecentHashes[tuple[str, ...]](max_prefixes)
 
     def match(self, prefixes: Sequence[_Prefix]) -> dict[str, float]:
         """Return the fraction of the prompt that each instance has received before."""
         hits: dict[str, float] = {}
-        previous, find = None, self._instances.get
+        previous, find, find_older = None, self._instances.current.get, self._instances.previous.get
         for key, ratio in reversed(prefixes):
-            if (names := find(key)) is not previous and names:  # Most prefixes share their instances with the next.
+            if (names := find(key) or find_older(key)) is not previous and names:  # Most prefixes share them with the next.
                 previous = names
                 for name in names:
                     hits.setdefault(name, ratio)
         return hits
 
     def record(self, prefixes: Sequence[_Prefix], names: tuple[str, ...]) -> None:
-        instances, previous, merged = self._instances, names, names
+        instances, find_older = self._instances.current, self._instances.previous.get
+        previous = merged = names
         for key, _ in prefixes:
-            if (known := instances.setdefault(key, names)) is not names:
-                if known is not previous:
-                    previous = known
-                    is_same = known[: len(names)] == names
-                    merged = known if is_same else tuple(dict.fromkeys(names + known))[:_MAX_INSTANCES_PER_PREFIX]
-                if merged is not known:
-                    instances[key] = merged
-            instances.move_to_end(key)
-        while len(self._instances) > self._max_prefixes:
-            self._instances.popitem(last=False)
+            if (known := instances.get(key) or find_older(key, names)) is not previous:
+                previous = known
+                is_same = known[: len(names)] == names
+                merged = known if is_same else tuple(dict.fromkeys(names + known))[:_MAX_INSTANCES_PER_PREFIX]
+            instances[key] = merged
+        self._instances.trim()

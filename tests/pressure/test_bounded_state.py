@@ -12,6 +12,7 @@ from functools import partial
 import pytest
 
 import kvferry
+from kvferry.kvstore.daemon.pools.ledger import GrantLedger
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
@@ -29,6 +30,8 @@ NUM_ROUNDS = 24
 SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, logging.Logger)
 # Timers decide the size of these. They hold idle connections, or copies of a pool's keys.
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.")
+# This one fills and empties in turn. Its bound has a test of its own.
+UNSTEADY += ("RecentHashes.current",)
 
 
 def measure(roots):
@@ -79,6 +82,7 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
         "scheduling.estimates.fits._NUM_KEPT": 2,
         "backends.proxy.backend.RoutingHistory": partial(RoutingHistory, 100),
         "backends.vllm.tokenizing.KnownPrompts": partial(KnownPrompts, 200_000),
+        "backends.vllm.known_prompts._MAX_SEEN_PROMPTS": 4,
         "backends.vllm.prefixes._TOKENIZE_SECONDS": 30,
         "lag._MAX_STALLS": 4,
     }.items():
@@ -92,13 +96,13 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
                     await traffic.send_requests(session, engines, long_bytes=17_000)
                 await eventually(lambda: not (state.stall_listeners or state._background), "all requests have ended")
                 sizes.append(measure([cluster.router]))
-    assert all(sizes[1][path] for path in ("RequestLog._requests", "KnownPrompts._known", "RoutingHistory._instances"))
+    assert all(sizes[1][path] for path in ("RequestLog._requests", "KnownPrompts._known", "RecentHashes.previous"))
     assert not list_growing(*sizes)
 
 
 def test_sidecars_keep_nothing_beyond_their_histories(start_sidecar, monkeypatch):  # noqa: F811
     for name, value in {
-        "kvstore.daemon.rpc.connector._MAX_REQUESTS": 8,
+        "kvstore.daemon.rpc.connector._MAX_HANDOFFS": 8,
         "kvstore.daemon.handoff.outgoing._MAX_RECORDS": 8,
         "kvstore.daemon.links.service._MAX_TRANSFERS": 2,
         "kvstore.daemon.pools.ledger._MAX_FAILURES": 2,
@@ -113,12 +117,16 @@ def test_sidecars_keep_nothing_beyond_their_histories(start_sidecar, monkeypatch
     with collect_new(Sidecar) as sidecars:
         paths = [start_sidecar(store_bytes="64KiB").path for _ in range(2)]
     with ExitStack() as stack:
-        load, sizes = traffic.SidecarTraffic(stack, *paths), []
+        with collect_new(GrantLedger) as ledgers:
+            load, sizes = traffic.SidecarTraffic(stack, *paths), []
         for num_rounds in (15, NUM_ROUNDS):
             for _ in range(num_rounds):
                 load.run_round()
             sizes.append(run(measure_on_loop(sidecars)))
     assert sizes[1]["Outcomes._history"]
+    failures = [each for ledger in ledgers for each in ledger.failures.values()]
+    assert failures
+    assert not any(each.__traceback__ for each in failures), "a stored error keeps the frames that it was raised through"
     assert not list_growing(*sizes)
 
 

@@ -37,7 +37,8 @@ __all__ = ["ConnectorService"]
 _DEFAULT_SECONDS = 30.0
 _LOAD_SECONDS = 1.0
 
-_MAX_REQUESTS = 16384
+# A hand-off has one request for each rank and segment. The router asks for its outcome as soon as it has ended.
+_MAX_REQUESTS, _MAX_HANDOFFS = 16384, 4096
 _POLL_SECONDS = 0.01
 
 _Key = tuple[object, ...]
@@ -67,7 +68,7 @@ class Outcomes:
         if ticket is not None:
             answers[key] = None
         self._history.append((request.name, answers))
-        if len(self._history) > _MAX_REQUESTS:
+        while len(self._history) > _MAX_REQUESTS or len(self._answers) > _MAX_HANDOFFS:
             name, oldest = self._history.popleft()
             if self._answers.get(name) is oldest:
                 del self._answers[name]

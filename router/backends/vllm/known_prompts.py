@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.router.recent import RecentHashes
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.tokens import Tokens
 from kvferry.transfer import native
@@ -21,6 +22,9 @@ from kvferry.transfer import native
 __all__ = ["KnownPrompt", "KnownPrompts", "Prompt", "cut_excerpts", "replace_end"]
 
 _MAX_BYTES = 128 << 20
+# Many prompts are never continued. They get only this part of the memory, which holds the largest prompt and its tokens.
+_MAX_FIRST_TURN_BYTES = 32 << 20
+_MAX_SEEN_PROMPTS = 16384
 # A conversation is tokenized as a whole again after this long, which ends any error.
 _LIFETIME_SECONDS = 600.0
 _MAX_PER_PREFIX = 4
@@ -51,12 +55,19 @@ class KnownPrompt:
 
 
 class KnownPrompts:
-    """The most recent prompts, up to ``max_bytes``. A lookup never uses those of another scope, so its time reveals none."""
+    """The most recent prompts, up to ``max_bytes``. A lookup never uses those of another scope, so its time reveals none.
+
+    First turns, which continue no earlier prompt, have a smaller limit. A hash of each prompt outlives it, so a conversation
+    whose first turn was evicted is still recognized on its second.
+    """
 
     def __init__(self, max_bytes: int = _MAX_BYTES) -> None:
         self._num_bytes_left = max_bytes
         self._known: dict[KnownPrompt, None] = {}  # Oldest first.
         self._by_prefix: dict[int, tuple[KnownPrompt, ...]] = {}
+        self._first_turns: dict[KnownPrompt, None] = {}  # Oldest first.
+        self._num_first_turn_bytes = 0
+        self._seen = RecentHashes[bool](_MAX_SEEN_PROMPTS)
 
     def find(self, prompt: Prompt, now: float) -> tuple[KnownPrompt, int] | None:
         """Return a prompt that shares a long prefix with this one, and the size of that prefix."""
@@ -80,12 +91,23 @@ class KnownPrompts:
         self._num_bytes_left -= known.num_bytes
         for key in prompt.prefixes:
             self._by_prefix[key] = (known, *self._by_prefix.get(key, ()))[:_MAX_PER_PREFIX]
+        if base is None and not any(map(self._seen.get, prompt.prefixes)):
+            self._first_turns[known] = None
+            self._num_first_turn_bytes += known.num_bytes
+        # The last prefix may include the closing quote or bracket, which the next turn replaces.
+        self._seen.current.update(dict.fromkeys(prompt.prefixes[-2:-1], True))
+        self._seen.trim()
+        while self._num_first_turn_bytes > _MAX_FIRST_TURN_BYTES:
+            self._remove(next(iter(self._first_turns)))
         while self._num_bytes_left < 0:
             self._remove(next(iter(self._known)))
 
     def _remove(self, known: KnownPrompt) -> None:
         del self._known[known]
         self._num_bytes_left += known.num_bytes
+        if known in self._first_turns:
+            del self._first_turns[known]
+            self._num_first_turn_bytes -= known.num_bytes
         for key in known.prompt.prefixes:
             if others := tuple(each for each in self._by_prefix.pop(key, ()) if each is not known):
                 self._by_prefix[key] = others

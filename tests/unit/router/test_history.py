@@ -1,23 +1,48 @@
-"""The routing history, against a plain list."""
+"""The routing history, against a plain dictionary."""
 
+import tracemalloc
 from random import Random
 
 import pytest
 
+from kvferry.router.ranks import RankHistory
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 
 
-@pytest.mark.parametrize("max_prefixes", [25, 1000])
-def test_history_keeps_the_last_instances_of_the_most_recent_prefixes(max_prefixes):
-    history, rng, prompts, entries = RoutingHistory(max_prefixes), Random(0), [b""], []
+def test_history_keeps_the_last_instances_of_each_prefix():
+    history, rng, prompts, known = RoutingHistory(max_prefixes=300), Random(0), [b""], {}
     pairs = [(f"p{rng.randrange(30)}", f"d{rng.randrange(5)}") for _ in range(30)] + [("d0", "d0")]
-    for _ in range(300):
+    for _ in range(1000):
         prompts.append(rng.choice(prompts[-8:])[: rng.randrange(1000)] + rng.randbytes(rng.choice([0, 200])))
-        prefixes, pair, known = hash_prefixes(0, prompts[-1]), rng.choice(pairs), dict(entries)
+        prefixes, pair = hash_prefixes(0, prompts[-1]), rng.choice(pairs)
         assert history.match(prefixes) == {name: ratio for key, ratio in prefixes for name in known.get(key, ())}
         history.record(prefixes, pair)
-        used = {key: list(dict.fromkeys([*pair, *known.get(key, ())]))[:16] for key, _ in prefixes}
-        entries = [*(each for each in entries if each[0] not in used), *used.items()][-max_prefixes:]
+        known |= {key: list(dict.fromkeys([*pair, *known.get(key, ())]))[:16] for key, _ in prefixes}
+
+
+@pytest.mark.parametrize("num_others", range(0, 220, 7))
+def test_histories_keep_between_half_and_all_of_their_limit(num_others):
+    instances, ranks = RoutingHistory(max_prefixes=100), RankHistory(max_prefixes=100)
+    for key in range(num_others + 1):
+        for prefixes, rank in ([(key, 1.0)], 0), ([(-1, 1.0)], key % 2):
+            instances.record(prefixes, (f"p{rank}",))
+            ranks.record("p", prefixes, rank)
+    kept = [key for key in range(num_others + 1) if instances.match([(key, 1.0)])]
+    assert kept == [key for key in range(num_others + 1) if ranks.match("p", [(key, 1.0)], 1) == [1.0]]
+    assert kept == [*range(num_others + 1)][-len(kept) :]
+    assert min(num_others + 1, 49) <= len(kept) <= 100
+    assert ranks.match("p", [(-1, 1.0)], 2) == [1.0, float(num_others > 0)]
+
+
+def test_a_full_history_needs_under_100_bytes_per_prefix():
+    history, rng, names = RoutingHistory(max_prefixes=12_500), Random(0), ("p", "d")
+    tracemalloc.start()
+    try:
+        for _ in range(1000):
+            history.record([(rng.getrandbits(64), 1.0) for _ in range(50)], names)
+        assert tracemalloc.get_traced_memory()[1] < 100 * 12_500
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.parametrize("size", [0, 63, 64, 127, 128, 5000, 100_000])

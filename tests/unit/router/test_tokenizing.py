@@ -99,6 +99,27 @@ def test_oldest_prompts_make_room():
     assert [known.find(each, 0) is not None for each in prompts] == [False, True, True]
 
 
+def test_prompts_that_are_never_continued_leave_room_for_conversations():
+    known, tokens, rng = KnownPrompts(), np.zeros(1 << 18, np.uint32), random.Random(0)  # 1 MiB of tokens
+    ongoing, slow, *others = [Prompt(b"", rng.randbytes(20_000)) for _ in range(200)]
+
+    def add_turn(prompt):
+        longer = Prompt(b"", prompt.text[:-1] + b" and more")
+        found = known.find(longer, 0)
+        known.add(longer, tokens, 0, found and found[0])
+
+    for prompt in (ongoing, slow):
+        known.add(prompt, tokens, 0)
+    add_turn(ongoing)
+    for prompt in others[:50]:
+        known.add(prompt, tokens, 0)
+    assert not known.find(slow, 0)
+    add_turn(slow)
+    for prompt in others[50:]:
+        known.add(prompt, tokens, 0)
+    assert [each for each in (ongoing, slow, *others) if known.find(each, 0)] == [ongoing, slow, *others[-31:]]
+
+
 @pytest.mark.parametrize("block_tokens", [1, 16, 25, 26, 27, 58, 528])  # 26 and 58 end exactly with a BLAKE2b block.
 def test_native_keys_equal_the_stored_format(block_tokens):
     rng, model = random.Random(block_tokens), Fingerprint("m", "r", "float32")
