@@ -86,14 +86,19 @@ class Deployment:
     async def start_router(self, decode):
         """Start a router and wait until it uses both instances."""
         router = Server(await self.stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={self.target}"])))
-
-        async def hands_off():
-            await router.complete([1, 2, 3])
-            return await decode.read_counter("kvferry_received_prompts")
-
-        await eventually(hands_off, "the first hand-off", 30)
+        await wait_for_handoffs(router, decode)
         assert (await router.http.get("/ready")).json()["why"] is None
         return router
+
+
+async def wait_for_handoffs(router, decode):
+    before = await decode.read_counter("kvferry_received_prompts")
+
+    async def hands_off():
+        await router.complete([1, 2, 3])
+        return await decode.read_counter("kvferry_received_prompts") > before
+
+    await eventually(hands_off, "a hand-off", 30)
 
 
 def make_cases(model, seed):

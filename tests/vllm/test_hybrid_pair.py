@@ -1,0 +1,129 @@
+"""The README's recipe with a Mamba hybrid: each instance starts its own sidecar, which announces it to the router."""
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+import pytest_asyncio
+
+from tests.fakes import cluster
+from tests.fakes.cluster import stream_events
+from tests.fakes.failover import Cutter, merge
+from tests.vllm.conftest import IS_OFFICIAL, PYTHON
+from tests.vllm.deployment import Deployment, wait_for_handoffs
+from tests.vllm.fleet import edited_copy, expected_tokens, make_prompts
+from tests.vllm.models import CACHING_MAMBA, tiny_hybrid
+from tests.vllm.servers import managed_config, ready
+from tests.vllm.test_failover import CHAT, GREEDY, PROMPTS
+from tests.vllm.test_managed import start
+from tests.vllm.test_stored_models import hits
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+
+FLAGS = (*CACHING_MAMBA.split(), "--worker-extension-cls=tests.vllm.trainer_extension.TrainerExtension")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def pair(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("hybrid")
+    model = tiny_hybrid(folder / "model")
+    async with contextlib.AsyncExitStack() as stack:
+        deployment = Deployment(folder, stack)
+        options = {"directory": deployment.target, "store_bytes": "16MiB"}
+        prefill = await start(deployment, "prefill", model, managed_config("kv_producer", **options), *FLAGS)
+        decode = await start(deployment, "decode", model, managed_config("kv_consumer", **options), *FLAGS)
+        await ready([prefill.url, decode.url])
+        yield SimpleNamespace(model=model, prefill=prefill, decode=decode, router=await deployment.start_router(decode))
+
+
+async def clear_cache(instance):
+    """Leave the instance's KV only in its store."""
+    await instance.wait_until_free()
+    await instance.reset_prefix_cache()
+
+
+@pytest.mark.vllm_ci
+async def test_prompts_are_handed_off_and_stored(pair):
+    prompts = [make_prompts(length, 1, length)[0] for length in (65, 140)]
+    expected = [expected_tokens(pair.model, [prompt])[0] for prompt in prompts]
+    async with pair.decode.counts(received=2, lost=0):
+        assert await pair.router.generate(prompts) == expected
+    await clear_cache(pair.prefill)
+    await clear_cache(pair.decode)
+    async with hits(pair.prefill, 128), pair.decode.counts(received=1, lost=0):
+        assert await pair.router.generate(prompts[1:]) == expected[1:]
+
+
+@pytest.mark.vllm_ci
+async def test_stream_resumes_after_a_cut(pair):
+    body, cutter = {**GREEDY, **PROMPTS[CHAT], "max_tokens": 12}, Cutter(pair.decode.url, cuts=[4])
+    expected = stream_events(await pair.prefill.post(CHAT, **body))
+    async with cutter.listening(2) as urls, cluster.serving([], prefill=(pair.prefill.url,), decode=urls) as router:
+        assert merge(stream_events(await router.http.post(CHAT, json=body, timeout=120))) == merge(expected)
+        assert 'kvferry_stream_failovers_total{outcome="resumed"} 1.0' in await router.metrics()
+
+
+@pytest.mark.vllm_ci
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 saves no recurrent state at the end of a response")
+async def test_response_that_a_stop_string_ends_is_stored(pair):
+    [prompt], instance = make_prompts("stop", 1, 120), pair.decode
+    letters = {"max_tokens": 24, "logit_bias": dict.fromkeys(range(70, 86), 100)}  # Each of these tokens is one character.
+    [whole] = (await pair.prefill.complete(prompt, **letters))["choices"]
+    stop = whole["text"][:12]
+    [stopped] = (await instance.complete(prompt, stop=stop, include_stop_str_in_output=True, **letters))["choices"]
+    assert (stopped["finish_reason"], stopped["text"], len(stop)) == ("stop", stop, 12), whole
+    await clear_cache(instance)
+    turn = prompt + whole["token_ids"][:12] + [1]
+    async with hits(instance, 128):
+        assert await instance.generate([turn]) == expected_tokens(pair.model, [turn])
+
+
+@pytest.mark.vllm_ci
+async def test_parameter_that_is_written_while_waking_invalidates_the_store(pair, tmp_path):
+    prompts, instance, name = make_prompts("sleep", 1), pair.decode, "model.layers.0.input_layernorm.weight"
+    with edited_copy(pair.model, changed := tmp_path / "changed") as tensors:
+        tensors[name] = -tensors[name]
+    assert await instance.generate(prompts) == expected_tokens(pair.model, prompts)
+    await instance.wait_until_free()
+    await instance.post("/sleep?level=1")
+    await instance.post("/wake_up?tags=weights")
+    await instance.rpc("overwrite_parameter", file=str(changed / "model.safetensors"), name=name)
+    await instance.post("/wake_up?tags=kv_cache")
+    await instance.reset_prefix_cache()
+    try:
+        async with hits(instance, 0):
+            assert await instance.generate(prompts) == expected_tokens(changed, prompts)
+    finally:
+        await instance.rpc("overwrite_parameter", file=str(pair.model / "model.safetensors"), name=name)
+        for each in (pair.prefill, instance):  # The other tests need equal identities.
+            await each.rpc("kvferry_set_weight_version", version="restored")
+        await wait_for_handoffs(pair.router, pair.decode)
+
+
+async def test_prompt_that_nixl_shortens_resumes_before_its_end(tmp_path, monkeypatch):
+    monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+    monkeypatch.setenv("VLLM_SSM_CONV_STATE_LAYOUT", "DS")
+    model, [prompt] = tiny_hybrid(tmp_path / "model"), make_prompts("NIXL", 1, 140)
+    nixl = {"kv_connector": "NixlConnector", "kv_role": "kv_producer", "kv_buffer_device": "cpu"}
+    connectors = [managed_config("kv_producer", store_bytes="16MiB"), nixl]
+    transfer = {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_producer",
+        "kv_connector_extra_config": {"connectors": connectors},
+    }
+    async with contextlib.AsyncExitStack() as stack:
+        instance = await start(Deployment(tmp_path, stack), "prefill", model, transfer, *FLAGS)
+        await ready([instance.url])
+        await instance.generate([prompt])
+        await clear_cache(instance)
+        await instance.generate([[1]])
+        before = await instance.read_counter("external_prefix_cache_hits")
+        response = await instance.complete(prompt[:129], max_tokens=1, kv_transfer_params={"do_remote_decode": True})
+        # NIXL leaves the last token to the decode instance, and a state cannot be rewound to compute the one before it.
+        assert await instance.read_counter("external_prefix_cache_hits") - before < 128
+        assert response["choices"][0]["token_ids"] == expected_tokens(model, [prompt[:128]])[0][:1]
