@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from kvferry.workers.vllm.compat.caches import KINDS
-from tests.vllm.conftest import PYTHON
+from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.engines import ENVIRONMENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.vllm_ci, pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
@@ -18,8 +18,9 @@ ABSTRACT = {"AttentionSpec", "UniformTypeKVCacheSpecs", "_HiSparseAuxiliaryManag
 
 SCRIPT = """
 import json, logging, sys
+from argparse import Namespace
 from unittest.mock import patch
-from vllm.config import kv_transfer
+from vllm.config import AuxOutputConfig, kv_transfer
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core.single_type_kv_cache_manager import SingleTypeKVCacheManager
 from vllm.v1.worker.gpu_worker import Worker
@@ -37,6 +38,10 @@ found = {
     "missing": [need.name for need in find_missing([*check._API, *check._SCHEDULER, *check._WORKER, *check._WEIGHTS])],
     "warnings": [],
 }
+found["loses experts"] = [
+    check.loses_routed_experts(Namespace(aux_output_config=AuxOutputConfig(enable_return_routed_experts=flag), model_config=None))
+    for flag in (False, True)
+]
 logging.getLogger("kvferry").addHandler(handler := logging.Handler())
 handler.emit = lambda record: found["warnings"].append(record.getMessage())
 with patch.object(check, "version", return_value="0.99.0"):
@@ -88,6 +93,10 @@ def test_gpudirect_and_direct_paths_ask_for_a_cache_that_can_be_registered(found
     if "access" not in found:
         pytest.skip("this vLLM has no extensible cache")
     assert found["access"] == [[], ["REGISTERS", "LEGACY_IPC"], ["REGISTERS"], *[["REGISTERS", "EXPORTS_FABRIC"]] * 2]
+
+
+def test_routed_experts_rule_out_external_kv_only_on_old_releases(found):
+    assert found["loses experts"] == [False, not IS_OFFICIAL]
 
 
 def test_a_missing_weight_hook_is_named(found):

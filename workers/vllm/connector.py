@@ -30,7 +30,7 @@ from kvferry.workers.vllm.compat.caches import (
     read_cache_groups,
     refuse_cache,
 )
-from kvferry.workers.vllm.compat.check import check_remapping, check_scheduler
+from kvferry.workers.vllm.compat.check import check_remapping, check_scheduler, loses_routed_experts
 from kvferry.workers.vllm.compat.polling import StepReaders, pause_between_steps
 from kvferry.workers.vllm.compat.runtime import find_handoff_sibling, find_parent_config, get_process_groups, watch_weight_rpcs
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
@@ -81,6 +81,8 @@ def find_store_obstacle(engine: VllmConfig, groups: Groups) -> str:
     """Return why the engine cannot use the KV store, if it cannot."""
     if not can_resume_prompts(engine):
         return "this model needs each prompt as a whole"
+    if loses_routed_experts(engine):
+        return "this vLLM cannot return the routed experts of external KV"
     if not all(group.is_transferred for group in groups.members):
         return "HiSparse rearranges the KV cache"
     if not any(group.is_cached and not group.is_ring for group in groups.members):
@@ -207,6 +209,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 check_remapping()
             if sibling:
                 log.info("%s performs the hand-offs, so kvferry provides only the KV store", sibling)
+            if loses_experts := loses_routed_experts(vllm_config):
+                log.warning("all prompts are computed here, because this vLLM cannot return the routed experts of external KV")
             self._scheduler = SchedulerSide(
                 transfer.engine_id,
                 assign_shards(0, topology.tp_size, self._settings.most_ranks),
@@ -220,7 +224,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 topology=topology,
                 hands_off=sibling is None,
                 lease_seconds=self._settings.keep_seconds,
-                can_resume=can_resume_prompts(vllm_config),
+                can_resume=can_resume_prompts(vllm_config) and not loses_experts,
             )
             # Ranks report new weights only with a step. A request in that step would lose its hand-off, so new ones wait.
             watch_weight_rpcs(self._scheduler.weights.request_check)

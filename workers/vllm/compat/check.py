@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 
 from kvferry.workers.engine_check import Need, check_engine, find_missing
+from kvferry.workers.vllm.compat.types import VllmConfig
 
-__all__ = ["TESTED", "check_api", "check_remapping", "check_scheduler", "check_worker"]
+__all__ = ["TESTED", "check_api", "check_remapping", "check_scheduler", "check_worker", "loses_routed_experts"]
 
 TESTED = ("0.31", "0.32", "0.33", "0.34", "0.35")
 
@@ -97,6 +98,9 @@ _WEIGHTS = (
     *_need(f"{_GPU_WORKER}:Worker.", "sleep wake_up(tags)", "to avoid reading weights that are unmapped"),
 )
 _REMAPPING = _need(_BASE, "unregister_kv_caches restore_kv_caches", "to follow the extensible KV cache on a direct path")
+_ROUTED_EXPERTS = _need(
+    "vllm.distributed.aux_output_connector.connector:AuxOutputSchedulerConnector.", "cap_external_hit", "to return routed experts"
+)
 
 
 def check_api() -> None:
@@ -115,6 +119,13 @@ def check_remapping() -> None:
 def check_worker(worker: object) -> None:
     is_gpu_worker = any(base.__module__ == _GPU_WORKER for base in type(worker).__mro__)
     _check([*_WORKER, *(_WEIGHTS if is_gpu_worker else ())])
+
+
+def loses_routed_experts(engine: VllmConfig) -> bool:
+    """Return whether the engine reports routed experts, and would accept external KV for tokens whose experts it lacks."""
+    is_enabled = getattr(getattr(engine, "aux_output_config", None), "enable_return_routed_experts", False)
+    is_enabled = is_enabled or getattr(engine.model_config, "enable_return_routed_experts", False)
+    return bool(is_enabled and find_missing(_ROUTED_EXPERTS))
 
 
 def _check(needs: Sequence[Need], *, warns: bool = False) -> None:
