@@ -115,7 +115,7 @@ disk_write_option = partial(
     storage_option,
     DiskWrite.THROUGH,
     "When cached blocks are written to disk. through: soon after they are stored. back: once three quarters of the pool is "
-    "unwritten; unwritten blocks are lost when the sidecar exits.",
+    "unwritten; unwritten blocks are lost if the sidecar is killed.",
 )
 object_url_option = partial(
     storage_option,
