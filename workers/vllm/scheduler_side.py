@@ -117,6 +117,7 @@ class SchedulerSide:
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
         self._responses: list[_Response] = []
+        self._finished: set[RequestId] = set()  # The ranks would take their end for that of a new request with the same ID.
 
     @property
     def num_requests(self) -> int:
@@ -173,7 +174,7 @@ class SchedulerSide:
     def count_external_tokens(self, request: Request, computed: int) -> tuple[int | None, bool]:
         """Return the number of external tokens after ``computed`` (None if pending), and whether they load asynchronously."""
         record = self._unfinished[request.request_id]
-        if self.weights.is_checking or self._awaits_first_sample(record):
+        if self.weights.is_checking or record.id in self._finished or self._awaits_first_sample(record):
             return None, False
         if record.has_failed_load:
             record.has_failed_load = False
@@ -266,12 +267,14 @@ class SchedulerSide:
         stored = self.store.build_plan(step, self._requests)
         transfers = prompts, tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
         self._loads, self._unwanted, self._declined, self._responses = [], [], [], []
+        self._finished.clear()
         renewed = self._renewals.take_due(time.monotonic())
         return StepPlan(*transfers, stored, self.splits.take_asked(), renewed=renewed, started=started)
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
         record = self._unfinished.pop(request.request_id)
+        self._finished.add(record.id)
         self.prefills.pop(record.id, None)
         self._recomputing.discard(record)
         self._renewals.discard(record.id)

@@ -2,9 +2,16 @@
 
 import asyncio
 from dataclasses import replace
+from pathlib import Path
+
+from vllm import SamplingParams
+from vllm.lora.request import LoRARequest
+from vllm.v1.request import Request
 
 from tests.sim.data_net import Violation
+from tests.sim.vllm.caches import find_adapter
 from tests.sim.vllm.clients import Clients, Job
+from tests.sim.vllm.model import hash_text
 from tests.sim.vllm.plan import EngineSpec, Faults, Plan, Traffic
 from tests.vllm.gpu_configs import Config
 
@@ -16,13 +23,13 @@ _PREFILL = {"do_remote_decode": True}
 SCENARIOS = {}
 
 
-def _scenario(*engines, sibling=""):
+def _scenario(*engines, sibling="", has_adapters=False):
     def register(script):
         async def run(world):
             await script(world, Clients(world).send, *world.engines)
             await world.settle()
 
-        SCENARIOS[script.__name__] = Plan(1, engines, sibling, False, False, 0, 0.0, Traffic(), Faults()), run
+        SCENARIOS[script.__name__] = Plan(1, engines, sibling, has_adapters, False, 0, 0.0, Traffic(), Faults()), run
         return script
 
     return register
@@ -44,6 +51,13 @@ async def _store(world, send, engine, job):
     await world.settle()
     _require(await engine.call(engine.core.reset_prefix_cache), True, "the reset")
     return response.tokens
+
+
+async def _generate_token(engine, name, prompt, **fields):
+    """Return one token for a request with fields that :class:`Job` lacks."""
+    outputs, hasher = asyncio.Queue(), engine.core.request_block_hasher
+    engine.submit(Request(name, prompt, SamplingParams(max_tokens=1), None, block_hasher=hasher, **fields), outputs.put_nowait)
+    return (await outputs.get()).new_token_ids
 
 
 async def _write_weights(engine):
@@ -140,3 +154,39 @@ async def urgent_handoff_follows_a_failed_one(world, send, prefill, decode):
     response = send(decode, "failing", failing, source | {"remote_request_id": "unknown"})
     await _reach(world, lambda: decode.get_state("failing") == "WAITING_FOR_REMOTE_KVS")
     await asyncio.gather(response.done, send(decode, "urgent", urgent, source).done)
+
+
+@_scenario(replace(_ENGINE, step_seconds=0.002), has_adapters=True)
+async def adapter_is_reloaded_under_its_name(world, send, engine):
+    adapter, file = LoRARequest("a", 1, find_adapter("red")), Path(find_adapter("red"), "adapter_model.bin")
+    world.inputs |= {"old": hash_text(None, "old"), "new": hash_text(None, "new")}
+    await _generate_token(engine, "old", _PROMPT[:100], lora_request=adapter)
+    await world.settle()
+    try:
+        file.write_text("retrained")
+        await engine.call(engine.core.add_lora, adapter)
+        await _generate_token(engine, "new", _PROMPT[:100], lora_request=adapter)
+        await world.settle()
+    finally:
+        file.write_text("red")
+    _require(engine.first_starts["new"], 0, "the hit")
+
+
+@_scenario(replace(_ENGINE, is_async=False), replace(_DECODE, is_async=False))
+async def request_id_is_reused_at_once(world, send, prefill, decode):
+    source = (await send(prefill, "p", Job(_PROMPT[:60], 1), dict(_PREFILL)).done).params
+    await send(decode, "same", Job([1, 2, 3], 1)).done
+    await send(decode, "same", Job(_PROMPT[:60], 2), source).done
+    _require(decode.failed_loads, set(), "the failed loads")
+
+
+@_scenario(replace(_ENGINE, is_async=False))
+async def input_is_streamed(world, send, engine):
+    world.inputs["session"] = hash_text(None, None)
+    for chunk in (_PROMPT[:20], _PROMPT[20:100]):
+        await _generate_token(engine, "session", chunk, resumable=True)
+    engine.submit(Request("session", [0], SamplingParams(max_tokens=1), None), lambda _: None)  # This ends the input.
+    await world.settle()
+    await engine.call(engine.core.reset_prefix_cache)
+    await send(engine, "second", Job(_PROMPT[:100], 1)).done
+    _require(engine.first_starts["second"], 96, "the hit")

@@ -92,6 +92,10 @@ class WorkerBase:
     def reload_weights(self, weights_iterator=None, weights_path=None, is_checkpoint_format=True):
         self._model.load_weights(weights_iterator)
 
+    def add_lora(self, request):
+        self.model_runner.lora_manager.list_adapters().discard(request.lora_int_id)
+        self.model_runner.lora_manager.activate(request)
+
     def sleep(self, level):
         self.connector.unregister_kv_caches()
         self._model.is_mapped = self._engine.device.is_mapped = False
@@ -162,10 +166,9 @@ class Executor(abstract.Executor):
             device.launch(0, engine.model.copy, step.kv_cache_block_copies)
         if batch:
             for worker in self.workers:
-                worker.hooks.pre_forward(step)
-            for request in filter(None, (each.lora_request for each in step.scheduled_new_reqs)):
-                for worker in self.workers:
+                for request in filter(None, (each.lora_request for each in step.scheduled_new_reqs)):
                     worker.model_runner.lora_manager.activate(request)
+                worker.hooks.pre_forward(step)
             device.launch(device.random.random() * engine.spec.step_seconds, self._forward, batch, sampled)
             results = [worker.hooks.post_forward(step.finished_req_ids) for worker in self.workers]
             outputs = [ModelRunnerOutput(list(step.num_scheduled_tokens), sampled, kv_connector_output=each) for each in results]

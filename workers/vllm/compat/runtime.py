@@ -134,7 +134,8 @@ def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **hand
 def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
     """Call ``on_update`` whenever the engine core that is being created does something after which the weights may differ.
 
-    That includes resuming after a pause or sleep, during which a trainer may have written to shared memory.
+    That includes resuming after a pause or sleep, during which a trainer may have written to shared memory, and loading an
+    adapter, which may replace one whose KV is in vLLM's prefix cache under the same name and path.
     """
     if not hasattr(core := find_on_stack("EngineCore"), "collective_rpc"):
         return
@@ -145,13 +146,14 @@ def watch_weight_rpcs(on_update: Callable[[], None]) -> None:
             on_update()
         return original(method, *args, **kwargs)
 
-    def resume(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
+    def notify(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         on_update()
         return original(*args, **kwargs)
 
     intercept(core, "collective_rpc", call)
-    if hasattr(core, "resume_scheduler"):
-        intercept(core, "resume_scheduler", resume)
+    for name in ("resume_scheduler", "add_lora"):
+        if hasattr(core, name):
+            intercept(core, name, notify)
 
 
 def watch_adapter_loads(manager: Any, handler: Handler) -> None:

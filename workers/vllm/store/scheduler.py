@@ -165,7 +165,9 @@ class StoreScheduler:
         """Release a request. With ``weights``, store its response too, so that a conversation's next turn hits on it."""
         name, chains = RequestId(request.request_id), self.chains
         boundary = (request.num_tokens - 1) // chains.unit_tokens  # The last token has no KV.
-        if weights is not None and boundary > request.num_prompt_tokens // chains.unit_tokens:
+        is_streamed = getattr(request, "resumable", False)  # Its prompt has grown since the lookup.
+        num_covered = self._planner.count_units(name) if is_streamed else request.num_prompt_tokens // chains.unit_tokens
+        if weights is not None and boundary > num_covered:
             find = self._describe(next(self._outputs), request, boundary * chains.unit_tokens, weights, skips=None)
             if find is not None and (find.inputs.adapter is None or find.inputs.adapter_digest):
                 chain = chains.list_chain(0, boundary * chains.blocks_per_unit)
