@@ -60,6 +60,10 @@ async def _generate_token(engine, name, prompt, **fields):
     return (await outputs.get()).new_token_ids
 
 
+def _write_adapter(name, content):
+    Path(find_adapter(name), "adapter_model.bin").write_text(content)
+
+
 async def _write_weights(engine):
     def write():
         engine.note_new_weights()
@@ -158,17 +162,17 @@ async def urgent_handoff_follows_a_failed_one(world, send, prefill, decode):
 
 @_scenario(replace(_ENGINE, step_seconds=0.002), has_adapters=True)
 async def adapter_is_reloaded_under_its_name(world, send, engine):
-    adapter, file = LoRARequest("a", 1, find_adapter("red")), Path(find_adapter("red"), "adapter_model.bin")
+    adapter = LoRARequest("a", 1, find_adapter("red"))
     world.inputs |= {"old": hash_text(None, "old"), "new": hash_text(None, "new")}
     await _generate_token(engine, "old", _PROMPT[:100], lora_request=adapter)
     await world.settle()
     try:
-        file.write_text("retrained")
+        _write_adapter("red", "retrained")
         await engine.call(engine.core.add_lora, adapter)
         await _generate_token(engine, "new", _PROMPT[:100], lora_request=adapter)
         await world.settle()
     finally:
-        file.write_text("red")
+        _write_adapter("red", "red")
     _require(engine.first_starts["new"], 0, "the hit")
 
 
