@@ -100,6 +100,8 @@ class World:
                 return
             await self._play_round()
         await self._audit()
+        if "damage" in plan.faults and not self.violations:
+            await self._put_after_damage()
         await self._check_holds()
 
     async def _play_round(self):
@@ -243,6 +245,16 @@ class World:
 
         items = self._items * self.random.choice((1, 1, 1, 2 if plan.num_chains else 4))
         await self._run([(each, read, item) for item in items for each in self._pick_client(item)], 0.0)
+
+    async def _put_after_damage(self):
+        """Damage the drives under a stopped sidecar. Putting everything once more must then repair them."""
+        await self._host.stop()
+        self._damage()
+        await self._recover()
+        if self.random.random() < 0.5:
+            await self._audit()
+        await self._put_all()
+        await self._settle()
 
     async def _settle(self):
         await asyncio.sleep(_WRITE_SECONDS + 30 * self.plan.io_seconds)
