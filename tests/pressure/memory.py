@@ -32,8 +32,9 @@ def report(number, num_rounds, count, processes):
         statuses = [
             dict(line.split(":", 1) for line in Path(f"/proc/{each.pid}/status").read_text().splitlines()) for each in processes
         ]
-        sizes = [sum(int(status[name].split()[0]) for name in ("RssAnon", "RssFile")) >> 10 for status in statuses]
-        print(f"{count}: {', '.join(map(str, sizes))} MiB", flush=True)
+        # The kernel may reclaim file pages at any time, which would hide growth in a sum.
+        sizes = [[int(status[name].split()[0]) / 1024 for name in ("RssAnon", "RssFile")] for status in statuses]
+        print(f"{count}:", "; ".join(f"{heap:.1f} MiB anonymous, {files:.1f} MiB of files" for heap, files in sizes), flush=True)
 
 
 async def soak_router(folder, num_rounds, long_bytes):
