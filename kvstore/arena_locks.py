@@ -5,18 +5,23 @@ lock until every descriptor and mapping of the description is gone, so the worke
 
 The sidecar cannot tell which attachment a request for the arena belongs to, so it first locks a number from
 ``FIRST_UNCLAIMED`` on. A current worker then moves the lock to the number of its membership.
+
+An engine that allocates its own blocks uses the whole arena. It also locks a number of its process, which its successor checks.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import secrets
 import struct
 from contextlib import suppress
 
-__all__ = ["FIRST_UNCLAIMED", "claim", "is_locked", "open_locked", "unlock"]
+__all__ = ["FIRST_UNCLAIMED", "claim", "is_locked", "open_locked", "take_over", "unlock"]
 
 FIRST_UNCLAIMED = 1 << 48
+_PROCESS_NUMBERS = range(1 << 46, 1 << 47)
+_SALT = secrets.randbelow(len(_PROCESS_NUMBERS) // 2)  # Processes in different PID namespaces can have the same PID.
 _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 
 
@@ -31,9 +36,9 @@ def open_locked(fd: int, number: int) -> int:
     return opened
 
 
-def is_locked(fd: int, number: int) -> bool:
-    """Return whether another description of ``fd``'s file has the lock ``number``."""
-    found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, number, 1, 0))
+def is_locked(fd: int, number: int, count: int = 1) -> bool:
+    """Return whether another description of ``fd``'s file has one of the ``count`` locks from ``number`` on."""
+    found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, number, count, 0))
     return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
 
 
@@ -42,6 +47,18 @@ def claim(fd: int, membership: int) -> None:
     with suppress(OSError):
         _set_lock(fd, fcntl.F_RDLCK, membership, 1)
         _set_lock(fd, fcntl.F_UNLCK, FIRST_UNCLAIMED, 0)
+
+
+def take_over(fd: int) -> bool:
+    """Take the whole arena for this process, unless another one may still use it. Without locks, this always succeeds."""
+    own = _PROCESS_NUMBERS[_SALT + os.getpid()]
+    with suppress(OSError):
+        if is_locked(fd, _PROCESS_NUMBERS.start, own - _PROCESS_NUMBERS.start) or is_locked(
+            fd, own + 1, _PROCESS_NUMBERS.stop - own
+        ):
+            return False
+        _set_lock(fd, fcntl.F_RDLCK, own, 1)
+    return True
 
 
 def unlock(fd: int) -> None:

@@ -72,9 +72,13 @@ class PoolSession(Session):
         try:
             if self._users:
                 await asyncio.wait(self._users)
+            await self.leave_arena()
         finally:
             if lost is not None:
                 lost.arena.close()
+
+    async def leave_arena(self) -> None:
+        """End any other access to a lost session's arena, which the sidecar may then give to another process."""
 
     async def _await_first(self) -> None:
         await self.context.wait_for_sidecar()

@@ -131,6 +131,8 @@ class TransferSession(PoolSession):
     async def on_lost(self, error: PeerUnavailableError) -> None:
         self._disconnect()
         await super().on_lost(error)
+
+    async def leave_arena(self) -> None:
         if self._direct is not None:
             async with self._exporting:
                 self._direct.detach()

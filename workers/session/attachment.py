@@ -11,6 +11,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, wait
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -335,6 +336,23 @@ async def keep_attached(
         await asyncio.sleep(_RETRY_SECONDS)
 
 
+async def _take_over(arena: Arena, peer: str) -> None:
+    """Wait until no earlier engine can write to the arena. One that was frozen until its session ended does so when it wakes."""
+    with ExitStack() as on_failure:
+        on_failure.callback(arena.close)
+        for _ in range(round(_CALL_SECONDS / _RETRY_SECONDS)):
+            if arena_locks.take_over(arena.fd):
+                on_failure.pop_all()
+                return
+            await asyncio.sleep(_RETRY_SECONDS)
+    why = "an earlier engine lost its session, but its process still maps the pool"
+    error = PeerUnavailableError(
+        "cannot use the sidecar yet", where=Where(peer=peer), why=why, hint="Resume or kill that process."
+    )
+    log.warning("%s", error)
+    raise error
+
+
 async def _attach_once(
     socket_dir: Path,
     worker: WorkerInfo,
@@ -355,6 +373,8 @@ async def _attach_once(
         except MemoryUnavailableError as error:  # A local shortage of descriptors or address space may pass.
             log.warning("cannot map the sidecar's memory, retrying: %s", error)
             raise PeerUnavailableError(error.what, where=error.where, why=error.why) from error
+        if worker.gives_blocks:
+            await _take_over(arena, peer)
         await attached(Attachment(first, arena, doorbell, channel, framed=framed))
         log.info("attached to %s: %d blocks of %d tokens", first.address, first.layout.blocks, first.layout.block_tokens)
         why = "the sidecar closed the stream"

@@ -121,6 +121,7 @@ def replace_edges(world):
         (FramedChannel, "try_connect", _skip),
         (FramedChannel, "connect", sockets.connect_framed),
         (attachment, "attach_memory", sockets.attach_memory),
+        (attachment, "_take_over", _skip),
         (attachment, "resolve_socket_dir", lambda directory: directory),
         (attachment, "explain_denied", _ignore),
         (endpoint.RankEndpoint, "_listen", _skip),
