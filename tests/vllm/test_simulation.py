@@ -1,6 +1,7 @@
 """Runs ``tests.sim.vllm``, which simulates the connector under vLLM's own scheduler, in vLLM's environment."""
 
 import os
+import re
 import subprocess
 
 import pytest
@@ -10,7 +11,7 @@ from tests.vllm.engines import ENVIRONMENT
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(1800),
+    pytest.mark.timeout(3600),
     pytest.mark.skipif(not IS_OFFICIAL, reason="needs the newest vLLM: run make test-vllm"),
 ]
 
@@ -29,4 +30,5 @@ def test_scenarios_and_seeds_violate_nothing():
 
 
 def test_planted_bugs_are_found():
-    assert simulate("--plant=each", "--seeds=200").count("found by seed") >= 10
+    seeds = re.findall(r"found by seed (\d+)", simulate("--plant=each", "--seeds=3000"))  # It fails if one is not found.
+    assert sum(int(seed) < 200 for seed in seeds) >= 10
