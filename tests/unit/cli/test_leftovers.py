@@ -37,6 +37,13 @@ signal.pause()
 
 
 @pytest.fixture
+def tmp_path():
+    """A short path. Temporary files are redirected only to a run directory in which an engine's sockets would fit."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        yield Path(directory)
+
+
+@pytest.fixture
 async def cluster(tmp_path, monkeypatch):
     (tmp_path / "engine.py").write_text(ENGINE)
     for name in ("run/logs", "tmp"):
