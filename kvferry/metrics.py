@@ -98,6 +98,7 @@ TABLE: tuple[Metric, ...] = (
     Metric("ttft_seconds", Kind.HISTOGRAM, (), "Time to first token (TTFT), from the arrival of the request.", _SECONDS),
     Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),
     Metric("tokens", Kind.COUNTER, ("kind",), "Prompt and completion tokens of finished requests."),
+    Metric("missed_tokens", Kind.COUNTER, ("model", "cause"), "Prompt tokens that no cache had, by the cause of the miss."),
     Metric("handoffs", Kind.COUNTER, ("path", "outcome"), "Finished KV hand-offs from prefill to decode, by data path."),
     Metric("handoff_bytes", Kind.COUNTER, ("path",), "KV bytes transferred by hand-offs."),
     Metric("handoff_seconds", Kind.HISTOGRAM, ("path",), "Time during which a hand-off had data in flight.", _SECONDS),

@@ -1668,6 +1668,7 @@ class RequestRecord(_message.Message):
     TRANSFER_BYTES_FIELD_NUMBER: _builtins.int
     STAGES_FIELD_NUMBER: _builtins.int
     ROUTING_FIELD_NUMBER: _builtins.int
+    MISSES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     time: _builtins.float
     """Of its arrival."""
@@ -1692,6 +1693,10 @@ class RequestRecord(_message.Message):
     def stages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestStage]: ...
     @_builtins.property
     def routing(self) -> Global___Routing: ...
+    @_builtins.property
+    def misses(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestMiss]:
+        """Why the prompt tokens that were not cached missed. Empty if the engine did not report its cached tokens."""
+
     def __init__(
         self,
         *,
@@ -1713,10 +1718,11 @@ class RequestRecord(_message.Message):
         transfer_bytes: _builtins.int = ...,
         stages: _abc.Iterable[Global___RequestStage] | None = ...,
         routing: Global___Routing | None = ...,
+        misses: _abc.Iterable[Global___RequestMiss] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "num_cached_tokens", b"num_cached_tokens", "routing", b"routing", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "decode", b"decode", "duration_seconds", b"duration_seconds", "endpoint", b"endpoint", "id", b"id", "model", b"model", "num_attempts", b"num_attempts", "num_cached_tokens", b"num_cached_tokens", "num_output_tokens", b"num_output_tokens", "num_prompt_tokens", b"num_prompt_tokens", "outcome", b"outcome", "path", b"path", "prefill", b"prefill", "routing", b"routing", "stages", b"stages", "tenant", b"tenant", "time", b"time", "transfer_bytes", b"transfer_bytes", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "decode", b"decode", "duration_seconds", b"duration_seconds", "endpoint", b"endpoint", "id", b"id", "misses", b"misses", "model", b"model", "num_attempts", b"num_attempts", "num_cached_tokens", b"num_cached_tokens", "num_output_tokens", b"num_output_tokens", "num_prompt_tokens", b"num_prompt_tokens", "outcome", b"outcome", "path", b"path", "prefill", b"prefill", "routing", b"routing", "stages", b"stages", "tenant", b"tenant", "time", b"time", "transfer_bytes", b"transfer_bytes", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__num_cached_tokens: _TypeAlias = _typing.Literal["num_cached_tokens"]  # noqa: Y015
     _WhichOneofArgType__num_cached_tokens: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens"]  # noqa: Y015
@@ -1728,6 +1734,33 @@ class RequestRecord(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttft_seconds) -> _WhichOneofReturnType__ttft_seconds | None: ...
 
 Global___RequestRecord: _TypeAlias = RequestRecord  # noqa: Y015
+
+@_typing.final
+class RequestMiss(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    NUM_TOKENS_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """Such as "system_changed" or "evicted". Only admins see "other_tenant", which is "new_content" to other callers."""
+    num_tokens: _builtins.int
+    detail: _builtins.str
+    """Such as "message 3". It has nothing of the prompt."""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        num_tokens: _builtins.int = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "detail", b"detail", "num_tokens", b"num_tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestMiss: _TypeAlias = RequestMiss  # noqa: Y015
 
 @_typing.final
 class RequestStage(_message.Message):

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
@@ -24,6 +24,7 @@ from kvferry.router.failover import explain_failure
 from kvferry.router.feedback import Feedback
 from kvferry.router.instances import Pair
 from kvferry.router.lifecycle import Attempts, Rules, State
+from kvferry.router.misses.causes import Miss
 from kvferry.router.request_failures import RequestFailures, locate_error
 from kvferry.router.scheduling.policy import Demand, Failures, Progress
 from kvferry.router.step_tasks import Step, StepTasks
@@ -92,6 +93,7 @@ class Run(Generic[T]):
         self.report: HandoffReport | None = None
         self.prompt_tokens = self.completion_tokens = 0
         self.cached_tokens: int | None = None
+        self.misses: Sequence[Miss] = ()
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
         self.recall: Callable[[], None] = lambda: None

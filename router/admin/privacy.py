@@ -13,6 +13,7 @@ from google.protobuf.descriptor import Descriptor
 from kvferry.keys import Namespace, get_tenant, namespace_label
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.plane import ACTIONS
+from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 
 __all__ = ["conceal", "needs_admin"]
 
@@ -33,6 +34,10 @@ def conceal(message: Any) -> None:
         parts: list[pb.Operation | pb.InstanceResult] = [message, *message.results]
         for each in parts:
             each.error = each.error and "Only admins can see the cause."
+    if isinstance(message, pb.RequestRecord):
+        misses = hide_other_tenants([Miss(Cause(each.cause), each.num_tokens, each.detail) for each in message.misses])
+        del message.misses[:]
+        message.misses.extend(pb.RequestMiss(**each._asdict()) for each in misses)
     for field, value in message.ListFields():
         if field.message_type is not None:
             for inner in (value if field.is_repeated else (value,)) if _has_private_fields(field.message_type) else ():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from kvferry.handoff import HandoffReport
@@ -11,6 +12,7 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.instances import Pair
+from kvferry.router.misses.causes import Miss
 from kvferry.router.timeline import Span, Timeline
 
 __all__ = ["FinishedRequest", "RequestLog"]
@@ -40,6 +42,7 @@ class FinishedRequest:
     cached_tokens: int | None = None
     ttft: float | None = None
     tpot: float | None = None
+    misses: Sequence[Miss] = ()
 
     @staticmethod
     def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
@@ -58,7 +61,7 @@ class FinishedRequest:
         )
         if run := exchange.run:
             summary.pair, summary.report, summary.timeline = run.pair, run.report, run.timeline
-            summary.num_attempts, summary.ttft = run.attempts, run.ttft_seconds
+            summary.num_attempts, summary.ttft, summary.misses = run.attempts, run.ttft_seconds, run.misses
             summary.prompt_tokens, summary.output_tokens = run.prompt_tokens, run.completion_tokens
             summary.cached_tokens = run.cached_tokens if isinstance(run.cached_tokens, int) else None  # An engine supplied it.
             if run.first_token_at is not None and run.completion_tokens > 1:
@@ -121,6 +124,7 @@ def _describe(request: FinishedRequest) -> pb.RequestRecord:
         ttft_seconds=request.ttft,
         path=report.path.value if report else "",
         transfer_bytes=report.bytes if report else 0,
+        misses=[pb.RequestMiss(**each._asdict()) for each in request.misses],
         stages=[
             pb.RequestStage(name=each.name, start_seconds=get_offset(each.start), end_seconds=get_offset(each.end))
             for each in _list_stages(request)
