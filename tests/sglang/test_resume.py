@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import re
+import signal
 import sys
 from types import SimpleNamespace
 
@@ -17,6 +18,7 @@ from tests.fakes.agent_streams import (
     ONLY_BYTES,
     RESPONSES,
     TEXT,
+    TOOLS,
     Sdks,
     approximate,
     build_case,
@@ -70,6 +72,30 @@ async def test_tokens_without_events_are_in_the_trail(agents, number):
     case = build_case(CHAT, 100, stream_reasoning=False, **FEW_LETTERS)
     async with cutting(agents.prefill.url, agents.decodes[number].url, engine=Engine.SGLANG) as (router, cutter):
         await check_hidden_tokens(router.url, cutter, case)
+
+
+@pytest.mark.sglang_ci
+@pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
+async def test_results_that_pile_up_are_parsed_one_by_one(agents, number):
+    """The API server freezes after a failover, while the scheduler generates the text and the tool call that follows it."""
+    decode, case, events = agents.decodes[number], build_case(CHAT, 40, tools=TOOLS[CHAT]), []
+    async with (
+        cutting(agents.prefill.url, decode.url, engine=Engine.SGLANG) as (router, cutter),
+        contextlib.aclosing(Sdks(router.url)) as sdks,
+    ):
+        expected, cutter.plans["once"] = summarize(CHAT, await sdks.read(*case)), [2]
+        assert expected["choices"][0]["delta"]["content"] == "I will look both up."
+        decode.post("/slow_down", forward_sleep_time=0.1).raise_for_status()
+        reading = asyncio.create_task(sdks.read(*case, headers={"x-test-plan": "once"}, events=events))
+        try:
+            await eventually(lambda: len(events) > 2, "the stream has resumed", 60)
+            decode.process.send_signal(signal.SIGSTOP)
+            await asyncio.sleep(1.5)
+        finally:
+            decode.process.send_signal(signal.SIGCONT)
+            decode.post("/slow_down", forward_sleep_time=None).raise_for_status()
+        assert summarize(CHAT, await reading) == expected
+        assert await count(router, "resumed") >= 1
 
 
 async def test_clients_cannot_supply_output(agents):

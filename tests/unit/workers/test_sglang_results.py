@@ -1,7 +1,7 @@
-"""SGLang's parsers get the same results from a resumed stream as from an uninterrupted one."""
+"""SGLang's parsers get the same results from a resumed stream as from an uninterrupted one, however SGLang merges them."""
 
 import copy
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -23,8 +23,12 @@ def generate(texts, ends, *, is_incremental, cached):
         start = end if is_incremental else start
 
 
-def follow(stream, generated, is_incremental):
+def follow(stream, texts, ends, *, is_incremental, cached, merged=()):
+    """Return what the parsers get. The steps whose number of tokens is in ``merged`` arrive together with the next."""
     results = Results(stream, is_incremental=is_incremental)
+    for (_, start), (num_tokens, end) in pairwise([(0, 0), *ends]):
+        results.note_step(num_tokens, "".join(texts)[start:end])
+    generated = generate(texts, [end for end in ends if end[0] not in merged], is_incremental=is_incremental, cached=cached)
     return [copy.deepcopy(each) for result in generated for each in results.follow(result)]
 
 
@@ -32,10 +36,12 @@ def follow(stream, generated, is_incremental):
 def test_resumed_results_equal_the_first(texts, data, is_incremental):
     ends = [*enumerate(accumulate(map(len, texts)), 1)]
     first = Stream(Action.RECORD)
-    expected = follow(first, generate(texts, ends, is_incremental=is_incremental, cached=0), is_incremental)
+    expected = follow(first, texts, ends, is_incremental=is_incremental, cached=0)
+    merged = data.draw(st.sets(st.integers(0, len(texts) - 1)))
+    assert follow(Stream(Action.RECORD), texts, ends, is_incremental=is_incremental, cached=0, merged=merged) == expected
     cut = data.draw(st.integers(1, len(texts)))
     # The new instance detokenizes the earlier tokens at once, and may hold more of their text back.
     restored = [(cut, data.draw(st.integers(0, ends[cut - 1][1])) if cut < len(texts) else ends[-1][1]), *ends[cut:]]
     resumed = Stream(Action.RESUME, [Record(outputs=tuple(first._pending[:cut]))])
-    assert follow(resumed, generate(texts, restored, is_incremental=is_incremental, cached=8), is_incremental) == expected
+    assert follow(resumed, texts, restored, is_incremental=is_incremental, cached=8, merged=merged) == expected
     assert resumed._pending == first._pending[cut:]

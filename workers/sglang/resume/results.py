@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
@@ -21,6 +22,9 @@ class Results:
 
     Each has only its new text, tokens and log probabilities if ``is_incremental``, and otherwise all so far.
 
+    SGLang merges the steps that pile up while its API server is busy, as it is during a replay. Its tool parsers drop the text
+    before a call if they get both in one result, so results are split again at the steps that :meth:`note_step` has reported.
+
     Attributes:
         is_complete: The earlier outputs include the last token, and have been replayed.
     """
@@ -33,6 +37,13 @@ class Results:
         self._earlier_text = "".join(each.text for each in self._earlier)
         self._num_chars = self._num_tokens = 0  # that the parsers have got
         self._char_offset = self._token_offset = 0  # at which the engine's next result starts
+        self._step_ends: deque[tuple[int, int]] = deque()  # in tokens and characters, of the steps that no result has had yet
+        self._num_step_chars = 0
+
+    def note_step(self, num_output_tokens: int, text: str) -> None:
+        """Take note of an engine step, before its result. It has added ``text``, and ``num_output_tokens`` is the new total."""
+        self._num_step_chars += len(text)
+        self._step_ends.append((num_output_tokens, self._num_step_chars))
 
     def keep_cache_hits(self, result: Result) -> Result:
         """Report the cache hits of the stream's first attempt."""
@@ -49,8 +60,21 @@ class Results:
             yield result
             return
         yield from self._replay(result)
-        if not self.is_complete:
-            yield from self._record(result)
+        if self.is_complete:
+            return
+        num_tokens = result["meta_info"]["completion_tokens"]
+        while self._step_ends and self._step_ends[0][0] <= num_tokens:
+            if (end := self._step_ends.popleft())[0] < num_tokens:
+                yield from self._record(self._truncate(result, *end))
+        yield from self._record(result)
+        if self._is_incremental:
+            self._char_offset, self._token_offset = self._char_offset + len(result["text"]), num_tokens
+
+    def _truncate(self, result: Result, num_tokens: int, num_chars: int) -> Result:
+        """Return a result as it would be if the output so far had only this length."""
+        lists = {name: each[: num_tokens - self._token_offset] for name, each in _get_lists(result).items()}
+        meta = _build_counts(result, num_tokens) | {"finish_reason": None}
+        return _edit(result, result["text"][: num_chars - self._char_offset], lists, meta)
 
     def _replay(self, first: Result) -> Iterator[Result]:
         meta, text, sources = first["meta_info"], "", _get_lists(first)
@@ -66,7 +90,7 @@ class Results:
             self.is_complete = output.finish_reason is not None
             if self.is_complete and not meta.get("finish_reason"):
                 self._stream.fail(502, "the instance did not end the output where the stream did")
-            counts = dict.fromkeys(meta.keys() & {"completion_tokens", _NUM_LOGPROBS}, self._num_tokens)
+            counts = _build_counts(first, self._num_tokens)
             yield _edit(first, text, lists, counts | ({} if self.is_complete else {"finish_reason": None}))
 
     def _record(self, result: Result) -> Iterator[Result]:
@@ -75,8 +99,6 @@ class Results:
         lists = {name: each[self._num_tokens - self._token_offset : end] for name, each in sources.items()}
         text, tokens = result["text"][self._num_chars - self._char_offset :], lists["output_ids"]
         is_behind = self._char_offset + len(result["text"]) < self._num_chars  # The detokenizer holds back more than before.
-        if self._is_incremental:
-            self._char_offset, self._token_offset = self._char_offset + len(result["text"]), meta["completion_tokens"]
         if self._earlier and not (text or tokens or reason):
             return
         self._num_chars, self._num_tokens = self._num_chars + len(text), self._num_tokens + len(tokens)
@@ -109,6 +131,10 @@ def _get_lists(result: Result) -> dict[str, list[Any]]:
     """Return the lists that have an item for each output token."""
     meta = result["meta_info"]
     return {"output_ids": result["output_ids"], **{name: meta[name] for name in (_CHOSEN, _TOP) if name in meta}}
+
+
+def _build_counts(result: Result, num_tokens: int) -> dict[str, int | None]:
+    return dict.fromkeys(result["meta_info"].keys() & {"completion_tokens", _NUM_LOGPROBS}, num_tokens)
 
 
 def _edit(result: Result, text: str, lists: Mapping[str, list[Any]], meta: Mapping[str, Any]) -> Result:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import msgspec
 
@@ -41,9 +40,12 @@ class ServerAdapter:
     def __init__(self, manager: Any, state: Any, make_offer: _MakeOffer | None) -> None:
         self._manager, self._state, self._make_offer = manager, state, make_offer
         self._states = WeakKeyDictionary[Stream, Any]()  # SGLang's ReqState of each request
+        self._results = WeakValueDictionary[int, Results]()  # by the id() of each stream's GenerateReqInput
         intercept(manager, "generate_request", self._generate)
         intercept(manager, "_send_one_request", self._submit)
         intercept(manager, "_send_batch_request", self._submit_batch)
+        if manager.config_value("tool_call_parser") or manager.config_value("reasoning_parser"):
+            intercept(manager, "_handle_batch_output", self._note_steps)  # Without parsers, merging only saves time.
 
     def start(self, _: ResumeMiddleware) -> set[Feature]:
         return {Feature.RESUME, Feature.OFFERS} if self._make_offer else {Feature.RESUME}
@@ -79,7 +81,15 @@ class ServerAdapter:
         results = Results(stream, is_incremental=self._manager.incremental_streaming_output)
         if not obj.stream:
             return _keep_cache_hits(results, generated)
-        return _follow(stream, results, _read_ahead(generated) if stream.earlier_outputs else generated)
+        self._results[id(obj)] = results
+        return _follow(stream, results, generated)
+
+    def _note_steps(self, original: Callable[[Any], Awaitable[None]], /, batch: Any) -> Awaitable[None]:
+        for index, text in enumerate(getattr(batch, "output_strs", None) or ()):
+            state = self._manager.rid_to_state.get(batch.rids[index])
+            if state is not None and (results := self._results.get(id(state.obj))):
+                results.note_step(batch.completion_tokens[index], text)
+        return original(batch)
 
     async def _submit(self, original: Callable[[Any], Awaitable[None]], /, request: Any) -> None:
         """Send a tokenized request to the scheduler with its earlier output."""
@@ -115,32 +125,13 @@ async def _follow(stream: Stream, results: Results, generated: AsyncGenerator[An
                 has_started = True
                 for each in results.follow(result):
                     yield each
+                    await stream.flush()
                 if results.is_complete:
                     return
-                await stream.flush()
         except Exception as error:
             if has_started:  # Otherwise SGLang refuses the request with an HTTP status.
                 stream.fail(500, type(error).__name__)
             raise
-
-
-async def _read_ahead(generated: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
-    """Keep taking results during a replay. SGLang would merge them, and its parsers can lose text from a large piece."""
-    queue: asyncio.Queue[Any] = asyncio.Queue()
-
-    async def read() -> None:
-        async with aclosing(generated):
-            async for result in generated:
-                queue.put_nowait(result)
-
-    reading = asyncio.create_task(read())
-    reading.add_done_callback(lambda _: queue.put_nowait(None))
-    try:
-        while (result := await queue.get()) is not None:
-            yield result
-        reading.result()
-    finally:
-        reading.cancel()
 
 
 async def _keep_cache_hits(results: Results, generated: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
