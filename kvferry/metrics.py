@@ -214,6 +214,12 @@ SIDECAR_TABLE: tuple[Metric, ...] = (
     Metric(
         "retained_blocks", Kind.GAUGE, ("pool",), "Cached blocks in memory that a request's retention protects from eviction."
     ),
+    Metric(
+        "predicted_hit_ratio",
+        Kind.GAUGE,
+        ("pool", "size_factor"),
+        "Fraction of recently requested blocks that a store of 0.25, 0.5, 1, 2 or 4 times the size would have had in memory.",
+    ),
     Metric("rdma_events", Kind.COUNTER, ("port", "event"), "Hardware counters of the RDMA ports in use, for all their users."),
     Metric("carrier_changes", Kind.COUNTER, ("interface",), "Times that a data interface lost or regained its carrier."),
     Metric(

@@ -22,6 +22,7 @@ __all__ = [
     "NodeState",
     "NodeStatus",
     "Port",
+    "PredictedHitRatio",
     "RailUse",
     "ReadCount",
     "Refusal",
@@ -273,6 +274,14 @@ class RailUse:
 
 
 @dataclass(frozen=True, slots=True)
+class PredictedHitRatio:
+    """The fraction of recently requested blocks that a cache pool of ``size_factor`` times the size would have had in memory."""
+
+    size_factor: float
+    hit_ratio: float
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """A daemon's response to a status request.
 
@@ -285,6 +294,7 @@ class NodeStatus:
         engine_managed: Whether an engine that allocates its own blocks is attached.
         disk_error: Why the disk tier is out of service, or "".
         reload_error: Why the sidecar cannot reload its mTLS files, or "".
+        predicted_hit_ratios: By ascending size. Empty until a cache pool has served a lookup.
     """
 
     info: NodeInfo
@@ -302,3 +312,4 @@ class NodeStatus:
     engine_managed: bool = False
     disk_error: str = ""
     reload_error: str = ""
+    predicted_hit_ratios: tuple[PredictedHitRatio, ...] = ()

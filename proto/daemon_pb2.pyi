@@ -797,6 +797,7 @@ class GetStatusResponse(_message.Message):
     ENGINE_MANAGED_FIELD_NUMBER: _builtins.int
     DISK_ERROR_FIELD_NUMBER: _builtins.int
     RELOAD_ERROR_FIELD_NUMBER: _builtins.int
+    PREDICTED_HIT_RATIOS_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of hot prefixes replicated to peers since the daemon started."""
     key_salt: _builtins.str
@@ -841,6 +842,10 @@ class GetStatusResponse(_message.Message):
     def rails(self) -> _containers.RepeatedCompositeFieldContainer[Global___RailUse]:
         """One entry per RDMA port."""
 
+    @_builtins.property
+    def predicted_hit_ratios(self) -> _containers.RepeatedCompositeFieldContainer[Global___PredictedHitRatio]:
+        """By ascending size. Empty until a cache pool has served a lookup."""
+
     def __init__(
         self,
         *,
@@ -859,14 +864,40 @@ class GetStatusResponse(_message.Message):
         engine_managed: _builtins.bool = ...,
         disk_error: _builtins.str = ...,
         reload_error: _builtins.str = ...,
+        predicted_hit_ratios: _abc.Iterable[Global___PredictedHitRatio] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "info", b"info", "objects", b"objects", "pool", b"pool"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "disk_error", b"disk_error", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "reload_error", b"reload_error", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "disk_error", b"disk_error", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "predicted_hit_ratios", b"predicted_hit_ratios", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "reload_error", b"reload_error", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class PredictedHitRatio(_message.Message):
+    """The fraction of the blocks in recent lookups that a cache pool of another size would have had in memory."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZE_FACTOR_FIELD_NUMBER: _builtins.int
+    HIT_RATIO_FIELD_NUMBER: _builtins.int
+    size_factor: _builtins.float
+    """The size, relative to the actual one."""
+    hit_ratio: _builtins.float
+    def __init__(
+        self,
+        *,
+        size_factor: _builtins.float = ...,
+        hit_ratio: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hit_ratio", b"hit_ratio", "size_factor", b"size_factor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PredictedHitRatio: _TypeAlias = PredictedHitRatio  # noqa: Y015
 
 @_typing.final
 class RailUse(_message.Message):

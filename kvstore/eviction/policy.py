@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
 
 from kvferry.kvstore.holds import Block
 
@@ -35,6 +38,14 @@ class Policy(ABC):
 
     def pass_time(self, now: float) -> None:  # noqa: B027 - optional
         """Learn the current time, which the pool announces before it removes or evicts blocks."""
+
+    def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
+        """Return the class and the release time of each of these evictable blocks, for :meth:`estimate_values`."""
+        return [0] * len(blocks), [block.let_go for block in blocks]
+
+    def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return positive numbers that order blocks, even evicted ones, about as the policy would now. The lowest goes first."""
+        return times + 1
 
     def expire(self, now: float) -> list[Block]:
         """Remove and return the blocks that have expired, regardless of memory pressure."""

@@ -64,6 +64,7 @@ class BlockPool:
         self._spare = int(blocks * _EXTRA_EVICTION_FRACTION)
         self._policy = S3Fifo(blocks) if policy is None else policy
         self._cache = Cache(blocks, self._policy)
+        self.predictor = self._cache.predictor
         self._quotas = Quotas(quotas)
         self._deadlines: Deadlines[OwnerId] = Deadlines()
         self._now = 0.0  # The latest time seen, for methods such as release() that take none.
@@ -281,6 +282,10 @@ class BlockPool:
         """Return the block stored under each key, or None. The blocks are not held, so any later call may evict them."""
         found = map(self._cache.get, keys)
         return tuple(None if entry is None else entry.id for entry in found)
+
+    def count_lookup(self, keys: Sequence[BlockKey]) -> None:
+        """Tell :attr:`predictor` that a request asks for the prefix ``keys``."""
+        self.predictor.count_lookup(keys, len(self._cache.prefix(keys)), self._now)
 
     def renew(self, owner: OwnerId, deadline: float) -> None:
         """Set a new deadline for the owner's hold. Raises ProtocolError unless it has a hold with a deadline."""

@@ -16,6 +16,7 @@ from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.holds import Block, Hold, holds_true
 from kvferry.kvstore.pool import chains
 from kvferry.kvstore.pool.journal import Changes, Removal, Stored
+from kvferry.kvstore.pool.prediction import HitPredictor
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION, Retained
 from kvferry.kvstore.pool.tree import Tree
 from kvferry.types import BlockState, Pin
@@ -35,6 +36,7 @@ class Cache:
     def __init__(self, blocks: int, policy: Policy) -> None:
         self._size = blocks
         self._policy = policy
+        self.predictor = HitPredictor(blocks, policy)
         self.tree = Tree()
         self._stored = self.tree.stored
         self.retained = Retained()
@@ -135,7 +137,9 @@ class Cache:
                 block.retained_until = 0.0
                 plain.append(block)
         self.retained.add(retained)
-        self._policy.add(plain, now)
+        if len(plain) < len(blocks):
+            self.predictor.forget(block.key for block in blocks if block.pin is not None or block.retained_until)
+        self._make_evictable(plain, now)
 
     def end_retention(self, now: float, exempt: Container[Namespace] | None = None) -> list[Block]:
         """Hand retained blocks to the eviction policy, and return them.
@@ -146,7 +150,7 @@ class Cache:
         if exempt is not None:
             ended += self.retained.take_excess(int(self._size * MAX_RETAINED_FRACTION), exempt)
         if ended:
-            self._policy.add(ended, now)
+            self._make_evictable(ended, now)
         return ended
 
     def evict(self, count: int, spare: int = 0) -> list[Block]:
@@ -292,6 +296,10 @@ class Cache:
             all(end is not None and end.pin is not None for end in leaves), "each pinned prefix must end in a pinned block"
         )
 
+    def _make_evictable(self, blocks: Sequence[Block], now: float) -> None:
+        self._policy.add(blocks, now)
+        self.predictor.add(blocks, self.num_protected)
+
     def _dequeue(self, blocks: Sequence[Block]) -> None:
         """Remove cached blocks from the eviction policy, the retention queue or their pin queue."""
         plain, retained = [], []
@@ -306,7 +314,9 @@ class Cache:
         self._policy.remove(plain)
 
     def _remove(self, blocks: list[Block], why: Removal = Removal.NEEDED) -> list[Block]:
-        self._forget_pins(self.tree.remove(blocks, why))
+        self._forget_pins(keys := self.tree.remove(blocks, why))
+        if why is not Removal.NEEDED:
+            self.predictor.forget(keys)
         for block in blocks:
             block.pin = None
             block.uses = block.hits = 0

@@ -30,7 +30,18 @@ from kvferry.control import (
 from kvferry.errors import read_stage
 from kvferry.handoff import HandoffOutcome, HandoffRecord
 from kvferry.keys import BlockKey, Namespace
-from kvferry.node import BlockRange, DiskUse, Holding, NodeStatus, Port, RailUse, ReadCount, RefusalCount, TierUse
+from kvferry.node import (
+    BlockRange,
+    DiskUse,
+    Holding,
+    NodeStatus,
+    Port,
+    PredictedHitRatio,
+    RailUse,
+    ReadCount,
+    RefusalCount,
+    TierUse,
+)
 from kvferry.proto import daemon_pb2, types_pb2
 from kvferry.proto.codec.blocks import read_use, write_use
 from kvferry.proto.codec.shared import (
@@ -150,6 +161,7 @@ def write_status(value: NodeStatus) -> daemon_pb2.GetStatusResponse:
         engine_managed=value.engine_managed,
         disk_error=value.disk_error,
         reload_error=value.reload_error,
+        predicted_hit_ratios=[daemon_pb2.PredictedHitRatio(**asdict(each)) for each in value.predicted_hit_ratios],
         key_salt=value.key_salt,
     )
 
@@ -181,6 +193,7 @@ def read_status(message: daemon_pb2.GetStatusResponse) -> NodeStatus:
         engine_managed=message.engine_managed,
         disk_error=message.disk_error,
         reload_error=message.reload_error,
+        predicted_hit_ratios=tuple(PredictedHitRatio(each.size_factor, each.hit_ratio) for each in message.predicted_hit_ratios),
         key_salt=message.key_salt,
     )
 

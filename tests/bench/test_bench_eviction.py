@@ -27,7 +27,10 @@ TRACES = os.environ.get("KVFERRY_TEST_TRACES")
 def test_policies_rank_as_documented_on_mooncake_traces(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     trace = Path(TRACES) / f"{name}_trace.jsonl"
     assert main(["bench", "eviction", f"--trace={trace}", "--blocks=3000,10000", "--json"]) == 0
-    rows = json.loads(capsys.readouterr().out)["rows"]
+    rows = (results := json.loads(capsys.readouterr().out))["rows"]
+    assert [each["predicted"] for each in results["predictions"]] == pytest.approx(
+        [each["replayed"] for each in results["predictions"]], abs=0.03
+    )
     ratios = [{row["policy"]: row["hit_ratio"] for row in rows if row["blocks"] == blocks} for blocks in (3000, 10000)]
     for ratio in ratios:
         assert max(ratio.values()) == ratio["clairvoyant"] < 1

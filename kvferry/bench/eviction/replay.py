@@ -6,6 +6,7 @@ A request's hits are the longest prefix of its blocks that is cached when it arr
 from __future__ import annotations
 
 import heapq
+import math
 from collections import OrderedDict
 from collections.abc import Sequence
 
@@ -16,18 +17,24 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.sim.traces import TraceRequest
 from kvferry.types import OwnerId
 
-__all__ = ["clairvoyant_hits", "fifo_hits", "pool_hits"]
+__all__ = ["clairvoyant_hits", "fifo_hits", "pool_hits", "replay"]
 
 _NEVER = 1 << 62
 
 
 def pool_hits(trace: Sequence[TraceRequest], blocks: int, policy: Policy) -> int:
-    """Count the hits of a real pool of ``blocks`` blocks, one request at a time. A request larger than the pool has no hits."""
-    pool = BlockPool(blocks, policy)
+    """Count the hits of a real pool of ``blocks`` blocks."""
+    return replay(trace, BlockPool(blocks, policy))
+
+
+def replay(trace: Sequence[TraceRequest], pool: BlockPool) -> int:
+    """Count a pool's hits, one request at a time. A request larger than the pool has none. Its prediction weighs all equally."""
+    pool.predictor.half_life_seconds = math.inf
     owner = OwnerId("trace")
     hits = 0
     for request in trace:
         pool.expire(request.seconds)
+        pool.count_lookup(request.keys)
         try:
             acquired = pool.acquire(owner, request.keys, len(request.keys), None, request.seconds)
         except OutOfBlocksError:

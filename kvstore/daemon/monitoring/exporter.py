@@ -101,7 +101,10 @@ class Exporter:
         for state in (NodeState.STARTING, NodeState.READY, NodeState.DRAINING):
             metrics.gauge("state").labels(state.value).set(state is self._get_state())
         metrics.gauge("transfers_in_flight").set(sum(node.pushes.num_in_flight for node in self._nodes))
+        (predictions := metrics.gauge("predicted_hit_ratio")).clear()
         for node, status in zip(self._nodes, statuses, strict=True):
+            for each in status.predicted_hit_ratios:
+                predictions.labels(node.address.node, f"{each.size_factor:g}").set(each.hit_ratio)
             values = {
                 "pool_bytes": node.arena_bytes,
                 "pool_capacity_blocks": status.pool.total,

@@ -18,7 +18,7 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import CostModel, ReadCounters
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.node import NodeInfo, NodeStatus
-from kvferry.types import BlockId, OwnerId, Pin
+from kvferry.types import BlockId, OwnerId, Pin, is_probe, request_of
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.tiers.disk import DiskTier
@@ -62,8 +62,10 @@ class CachePool(BasePool):
         return replace(super().describe(), worker=worker, key_salt=self.links.salt)
 
     def status(self) -> NodeStatus:
+        store = self.store_or_none
         return replace(
             super().status(),
+            predicted_hit_ratios=store.ask(lambda pool, _: pool.predictor.predict()) if store else (),
             disk=self.disk.use() if self.disk else None,
             disk_error=self.disk.describe_failure() if self.disk else "",
             objects=self.objects.use() if self.objects else None,
@@ -75,6 +77,11 @@ class CachePool(BasePool):
     def serves(self, store: Store) -> bool:
         """Return whether the sidecar may allocate in ``store``: it is current, and its worker leaves allocation to it."""
         return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
+
+    def count_lookup(self, owner: OwnerId, keys: Sequence[BlockKey]) -> None:
+        """Count a lookup toward the predicted hit ratios. Call this before its blocks are acquired or restored."""
+        if keys and not is_probe(request_of(owner)):
+            self.generation.store.ask(lambda pool, _: pool.count_lookup(keys))
 
     def open_grant(self, request: OpenGrant, *, counts: bool = True) -> Grant:
         """Allocate blocks and open a grant on them. Raises PeerUnavailableError while the pool is draining."""

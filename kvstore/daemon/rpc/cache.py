@@ -151,6 +151,7 @@ class CacheServices:
                 why=f"the model's context is {worker.context}",
                 field="prompt",
             )
+        node.count_lookup(decode_owner(request.request), request.keys)
         grant = node.open_grant(request)
         node.lookups.answered(decode_owner(request.request), request.namespace, request.keys)
         return Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
@@ -161,6 +162,7 @@ class CacheServices:
         if request.skip_restore:
             acquired = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         else:
+            self._node.count_lookup(request.owner, request.keys)
             acquired = await self._restorer.acquire(request)
             self._node.session.on_end(self._node.costs.worker_left)
             self._node.costs.begin(request.owner, self._node.clock.now())
@@ -198,6 +200,7 @@ class CacheServices:
             chain = header.list_keys(keys[0], store.layout.block_bytes)
             if store.count_prefix(chain) == len(chain):
                 request, keys = replace(request, keys=chain), chain
+        node.count_lookup(request.owner, keys)
         if len(keys) > store.available:
             keys = keys[: store.ask(lambda pool, now: pool.count_attainable(request.keys, now - _LASTING_HOLD_SECONDS))]
         with self._anchor_tail(request):

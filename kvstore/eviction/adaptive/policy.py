@@ -9,6 +9,7 @@ from itertools import compress, count, pairwise, repeat
 from operator import attrgetter, ne
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.adaptive.history import History, Visit
@@ -91,10 +92,17 @@ class Adaptive(Policy):
     def __len__(self) -> int:
         return len(self._run_of)
 
+    def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
+        visits = [self._run_of[block].visit for block in blocks]
+        return [visit.class_ for visit in visits], [visit.released_at for visit in visits]
+
+    def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
+        return self._history.model.estimate_values(classes, times, self._now)
+
     def _rank(self, max_runs: int) -> list[_Run]:
         """Return the least valuable runs in the order of eviction. Among equal ones, the oldest comes first."""
         rows = slice(len(self._runs))
-        values = self._history.model.estimate_values(self._classes[rows], self._times[rows], self._now)
+        values = self.estimate_values(self._classes[rows], self._times[rows])
         values *= 1 + _TIE_BREAK * (self._releases[rows] - self._releases[0])
         chosen = values.argpartition(max_runs)[:max_runs] if max_runs < len(values) else np.arange(len(values))
         return list(map(self._runs.__getitem__, chosen[values[chosen].argsort()].tolist()))

@@ -1,0 +1,127 @@
+"""Predicts the hit ratio that a pool would have at other sizes. Pure.
+
+A fixed fraction of all keys, chosen by hash, passes through a miniature pool of each size, which evicts by the real policy's
+estimates. A prediction is the measured hit ratio plus the difference between two miniatures, so their common error cancels.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from itertools import compress, repeat
+from operator import attrgetter
+from zlib import crc32
+
+import numpy as np
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.eviction import Policy
+from kvferry.kvstore.holds import Block
+from kvferry.node import PredictedHitRatio
+
+__all__ = ["SIZE_FACTORS", "HitPredictor"]
+
+SIZE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
+_ACTUAL, _ABSENT = SIZE_FACTORS.index(1.0), len(SIZE_FACTORS)
+# The miniature of the actual size has at most this many keys.
+_MAX_SAMPLED = 1024
+# The miniatures evict once this fraction of that one has been added.
+_BATCH_FRACTION = 1 / 64
+_TIE_BREAK = 1e-13  # relative value that a key gains for each key that was released before it
+_get_key: Callable[[Block], BlockKey] = attrgetter("key")
+
+
+class HitPredictor:
+    """Follows a pool of ``num_blocks`` blocks that evicts by ``policy``. Its memory does not depend on the pool's size.
+
+    Attributes:
+        half_life_seconds: The time after which a lookup has half of its weight.
+    """
+
+    def __init__(self, num_blocks: int, policy: Policy) -> None:
+        self.half_life_seconds = 1800.0
+        self._policy = policy
+        self._size = min(num_blocks, _MAX_SAMPLED)
+        self._rate = self._size / num_blocks if num_blocks else 1.0
+        self._max_hash = math.ceil(self._rate * (1 << 32)) - 1
+        num_rows = int((SIZE_FACTORS[-1] + 1 + _BATCH_FRACTION) * self._size) + 1
+        self._row_of: dict[BlockKey, int] = {}
+        self._keys: dict[int, BlockKey] = {}
+        self._num_used_rows = 0
+        self._free_rows: list[int] = []
+        # A key's level is the index of the smallest miniature that has it. All larger ones have it too.
+        self._levels = np.full(num_rows + 1, _ABSENT, np.int8)  # The last row stands for unknown keys.
+        self._classes = np.zeros(num_rows, np.intp)
+        self._times = np.zeros(num_rows)
+        self._sequence = np.zeros(num_rows, np.int64)
+        self._num_released = self._num_pending = 0
+        self._num_asked = self._num_found = self._counted_at = 0.0
+        self._num_found_by_level = np.zeros(_ABSENT + 1)
+
+    def add(self, blocks: Sequence[Block], num_protected: int) -> None:
+        """Follow blocks that the policy has just received. ``num_protected`` other blocks are pinned or retained."""
+        if not (sampled := list(compress(blocks, self._select(map(_get_key, blocks))))[-self._size :]):
+            return
+        rows = np.array(list(map(self._find_row, map(_get_key, sampled))))
+        self._num_pending += int(np.count_nonzero(self._levels[rows]))
+        self._levels[rows] = 0
+        self._classes[rows], self._times[rows] = self._policy.describe(sampled)
+        self._sequence[rows] = np.arange(self._num_released, self._num_released + len(rows))
+        self._num_released += len(rows)
+        if self._num_pending > _BATCH_FRACTION * self._size:
+            self._evict(len(rows), num_protected * self._rate)
+
+    def forget(self, keys: Iterable[BlockKey | None]) -> None:
+        """Stop following blocks whose presence does not depend on the pool's size, such as pinned and deleted ones."""
+        self._drop_rows([self._row_of[key] for key in keys if key in self._row_of])
+
+    def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float) -> None:
+        """Record a lookup, of which the real pool has the first ``num_found`` keys."""
+        weight = 0.5 ** (max(now - self._counted_at, 0.0) / self.half_life_seconds)
+        self._counted_at = now
+        self._num_asked = weight * self._num_asked + len(keys)
+        self._num_found = weight * self._num_found + num_found
+        rows = list(map(self._row_of.get, compress(keys, self._select(keys)), repeat(-1)))
+        self._num_found_by_level *= weight
+        self._num_found_by_level += np.bincount(self._levels[rows], minlength=_ABSENT + 1)
+
+    def predict(self) -> tuple[PredictedHitRatio, ...]:
+        """Return the fraction of the blocks in recent lookups that each size would have had. Empty before the first lookup."""
+        if not self._num_asked:
+            return ()
+        found = self._num_found_by_level[:_ABSENT].cumsum() / self._rate
+        ratios = ((self._num_found + found - found[_ACTUAL]) / self._num_asked).clip(0, 1)
+        return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
+
+    def _select(self, keys: Iterable[BlockKey]) -> Iterable[bool]:
+        return map(self._max_hash.__ge__, map(crc32, keys))
+
+    def _find_row(self, key: BlockKey) -> int:
+        """Return the row of a key, which gets an empty one if it is new."""
+        if (row := self._row_of.get(key)) is None:
+            row = self._row_of[key] = self._free_rows.pop() if self._free_rows else self._num_used_rows
+            self._keys[row], self._num_used_rows = key, max(self._num_used_rows, row + 1)
+        return row
+
+    def _evict(self, num_latest: int, num_protected: float) -> None:
+        """Shrink each miniature to its size. The ``num_latest`` keys go last, since a pool makes room before it stores."""
+        self._num_pending = 0
+        rows = np.flatnonzero(self._levels < _ABSENT)
+        ages = self._num_released - self._sequence[rows]
+        values = self._policy.estimate_values(self._classes[rows], self._times[rows])
+        values[ages <= num_latest] = values.max() + 1
+        values *= 1 - _TIE_BREAK * ages
+        for level in reversed(range(_ABSENT)):
+            is_present = self._levels[rows] <= level
+            rows, values = rows[is_present], values[is_present]
+            if (excess := len(rows) - max(round(SIZE_FACTORS[level] * self._size - num_protected), 0)) > 0:
+                evicted = rows[values.argpartition(excess - 1)[:excess]]
+                self._levels[evicted] = level + 1
+                if level + 1 == _ABSENT:
+                    self._drop_rows(evicted.tolist())
+
+    def _drop_rows(self, rows: list[int]) -> None:
+        for row in rows:
+            del self._row_of[self._keys.pop(row)]
+        self._levels[rows] = _ABSENT
+        self._free_rows += rows
