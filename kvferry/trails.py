@@ -70,6 +70,8 @@ class Feature(StrEnum):
     """One hand-off serves all samples of a request with ``n`` above 1."""
     LEAVING = "leaving"
     """The engine has got SIGTERM, and waits for its requests to be moved."""
+    UNHEALTHY = "unhealthy"
+    """SGLang's ``/ready`` fails because its last ``/health`` did, and not because of a pause."""
     OFFERS = "offers"
     """The engine makes and accepts an :class:`Offer`."""
     SILENT = "silent"

@@ -10,6 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from kvferry.config import Engine
+from kvferry.trails import FEATURES_HEADER
 from tests.fakes.cluster import eventually, serving, stream_events
 
 
@@ -19,8 +20,11 @@ class FakeSglang:
         self.mode, self.num_failures, self.bodies, self.headers = mode, 0, [], {}
         self.result, self.seconds, self.cause = {"text": mode}, 0, "link down"
         self.info = {}  # Overrides what all GET routes return.
+        self.unready_features = None  # With these, /ready returns 503.
 
     async def handle(self, request):
+        if request.path == "/ready" and self.unready_features is not None:
+            return web.Response(status=503, headers={FEATURES_HEADER: self.unready_features})
         if request.method == "GET":
             load = {"timestamp": time.time(), "num_running_reqs": 0, "num_used_tokens": 40, "max_total_num_tokens": 160}
             flags = {"mode": self.mode, "bootstrap_port": 9001, "transfer_backend": "kvferry"}
@@ -81,6 +85,14 @@ async def test_failed_transfer_is_retried_twice_in_new_rooms(stream):
         assert "link down" in failed.text
         assert "link down" not in served.text
         assert len({body["bootstrap_room"] for body in decode.bodies}) == 6
+
+
+async def test_only_a_pause_is_shown_as_paused():
+    async with serve_pair() as (cluster, _, decode):
+        [record] = [each for each in cluster.router.cluster.registry.records.values() if each.instance.role.decodes]
+        for features, state in (("resume", (True, True)), ("resume, leaving", (False, False)), ("unhealthy", (True, False))):
+            decode.unready_features = features
+            await eventually(lambda state=state: (record.is_ready, record.is_paused) == state, features, 60)
 
 
 async def test_decode_instance_never_serves_alone():

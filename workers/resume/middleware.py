@@ -44,7 +44,8 @@ class Adapter(Protocol):
     def start(self, middleware: ResumeMiddleware) -> set[Feature]:
         """Hook into the engine, which is ready, and return what it can do. This is called once, on the event loop."""
 
-    def is_leaving(self) -> bool: ...
+    def list_conditions(self) -> list[Feature]:
+        """Return what holds only for now, such as that the engine is leaving."""
 
     def can_record(self, path: str) -> bool: ...
 
@@ -76,7 +77,7 @@ class ResumeMiddleware:
             self._features = self._adapter.start(self)
         action, trail_id, offer, *_ = *_get_header(scope, _ACTION_HEADER).split(" ", 2), "", ""
         if scope["path"].endswith(("/health", "/ready")):
-            features = [*self._features, Feature.LEAVING] if self._adapter.is_leaving() else self._features
+            features = [*self._features, *self._adapter.list_conditions()]
             await self._app(scope, receive, _add_header(send, FEATURES_HEADER, ", ".join(sorted(features))))
         elif action not in tuple(Action) or not self._is_recordable(scope["path"]):
             await self._app(scope, receive, send)

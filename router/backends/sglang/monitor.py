@@ -19,10 +19,11 @@ from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedErr
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
-from kvferry.router.blame import HungError, RolloutError, UnexplainedError, recast
+from kvferry.router.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
 from kvferry.router.cluster import Cluster
 from kvferry.router.instances import SGLANG, Pair
 from kvferry.router.lag import running_timeout
+from kvferry.trails import Feature
 from kvferry.types import Role
 
 __all__ = ["Monitor"]
@@ -31,6 +32,9 @@ _CHECK_SECONDS = 5.0
 _FIRST_CHECK_SECONDS = 30.0
 _DEFAULT_EVENTS_ENDPOINT = "tcp://*:5557"
 _SHARED_SETTINGS = ("page_size", "disaggregation_transfer_backend")
+# The other reasons for which /ready returns 503. Only the plug-in tells them apart: a /health during a pause would time out, and
+# leave the instance marked as unhealthy.
+_NOT_PAUSED = (Feature.LEAVING, Feature.UNHEALTHY)
 # How kvferry's transfer backend refuses a hand-off.
 _OTHER_WEIGHTS, _OTHER_ADAPTER, _OTHER_TOKENS = (
     "weights of the instances differ",
@@ -68,7 +72,7 @@ class Monitor(ProxyMonitor):
         return max(self._num_initial_ranks, len(self.rank_loads))
 
     async def check(self) -> None:
-        """Run one health check. Raises KvferryError if the instance is down, hung, in the wrong mode or unable to hand off."""
+        """Run a health check. Raises KvferryError if the instance is down, leaving, hung, misconfigured or unable to hand off."""
         try:
             is_paused = await self._check()
         except OverloadedError:
@@ -79,6 +83,8 @@ class Monitor(ProxyMonitor):
                 self._cluster.report_stall(self.client.name, error)
             raise
         self._is_hung = False
+        if Feature.LEAVING in self.features:
+            raise StoppingError("SGLang is shutting down", where=self._where)
         if self._unidentified and not is_paused:
             raise FingerprintMismatchError("the weights are unidentified", where=self._where, why=self._unidentified)
 
@@ -110,8 +116,8 @@ class Monitor(ProxyMonitor):
                 if not self._settings:
                     await self._read_settings()
                 with await self.client.open("/ready", {}, allowed=(503,)) as response:
-                    is_paused = response.status == 503
                     self._read_features(response.headers)
+                    is_paused = response.status == 503 and self.features.isdisjoint(_NOT_PAUSED)
                 await self.list_models(self.client.key.get_headers())
                 await self._read_weights()
                 started = self._cluster.clock.now()

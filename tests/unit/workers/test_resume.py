@@ -63,8 +63,8 @@ class Adapter:
     def start(self, middleware):
         return {Feature.RESUME}
 
-    def is_leaving(self):
-        return False
+    def list_conditions(self):
+        return []
 
     def can_record(self, path):
         return True

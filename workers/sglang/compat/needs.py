@@ -221,7 +221,7 @@ RESUME = _list_needs(
     {
         f"{_TOKENIZER}TokenizerManager.": "generate_request(obj) _send_one_request(tokenized_obj) "
         "_send_batch_request(tokenized_objs) rid_to_state incremental_streaming_output gracefully_exit "
-        "_handle_batch_output(recv_obj) config_value",
+        "_handle_batch_output(recv_obj) config_value is_pause is_healthy",
         f"{_TOKENIZER}ReqState.": "obj finished output_ids output_token_logprobs output_top_logprobs request_stats",
         "managers.io_struct:BatchStrOutput.": "rids output_strs completion_tokens",
         _SCHEDULER: "_add_request_to_queue(req) batch_result_processor max_req_len",

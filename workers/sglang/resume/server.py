@@ -50,9 +50,10 @@ class ServerAdapter:
     def start(self, _: ResumeMiddleware) -> set[Feature]:
         return {Feature.RESUME, Feature.OFFERS} if self._make_offer else {Feature.RESUME}
 
-    def is_leaving(self) -> bool:
-        """After SIGTERM, SGLang waits for its requests by itself."""
-        return bool(self._manager.gracefully_exit)
+    def list_conditions(self) -> list[Feature]:
+        if self._manager.gracefully_exit:  # After SIGTERM, SGLang waits for its requests by itself.
+            return [Feature.LEAVING]
+        return [] if self._manager.is_pause or self._manager.is_healthy() else [Feature.UNHEALTHY]
 
     def can_record(self, path: str) -> bool:
         """A response that calls the server's own tools would call them again."""

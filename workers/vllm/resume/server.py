@@ -92,8 +92,8 @@ class ServerAdapter:
         intercept(client.engine_core, "add_request_async", self._submit)
         return features | {Feature.RESUME}
 
-    def is_leaving(self) -> bool:
-        return self._is_leaving
+    def list_conditions(self) -> list[Feature]:
+        return [Feature.LEAVING] if self._is_leaving else []
 
     def can_record(self, path: str) -> bool:
         """A response that calls the server's own tools would call them again."""
