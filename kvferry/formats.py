@@ -30,11 +30,22 @@ _HINTS = {
 
 def find_handoff_differences(ours: Fingerprint, theirs: Fingerprint) -> list[FieldDifference]:
     """Return the differences between two fingerprints that prevent a hand-off."""
-    found = fingerprint_differences(strip_placement(ours), strip_placement(theirs))
+    found = [*map(_shorten_traits, fingerprint_differences(strip_placement(ours), strip_placement(theirs)))]
     here, there = _BLOCK_SIZE.search(ours.dtype), _BLOCK_SIZE.search(theirs.dtype)
     if here and there and here[1] != there[1] and not (has_token_rows(ours) and has_token_rows(theirs)):
         found.insert(0, FieldDifference(_BLOCK_SIZE_FLAG, here[1], there[1]))
     return found
+
+
+def _shorten_traits(difference: FieldDifference) -> FieldDifference:
+    """Reduce a difference in the dtype of vLLM fingerprints, which lists all traits of the KV, to the traits that differ."""
+    ours, theirs = difference.ours.split(", "), difference.theirs.split(", ")
+    if difference.field != "dtype" or not ours[1:2] == theirs[1:2] == ["vLLM's"]:
+        return difference
+    if ours[0] != theirs[0]:  # Other traits, such as the kernels' packing, follow from it.
+        return FieldDifference("--dtype", ours[0], theirs[0])
+    here, there = (", ".join(each for each in one if each not in other) for one, other in ((ours, theirs), (theirs, ours)))
+    return FieldDifference("dtype", here or "the default", there or "the default") if here or there else difference
 
 
 def suggest_fix(found: list[FieldDifference], default: str) -> str:
@@ -43,7 +54,8 @@ def suggest_fix(found: list[FieldDifference], default: str) -> str:
         return f"Use the same {_BLOCK_SIZE_FLAG} on both sides, because this KV format can be copied only in whole blocks."
     differing = {clause for each in found for clause in set(each.ours.split(", ")) ^ set(each.theirs.split(", "))}
     hints = [hint for start, hint in _HINTS.items() if any(clause.startswith(start) for clause in differing)]
-    return hints[0] if hints else default
+    flags = sorted(each.partition(" ")[0] for each in (*differing, *(each.field for each in found)) if each.startswith("--"))
+    return hints[0] if hints else f"Use the same {flags[0]} on both sides." if flags else default
 
 
 def with_token_order(layout: Layout, fingerprint: Fingerprint) -> Layout:

@@ -53,7 +53,7 @@ _DESCRIPTORS = 3
 _SHM = Path("/dev/shm")  # noqa: S108 - only unnamed files are created there
 _CHUNK_BYTES = 64 << 20  # The unit of work for a thread, and of spreading over NUMA nodes.
 _MAX_BLOCKING_TOUCH_BYTES = 4 << 30
-_HINT = "Reduce --pool-bytes or --store-bytes"
+_HINT = "Reduce --pool-bytes"
 
 # Large arenas are created one at a time, so that each sees what the others have left of the memory.
 _creating = threading.Lock()

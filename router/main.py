@@ -116,7 +116,7 @@ async def _serve(config: RouterConfig) -> None:
 
 async def _serve_admin(router: Router, address: str, stack: AsyncExitStack) -> None:
     server = await rpc.new_server([create_grpc_handlers(router.admin, router.authenticator)])
-    router.admin.grpc_address = rpc.bind(server, address)
+    router.admin.grpc_address = rpc.bind(server, address, flag="--admin-listen")
     await server.start()
     stack.push_async_callback(server.stop, _STOP_SECONDS)
     log.info("admin API on %s", router.admin.grpc_address)
@@ -136,7 +136,7 @@ async def _open_directory(config: RouterConfig, stack: AsyncExitStack) -> Direct
     stack.callback(asyncio.create_task(clock.run()).cancel)
     directory = EmbeddedDirectory(clock)
     server = await rpc.new_server([DirectoryService(directory).handlers()])
-    target = rpc.bind(server, config.directory_listen)
+    target = rpc.bind(server, config.directory_listen, flag="--directory-listen")
     await server.start()
     stack.push_async_callback(server.stop, _STOP_SECONDS)
     log.info("directory on %s", target)

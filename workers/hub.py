@@ -11,7 +11,7 @@ from pathlib import Path
 
 from kvferry.errors import ModelFilesError
 
-__all__ = ["WEIGHTS", "cached", "download", "is_name", "name_of"]
+__all__ = ["WEIGHTS", "cached", "download", "is_name", "name_of", "repository_of"]
 
 WEIGHTS = ("config.json", "*.safetensors", "*.safetensors.index.json")
 """Patterns for the configuration and weight files, which any engine that runs a model has downloaded."""
@@ -62,5 +62,11 @@ def download(name: str) -> Path:
 
 def name_of(path: Path) -> str:
     """Return the model name that clients use: the directory name, or NAME for a cached Hub snapshot of OWNER/NAME."""
+    return (repository_of(path) or path.name).rpartition("/")[2]
+
+
+def repository_of(path: Path) -> str | None:
+    """Return OWNER/NAME if ``path`` is a snapshot in the Hub's cache."""
     folder = path.parent.parent.name  # Hub cache paths end in models--OWNER--NAME/snapshots/REVISION.
-    return folder.rpartition("--")[2] if path.parent.name == "snapshots" and folder.startswith("models--") else path.name
+    is_snapshot = path.parent.name == "snapshots" and folder.startswith("models--")
+    return folder.removeprefix("models--").replace("--", "/") if is_snapshot else None

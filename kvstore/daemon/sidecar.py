@@ -28,7 +28,7 @@ from kvferry.clock import SystemClock
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
 from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
-from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
+from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
@@ -138,7 +138,7 @@ class Sidecar:
             services: list[rpc.Handlers] = [routed, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
             max_connections = open_files.count_control_connections()
             server = await rpc.new_server(services, node.refusals.at(Port.CONTROL), max_connections=max_connections)
-            node.control = rpc.bind(server, config.listen, config.advertise)
+            node.control = rpc.bind(server, config.listen, config.advertise, flag="--listen")
             await server.start()
             self._servers.push_async_callback(server.stop, _STOP_SECONDS)
             fields = logs.shown(address=node.address, control=node.control, data=node.endpoint.tcp, unix=primary.sockets.path)
@@ -230,7 +230,11 @@ class Sidecar:
         if is_only and config.disk_dir:
             further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
             disk_dirs += takewhile(Path.is_dir, further)
-        pool = await self._ensure_pool(CachePool, name, config, disk_dirs, find_nodes(pci_address, is_shared=num_ranks > 1))
+        try:
+            pool = await self._ensure_pool(CachePool, name, config, disk_dirs, find_nodes(pci_address, is_shared=num_ranks > 1))
+        except MemoryUnavailableError as error:  # The engine raises this, where the setting may have either spelling.
+            hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
+            raise MemoryUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
         if pool.node.arena_bytes < config.pool_bytes:
             log.warning("%s was sized for fewer ranks; restart the sidecar to give it --store-bytes for each", pool.node.address)
         return pool

@@ -21,7 +21,8 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from kvferry import security
-from kvferry.errors import ConfigError, InternalError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
+from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
+from kvferry.listen_errors import explain_listen_failure
 from kvferry.node import Refusal
 from kvferry.proto.codec.errors import from_rpc_error, to_status
 from kvferry.proto.codec.places import Places
@@ -213,11 +214,12 @@ async def stream(
             running.cancel()
 
 
-def bind(server: grpc.aio.Server, address: str, advertise: str = "") -> str:
+def bind(server: grpc.aio.Server, address: str, advertise: str = "", *, flag: str = "") -> str:
     """Listen on ``HOST:PORT`` or ``unix:PATH``, and return the target for clients. Raises ConfigError if binding fails.
 
     Port 0 selects a free port. ``advertise`` overrides the returned target; port 0 in it stands for the bound port.
     A TCP port requires mTLS if the process has credentials. A Unix socket relies on its file permissions.
+    ``flag`` names the setting that the address comes from, for the error.
     """
     credentials = security.get_credentials()
     try:
@@ -227,7 +229,7 @@ def bind(server: grpc.aio.Server, address: str, advertise: str = "") -> str:
         else:
             port = _guards[server].add_secure_port(server, address, credentials)
     except RuntimeError as error:
-        raise ConfigError(f"cannot listen on {address}", why=str(error), hint="Is it in use? Choose another address.") from error
+        raise explain_listen_failure(address, flag, str(error)) from error
     if address.startswith("unix:"):
         return address
     host, _, wanted = (advertise or address).rpartition(":")

@@ -173,6 +173,7 @@ def test_an_occupied_port_is_one_line_and_leaves_nothing(tmp_path: Path) -> None
         for flag in ("--listen", "--data-listen"):
             line = refusal(f"--socket-dir={tmp_path / 's'}", f"{flag}=127.0.0.1:{port}", "--pool-bytes=1MiB")
             assert f"cannot listen on 127.0.0.1:{port}" in line
+            assert f"the port is in use. Choose another {flag}" in line
             assert list((tmp_path / "s").iterdir()) == []
 
 

@@ -23,7 +23,7 @@ from kvferry.errors import ConfigError, Stage, Where
 from kvferry.kvstore.numa import reset_memory_policy
 from kvferry.options import ENV_PREFIX, environment_of_children
 from kvferry.workers.session import guard
-from kvferry.workers.session.sidecar_options import format_flags, format_value, normalize_options
+from kvferry.workers.session.sidecar_options import format_flags, format_value, name_settings, normalize_options
 
 __all__ = ["SECRET_OPTIONS", "EmbeddedSidecar", "SidecarProcess", "locate_scratch"]
 
@@ -109,7 +109,7 @@ class SidecarProcess:
                 else:
                     lifeline = _create_scratch(self._scratch, stack)
                 self._keep_running((lifeline,))
-            why = self._last_line.removeprefix("kvferry: ") or why
+            why = name_settings(self._last_line.removeprefix("kvferry: ")) or why
         except (OSError, ValueError, subprocess.CalledProcessError) as error:
             why = str(error)
         finally:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterator, Mapping
 from functools import cache
 
 from kvferry.config import DaemonConfig
 from kvferry.options import Option, grouped_options
 
-__all__ = ["format_flags", "format_value", "list_options", "normalize_options", "parse_sidecar_setting"]
+__all__ = ["format_flags", "format_value", "list_options", "name_settings", "normalize_options", "parse_sidecar_setting"]
 
 _RESERVED = ("ready_fd", "die_with_parent", "log_format")
 
@@ -40,6 +41,16 @@ def normalize_options(options: Mapping[str, object]) -> dict[str, object]:
 def format_flags(options: Mapping[str, object]) -> Iterator[str]:
     for name, value in options.items():
         yield f"--{name.replace('_', '-')}={format_value(value)}"
+
+
+def name_settings(message: str) -> str:
+    """Add to each of the sidecar's flags in ``message`` its name as a setting, which is what the caller wrote."""
+
+    def name(flag: re.Match[str]) -> str:
+        setting = flag[1].replace("-", "_")
+        return f"{setting} ({flag[0]})" if setting in list_options() else flag[0]
+
+    return re.sub(r"(?<![\w(-])--([a-z][a-z-]*)(?![\w=-])", name, message)
 
 
 def format_value(value: object) -> str:

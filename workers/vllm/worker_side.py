@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -29,6 +30,7 @@ from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
 from kvferry.workers.vllm.compat.check import check_worker
 from kvferry.workers.vllm.compat.polling import IdleAffinity
 from kvferry.workers.vllm.compat.runtime import find_caller
+from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.device_cache import DeviceCache
 from kvferry.workers.vllm.extras import choose_shards, localize_listener
@@ -379,7 +381,7 @@ def _describe(engine: VllmConfig, model_dir: Path, layout: Layout, fingerprint: 
     return WorkerInfo(
         role=_ROLES[engine.kv_transfer_config.kv_role],
         target="",
-        model=model.served_model_name or model.model,
+        model=find_served_name(model.served_model_name or model.model, sys.argv),
         model_dir=str(model_dir),
         context=model.max_model_len,
         layout=layout,

@@ -10,8 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from kvferry import open_files, security
-from kvferry.errors import ConfigError, KvferryError, Reason
+from kvferry.errors import KvferryError, Reason
 from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.listen_errors import explain_listen_failure
 from kvferry.node import Port, Refusal
 from kvferry.transfer.protocol.sockets import FRAME_SECONDS, parse_host_port
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Hello, StartTls, decode, decode_head
@@ -22,7 +23,6 @@ log = logging.getLogger(__name__)
 
 _MAX_PENDING = 1024
 _RETRY_SECONDS = 0.05
-_HINT = "Choose another --data-listen; port 0 takes a free one."
 
 _Service = Callable[[socket.socket, Callable[[Reason | Refusal], None]], None]
 """Takes a connection, and the function that counts its refusal."""
@@ -41,7 +41,7 @@ class DataPort:
             )
         except (OSError, ValueError) as error:
             why = getattr(error, "strerror", None) or str(error)
-            raise ConfigError(f"cannot listen on {listen}", why=why, hint=_HINT) from error
+            raise explain_listen_failure(listen, "--data-listen", why) from error
         self._socket.setblocking(False)
         self.bound_host, port = self._socket.getsockname()[:2]
         self.services: dict[str, _Service] = {}  # targets that are not pools, by node name

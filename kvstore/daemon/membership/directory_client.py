@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from kvferry.control import Announce, Empty
-from kvferry.errors import ConfigError
+from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, InventoryDigest, InventoryReport, Replica
 from kvferry.node import NodeInfo
@@ -17,6 +17,7 @@ from kvferry.types import NodeAddress
 __all__ = ["ClosableDirectory", "GrpcDirectory", "open_directory"]
 
 _CALL_SECONDS = 2.0
+_HTTP_SERVER = "http1.x server"  # In gRPC's error.
 
 
 class ClosableDirectory(Directory, Protocol):
@@ -33,7 +34,13 @@ class GrpcDirectory:
         self._call_seconds = call_seconds
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
-        await rpc.call(self._channel, api.ANNOUNCE, Announce(node, ttl_seconds), self._call_seconds, self._peer)
+        try:
+            await rpc.call(self._channel, api.ANNOUNCE, Announce(node, ttl_seconds), self._call_seconds, self._peer)
+        except PeerUnavailableError as error:
+            if _HTTP_SERVER not in error.why:
+                raise
+            hint = "Set directory (--directory) to the router's --directory-listen address, not to its --port."
+            raise PeerUnavailableError("this is not a directory", where=error.where, why="it speaks HTTP", hint=hint) from error
 
     async def withdraw(self, address: NodeAddress) -> None:
         await rpc.call(self._channel, api.WITHDRAW, address, self._call_seconds, self._peer)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
 import select
 import socket
+from unittest.mock import patch
 
 import pytest
 
 from kvferry.errors import ConfigError
+from kvferry.listen_errors import explain_listen_failure
 from kvferry.router.main import _listen
+from kvferry.workers.session.sidecar_options import name_settings
 
 
 @pytest.mark.parametrize("seconds", [math.inf, 1e10, 1e-6])
@@ -43,3 +47,13 @@ def test_a_streams_first_event_does_not_wait_for_the_client_to_acknowledge_the_h
         served, _ = listener.accept()
         with served:
             assert served.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+
+
+@pytest.mark.parametrize(
+    ("number", "expected"), [(errno.EADDRNOTAVAIL, "not an address of this host"), (errno.EADDRINUSE, "in use")]
+)
+def test_listen_errors_name_the_cause_and_the_setting(number, expected):
+    with patch("socket.socket.bind", side_effect=OSError(number, "")):
+        error = explain_listen_failure("127.0.0.1:7000", "--listen", "Failed to bind")
+    assert expected in error.why
+    assert "listen (--listen)" in name_settings(error.hint)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvferry.formats import find_handoff_differences
+from kvferry.formats import find_handoff_differences, suggest_fix
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.layout import FUSED, NHD, DType, Layout, differences
@@ -40,3 +40,15 @@ def test_only_known_page_formats_are_resharded(packing, extra, fields):
     placements = ("32 tokens a block", "64 tokens a block, heads 0 to 3 of 8, layers 0 to 1 of 4")
     ours, theirs = (Fingerprint("m", "1", f"float16, vLLM's, {packing}, {each}{extra}") for each in placements)
     assert [found.field for found in find_handoff_differences(ours, theirs)] == fields
+
+
+@pytest.mark.parametrize(
+    ("theirs", "why", "flag"),
+    [
+        ("bfloat16, vLLM's, amx", "--dtype: float32 here, bfloat16 there", "--dtype"),
+        ("float32, vLLM's, vec, --kv-cache-dtype fp8", "dtype: the default here, --kv-cache-dtype fp8 there", "--kv-cache-dtype"),
+    ],
+)
+def test_a_mismatch_names_the_flag_that_differs(theirs, why, flag):
+    found = find_handoff_differences(Fingerprint("m", "1", "float32, vLLM's, vec"), Fingerprint("m", "1", theirs))
+    assert ([*map(str, found)], suggest_fix(found, "")) == ([why], f"Use the same {flag} on both sides.")

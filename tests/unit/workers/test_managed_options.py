@@ -12,7 +12,7 @@ from kvferry.types import Role
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts, complete_options
 from kvferry.workers.session.sidecar_options import format_flags
 from kvferry.workers.vllm import managed
-from kvferry.workers.vllm.compat.server import find_api_server
+from kvferry.workers.vllm.compat.server import find_api_server, find_served_name
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.topology import Topology
 
@@ -108,6 +108,13 @@ def test_socket_dir_is_temporary_unless_it_is_given():
 )
 def test_api_server_is_read_from_the_command_line(command, server):
     assert find_api_server(command.split(), dp_index=6) == server
+
+
+def test_an_offline_hub_model_keeps_its_name():
+    snapshot = "/hub/models--acme--tiny/snapshots/0123"
+    assert find_served_name(snapshot, ["vllm", "serve", "acme/tiny"]) == "acme/tiny"
+    assert find_served_name(snapshot, ["vllm", "serve", snapshot]) == snapshot
+    assert find_served_name("alias", ["vllm", "serve", "--config", "file"]) == "alias"
 
 
 def test_flags_override_vllms_configuration_file(tmp_path):

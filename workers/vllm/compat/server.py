@@ -10,9 +10,10 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvferry.workers.hub import repository_of
 from kvferry.workers.session.managed_options import ApiServer
 
-__all__ = ["find_api_server"]
+__all__ = ["find_api_server", "find_served_name"]
 
 _SERVER_MODULE = re.compile(r"vllm/entrypoints/.*api_server")
 
@@ -43,6 +44,15 @@ def find_api_server(argv: Sequence[str], dp_index: int = 0) -> ApiServer | None:
         first = flags.data_parallel_start_rank
         offset = dp_index % flags.data_parallel_size_local if first is None else dp_index - first
     return ApiServer(flags.host or "", flags.port + offset, bool(flags.ssl_certfile))
+
+
+def find_served_name(configured: str, argv: Sequence[str]) -> str:
+    """Return the model's name in the API, given that in the engine's configuration.
+
+    With HF_HUB_OFFLINE, vLLM puts the path of a Hub model's snapshot there, while its API keeps the name on the command line.
+    """
+    is_given = any(word.endswith(configured) for word in argv)
+    return configured if is_given else repository_of(Path(configured)) or configured
 
 
 def _normalize(word: str) -> str:
