@@ -99,6 +99,29 @@ TABLE: tuple[Metric, ...] = (
     Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),
     Metric("tokens", Kind.COUNTER, ("kind",), "Prompt and completion tokens of finished requests."),
     Metric("missed_tokens", Kind.COUNTER, ("model", "cause"), "Prompt tokens that no cache had, by the cause of the miss."),
+    Metric(
+        "fleet_prompt_tokens", Kind.COUNTER, ("model",), "Prompt tokens that the instances report, whichever router sent them."
+    ),
+    Metric(
+        "fleet_saved_tokens",
+        Kind.COUNTER,
+        ("model", "source"),
+        "Those of them that a cache had, by source: engine, memory, disk, peer or objects.",
+    ),
+    Metric("fleet_saved_seconds", Kind.COUNTER, ("model", "source"), "Estimated prefill time of the saved tokens."),
+    Metric(
+        "fleet_lost_seconds",
+        Kind.COUNTER,
+        ("model", "seen_by", "cause"),
+        "Estimated prefill time of missed tokens. The two views overlap: router has this router's requests, and store all "
+        "lookups in the sidecars' stores.",
+    ),
+    Metric(
+        "fleet_predicted_hit_ratio",
+        Kind.GAUGE,
+        ("size_factor",),
+        "Predicted hit ratio of the stores' memory at a multiple of its size, weighted by their lookups.",
+    ),
     Metric("handoffs", Kind.COUNTER, ("path", "outcome"), "Finished KV hand-offs from prefill to decode, by data path."),
     Metric("handoff_bytes", Kind.COUNTER, ("path",), "KV bytes transferred by hand-offs."),
     Metric("handoff_seconds", Kind.HISTOGRAM, ("path",), "Time during which a hand-off had data in flight.", _SECONDS),

@@ -10,7 +10,7 @@ from kvferry.errors import Stage
 from kvferry.handoff import DataEndpoint, HandoffRecord
 from kvferry.keys import Fingerprint
 from kvferry.layout import Axis, Layout
-from kvferry.stored import NamespaceUse
+from kvferry.stored import NamespaceUse, Reuse
 from kvferry.types import BlockId, BlockState, GrantId, NodeAddress, OwnerId, Path, PoolCounts, Role
 
 __all__ = [
@@ -313,3 +313,4 @@ class NodeStatus:
     disk_error: str = ""
     reload_error: str = ""
     predicted_hit_ratios: tuple[PredictedHitRatio, ...] = ()
+    reuse: Reuse | None = None

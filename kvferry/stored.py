@@ -10,6 +10,7 @@ from kvferry.keys import BlockKey, Namespace
 from kvferry.types import Pin, RequestId
 
 __all__ = [
+    "STORE_SOURCES",
     "LocateBlocks",
     "LocatedBlocks",
     "Lookup",
@@ -18,10 +19,14 @@ __all__ = [
     "MissCount",
     "MissReason",
     "NamespaceUse",
+    "Reuse",
     "StoredPrompt",
     "StoredPrompts",
     "TierMap",
 ]
+
+STORE_SOURCES = ("memory", "disk", "peer", "objects")
+"""Where a store finds a block, in the order in which it looks. The values are metric labels."""
 
 
 class MissReason(Enum):
@@ -63,13 +68,32 @@ class LookupPart:
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """One prefix cache lookup by a request. ``parts`` covers the requested blocks in token order."""
+    """One prefix cache lookup by a request. ``parts`` covers the requested blocks in token order.
+
+    ``restored`` counts the hits from disk, from peers and from objects, for which it waited ``restore_seconds``. It may be empty.
+    """
 
     request: RequestId
     stage: Stage
     namespace: Namespace
     age_seconds: float
     parts: tuple[LookupPart, ...]
+    restored: tuple[int, ...] = ()
+    restore_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Reuse:
+    """The prompts that an engine has looked up in a pool before their prefill, since the daemon started.
+
+    Attributes:
+        num_hit_blocks: Hits by :data:`STORE_SOURCES`.
+        block_seconds: The recent prefill time of a block, or 0 if none was measured.
+    """
+
+    num_blocks: int
+    num_hit_blocks: tuple[int, ...]
+    block_seconds: float
 
 
 @dataclass(frozen=True, slots=True)

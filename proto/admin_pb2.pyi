@@ -112,10 +112,13 @@ class GetClusterResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
     REFRESH_SECONDS_FIELD_NUMBER: _builtins.int
+    WHOLE_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     num_requests_running: _builtins.int
     refresh_seconds: _builtins.float
     """How long the router caches what sidecars report. It grows with the cluster. Actions clear the cache."""
+    whole: _builtins.bool
+    """As `whole` in /ready, but also true for a router that only observes KV stores."""
     @_builtins.property
     def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -135,10 +138,11 @@ class GetClusterResponse(_message.Message):
         warnings: _abc.Iterable[Global___ClusterWarning] | None = ...,
         links: _abc.Iterable[Global___Link] | None = ...,
         refresh_seconds: _builtins.float = ...,
+        whole: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "models", b"models", "num_requests_running", b"num_requests_running", "ready", b"ready", "refresh_seconds", b"refresh_seconds", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "models", b"models", "num_requests_running", b"num_requests_running", "ready", b"ready", "refresh_seconds", b"refresh_seconds", "warnings", b"warnings", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -151,21 +155,25 @@ class ClusterWarning(_message.Message):
     SEVERITY_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    IS_SECURITY_FIELD_NUMBER: _builtins.int
     severity: _builtins.str
     """"warning" or "error"."""
     instance: _builtins.str
     """Empty if the warning is about the whole cluster."""
     message: _builtins.str
+    is_security: _builtins.bool
+    """Whether it says that authentication or encryption is off."""
     def __init__(
         self,
         *,
         severity: _builtins.str = ...,
         instance: _builtins.str = ...,
         message: _builtins.str = ...,
+        is_security: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "message", b"message", "severity", b"severity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "is_security", b"is_security", "message", b"message", "severity", b"severity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -888,10 +896,13 @@ class TierUsage(_message.Message):
     TIER_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
+    IS_UNKNOWN_FIELD_NUMBER: _builtins.int
     tier: _builtins.str
     """"engine" (the KV cache of an engine that allocates its own blocks), "host", "disk" or "object"."""
     note: _builtins.str
     """What the counts and the map leave out, if anything."""
+    is_unknown: _builtins.bool
+    """Whether the router cannot see which blocks are cached. `note` says why."""
     @_builtins.property
     def counts(self) -> Global___BlockCounts:
         """The object tier has no capacity and no map. Its `cached` counts this instance's uploads."""
@@ -902,10 +913,11 @@ class TierUsage(_message.Message):
         tier: _builtins.str = ...,
         counts: Global___BlockCounts | None = ...,
         note: _builtins.str = ...,
+        is_unknown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "note", b"note", "tier", b"tier"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "is_unknown", b"is_unknown", "note", b"note", "tier", b"tier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1098,6 +1110,131 @@ class TimeSample(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttft_p99_seconds) -> _WhichOneofReturnType__ttft_p99_seconds | None: ...
 
 Global___TimeSample: _TypeAlias = TimeSample  # noqa: Y015
+
+@_typing.final
+class GetSavingsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSavingsRequest: _TypeAlias = GetSavingsRequest  # noqa: Y015
+
+@_typing.final
+class GetSavingsResponse(_message.Message):
+    """Totals of what the instances report, whichever router sent the requests. They start with the instances that ran when this
+    router was first asked, and keep what an instance had reported before it left.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
+    SAVED_FIELD_NUMBER: _builtins.int
+    REQUEST_MISSES_FIELD_NUMBER: _builtins.int
+    STORE_MISSES_FIELD_NUMBER: _builtins.int
+    PREDICTIONS_FIELD_NUMBER: _builtins.int
+    STORE_BYTES_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    num_prompt_tokens: _builtins.int
+    store_bytes: _builtins.int
+    """The memory of those stores, at the size factor 1."""
+    @_builtins.property
+    def saved(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenShare]:
+        """By source: "engine", "memory", "disk", "peer" and "objects"."""
+
+    @_builtins.property
+    def request_misses(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenShare]:
+        """By cause, largest first, for the requests that went through this router."""
+
+    @_builtins.property
+    def store_misses(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenShare]:
+        """By cause, largest first, for all lookups in the sidecars' stores. A store knows fewer causes than the router."""
+
+    @_builtins.property
+    def predictions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SizePrediction]:
+        """The mean over the stores, weighted by their lookups. The smallest size comes first."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the totals leave out, if anything."""
+
+    def __init__(
+        self,
+        *,
+        num_prompt_tokens: _builtins.int = ...,
+        saved: _abc.Iterable[Global___TokenShare] | None = ...,
+        request_misses: _abc.Iterable[Global___TokenShare] | None = ...,
+        store_misses: _abc.Iterable[Global___TokenShare] | None = ...,
+        predictions: _abc.Iterable[Global___SizePrediction] | None = ...,
+        store_bytes: _builtins.int = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["notes", b"notes", "num_prompt_tokens", b"num_prompt_tokens", "predictions", b"predictions", "request_misses", b"request_misses", "saved", b"saved", "store_bytes", b"store_bytes", "store_misses", b"store_misses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSavingsResponse: _TypeAlias = GetSavingsResponse  # noqa: Y015
+
+@_typing.final
+class TokenShare(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    NUM_TOKENS_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    description: _builtins.str
+    num_tokens: _builtins.int
+    seconds: _builtins.float
+    """The estimated time to prefill these tokens. Absent until an instance of their model has been timed."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        description: _builtins.str = ...,
+        num_tokens: _builtins.int = ...,
+        seconds: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds", b"_seconds", "seconds", b"seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds", b"_seconds", "description", b"description", "name", b"name", "num_tokens", b"num_tokens", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__seconds: _TypeAlias = _typing.Literal["seconds"]  # noqa: Y015
+    _WhichOneofArgType__seconds: _TypeAlias = _typing.Literal["_seconds", b"_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seconds) -> _WhichOneofReturnType__seconds | None: ...
+
+Global___TokenShare: _TypeAlias = TokenShare  # noqa: Y015
+
+@_typing.final
+class SizePrediction(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZE_FACTOR_FIELD_NUMBER: _builtins.int
+    HIT_RATIO_FIELD_NUMBER: _builtins.int
+    size_factor: _builtins.float
+    hit_ratio: _builtins.float
+    def __init__(
+        self,
+        *,
+        size_factor: _builtins.float = ...,
+        hit_ratio: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hit_ratio", b"hit_ratio", "size_factor", b"size_factor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SizePrediction: _TypeAlias = SizePrediction  # noqa: Y015
 
 @_typing.final
 class GetBlockMapRequest(_message.Message):
@@ -1598,10 +1735,13 @@ class ListRequestsRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
     FAILED_ONLY_FIELD_NUMBER: _builtins.int
+    ORDER_BY_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     page_token: _builtins.str
     instance: _builtins.str
     failed_only: _builtins.bool
+    order_by: _builtins.str
+    """"recent" (the default), "duration" or "ttft", each descending."""
     def __init__(
         self,
         *,
@@ -1609,10 +1749,11 @@ class ListRequestsRequest(_message.Message):
         page_token: _builtins.str = ...,
         instance: _builtins.str = ...,
         failed_only: _builtins.bool = ...,
+        order_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_only", b"failed_only", "instance", b"instance", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_only", b"failed_only", "instance", b"instance", "order_by", b"order_by", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1771,20 +1912,24 @@ class RequestStage(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     START_SECONDS_FIELD_NUMBER: _builtins.int
     END_SECONDS_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """"queue", "lookup", "prefill", "transfer" or "decode"."""
+    """"queue", "lookup", "restore" (only from ExplainRequest), "prefill", "transfer", "decode" or "failover"."""
     start_seconds: _builtins.float
     end_seconds: _builtins.float
+    detail: _builtins.str
+    """For a restore, its blocks by tier."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         start_seconds: _builtins.float = ...,
         end_seconds: _builtins.float = ...,
+        detail: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_seconds", b"end_seconds", "name", b"name", "start_seconds", b"start_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "end_seconds", b"end_seconds", "name", b"name", "start_seconds", b"start_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1949,9 +2094,30 @@ Global___ExplainRequestRequest: _TypeAlias = ExplainRequestRequest  # noqa: Y015
 class ExplainRequestResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class MissDescriptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     REQUEST_FIELD_NUMBER: _builtins.int
     LOOKUPS_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    MISS_DESCRIPTIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def request(self) -> Global___RequestRecord:
         """Absent if this router has no record of it."""
@@ -1962,16 +2128,21 @@ class ExplainRequestResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceFailure]: ...
+    @_builtins.property
+    def miss_descriptions(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """What each cause of the request's misses means."""
+
     def __init__(
         self,
         *,
         request: Global___RequestRecord | None = ...,
         lookups: _abc.Iterable[Global___CacheLookup] | None = ...,
         failures: _abc.Iterable[Global___InstanceFailure] | None = ...,
+        miss_descriptions: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "lookups", b"lookups", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "lookups", b"lookups", "miss_descriptions", b"miss_descriptions", "request", b"request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1983,6 +2154,26 @@ class CacheLookup(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RestoredBlocksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     INSTANCE_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
@@ -1991,6 +2182,8 @@ class CacheLookup(_message.Message):
     BLOCK_TOKENS_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     NOT_COMPARED_FIELD_NUMBER: _builtins.int
+    RESTORED_BLOCKS_FIELD_NUMBER: _builtins.int
+    RESTORE_SECONDS_FIELD_NUMBER: _builtins.int
     instance: _builtins.str
     request_id: _builtins.str
     """The ID of the attempt at the engine."""
@@ -2000,8 +2193,13 @@ class CacheLookup(_message.Message):
     block_tokens: _builtins.int
     not_compared: _builtins.str
     """Why other tenants and models were not searched for the missed blocks."""
+    restore_seconds: _builtins.float
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupOutcome]: ...
+    @_builtins.property
+    def restored_blocks(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The hits that came from "disk", "peer" or "objects", and how long the lookup waited for them."""
+
     def __init__(
         self,
         *,
@@ -2013,10 +2211,12 @@ class CacheLookup(_message.Message):
         block_tokens: _builtins.int = ...,
         parts: _abc.Iterable[Global___LookupOutcome] | None = ...,
         not_compared: _builtins.str = ...,
+        restored_blocks: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        restore_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "block_tokens", b"block_tokens", "instance", b"instance", "not_compared", b"not_compared", "parts", b"parts", "request_id", b"request_id", "stage", b"stage", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "block_tokens", b"block_tokens", "instance", b"instance", "not_compared", b"not_compared", "parts", b"parts", "request_id", b"request_id", "restore_seconds", b"restore_seconds", "restored_blocks", b"restored_blocks", "stage", b"stage", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

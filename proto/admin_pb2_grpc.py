@@ -74,6 +74,11 @@ class AdminServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.GetTimeSeriesRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_admin__pb2.GetTimeSeriesResponse.FromString,
                 _registered_method=True)
+        self.GetSavings = channel.unary_unary(
+                '/kvferry.v1.AdminService/GetSavings',
+                request_serializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsResponse.FromString,
+                _registered_method=True)
         self.GetBlockMap = channel.unary_unary(
                 '/kvferry.v1.AdminService/GetBlockMap',
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.GetBlockMapRequest.SerializeToString,
@@ -208,6 +213,13 @@ class AdminServiceServicer(object):
 
     def GetTimeSeries(self, request, context):
         """Return this router's recent throughput, latency and hit ratio.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSavings(self, request, context):
+        """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -362,6 +374,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.GetTimeSeries,
                     request_deserializer=kvferry_dot_proto_dot_admin__pb2.GetTimeSeriesRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_admin__pb2.GetTimeSeriesResponse.SerializeToString,
+            ),
+            'GetSavings': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSavings,
+                    request_deserializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_admin__pb2.GetSavingsResponse.SerializeToString,
             ),
             'GetBlockMap': grpc.unary_unary_rpc_method_handler(
                     servicer.GetBlockMap,
@@ -638,6 +655,33 @@ class AdminService(object):
             '/kvferry.v1.AdminService/GetTimeSeries',
             kvferry_dot_proto_dot_admin__pb2.GetTimeSeriesRequest.SerializeToString,
             kvferry_dot_proto_dot_admin__pb2.GetTimeSeriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSavings(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AdminService/GetSavings',
+            kvferry_dot_proto_dot_admin__pb2.GetSavingsRequest.SerializeToString,
+            kvferry_dot_proto_dot_admin__pb2.GetSavingsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,6 +52,8 @@ class AdminServiceStub:
     """List instances with their health and block counts, prefill first."""
     GetTimeSeries: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetTimeSeriesRequest, _admin_pb2.GetTimeSeriesResponse]
     """Return this router's recent throughput, latency and hit ratio."""
+    GetSavings: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSavingsRequest, _admin_pb2.GetSavingsResponse]
+    """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
     GetBlockMap: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetBlockMapRequest, _admin_pb2.GetBlockMapResponse]
     """Return a map of the blocks in each instance and tier."""
     ListPrefixes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListPrefixesRequest, _admin_pb2.ListPrefixesResponse]
@@ -109,6 +111,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """List instances with their health and block counts, prefill first."""
     GetTimeSeries: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetTimeSeriesRequest, _admin_pb2.GetTimeSeriesResponse]  # type: ignore[assignment]
     """Return this router's recent throughput, latency and hit ratio."""
+    GetSavings: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSavingsRequest, _admin_pb2.GetSavingsResponse]  # type: ignore[assignment]
+    """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
     GetBlockMap: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetBlockMapRequest, _admin_pb2.GetBlockMapResponse]  # type: ignore[assignment]
     """Return a map of the blocks in each instance and tier."""
     ListPrefixes: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListPrefixesRequest, _admin_pb2.ListPrefixesResponse]  # type: ignore[assignment]
@@ -205,6 +209,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetTimeSeriesResponse, _abc.Awaitable[_admin_pb2.GetTimeSeriesResponse]]:
         """Return this router's recent throughput, latency and hit ratio."""
+
+    @_abc_1.abstractmethod
+    def GetSavings(
+        self,
+        request: _admin_pb2.GetSavingsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.GetSavingsResponse, _abc.Awaitable[_admin_pb2.GetSavingsResponse]]:
+        """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
 
     @_abc_1.abstractmethod
     def GetBlockMap(

@@ -798,6 +798,7 @@ class GetStatusResponse(_message.Message):
     DISK_ERROR_FIELD_NUMBER: _builtins.int
     RELOAD_ERROR_FIELD_NUMBER: _builtins.int
     PREDICTED_HIT_RATIOS_FIELD_NUMBER: _builtins.int
+    REUSE_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of hot prefixes replicated to peers since the daemon started."""
     key_salt: _builtins.str
@@ -846,6 +847,10 @@ class GetStatusResponse(_message.Message):
     def predicted_hit_ratios(self) -> _containers.RepeatedCompositeFieldContainer[Global___PredictedHitRatio]:
         """By ascending size. Empty until a cache pool has served a lookup."""
 
+    @_builtins.property
+    def reuse(self) -> Global___Reuse:
+        """Absent for a pool that is not a cache."""
+
     def __init__(
         self,
         *,
@@ -865,10 +870,11 @@ class GetStatusResponse(_message.Message):
         disk_error: _builtins.str = ...,
         reload_error: _builtins.str = ...,
         predicted_hit_ratios: _abc.Iterable[Global___PredictedHitRatio] | None = ...,
+        reuse: Global___Reuse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "info", b"info", "objects", b"objects", "pool", b"pool"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "info", b"info", "objects", b"objects", "pool", b"pool", "reuse", b"reuse"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "disk_error", b"disk_error", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "predicted_hit_ratios", b"predicted_hit_ratios", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "reload_error", b"reload_error", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "disk_error", b"disk_error", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "predicted_hit_ratios", b"predicted_hit_ratios", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "reload_error", b"reload_error", "replicas", b"replicas", "reuse", b"reuse"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1581,12 +1587,19 @@ class Lookup(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
+    RESTORE_SECONDS_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     stage: _builtins.str
     namespace: _builtins.str
     age_seconds: _builtins.float
+    restore_seconds: _builtins.float
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupPart]: ...
+    @_builtins.property
+    def restored(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The hits that came from disk, from peers and from objects, and how long the lookup waited for them."""
+
     def __init__(
         self,
         *,
@@ -1595,14 +1608,47 @@ class Lookup(_message.Message):
         namespace: _builtins.str = ...,
         age_seconds: _builtins.float = ...,
         parts: _abc.Iterable[Global___LookupPart] | None = ...,
+        restored: _abc.Iterable[_builtins.int] | None = ...,
+        restore_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "namespace", b"namespace", "parts", b"parts", "request", b"request", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "namespace", b"namespace", "parts", b"parts", "request", b"request", "restore_seconds", b"restore_seconds", "restored", b"restored", "stage", b"stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Lookup: _TypeAlias = Lookup  # noqa: Y015
+
+@_typing.final
+class Reuse(_message.Message):
+    """The prompts that an engine has looked up in a pool before their prefill, since the daemon started."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_BLOCKS_FIELD_NUMBER: _builtins.int
+    NUM_HIT_BLOCKS_FIELD_NUMBER: _builtins.int
+    BLOCK_SECONDS_FIELD_NUMBER: _builtins.int
+    num_blocks: _builtins.int
+    block_seconds: _builtins.float
+    """The recent prefill time of a block, or 0 if none was measured."""
+    @_builtins.property
+    def num_hit_blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Hits in memory, on disk, on peers and in objects."""
+
+    def __init__(
+        self,
+        *,
+        num_blocks: _builtins.int = ...,
+        num_hit_blocks: _abc.Iterable[_builtins.int] | None = ...,
+        block_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_seconds", b"block_seconds", "num_blocks", b"num_blocks", "num_hit_blocks", b"num_hit_blocks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Reuse: _TypeAlias = Reuse  # noqa: Y015
 
 @_typing.final
 class LookupPart(_message.Message):

@@ -137,7 +137,7 @@ class Router:
         )
 
     async def _get_metrics(self, _: web.Request) -> web.Response:
-        await self._watch.answers()
+        self.admin.update_savings(self.admin.fleet.group([each.pool for each in await self._watch.answers()]))
         self.cluster.gate.update_gauges()
         export_link_metrics(self.admin.links.tracker, self.cluster.metrics)
         views.count_nodes(self.cluster.registry, self.cluster.metrics)

@@ -30,6 +30,7 @@ from kvferry.redact import redact
 from kvferry.router.admission.gate import Gate
 from kvferry.router.backends.base import Backend
 from kvferry.router.blame import may_be_lag
+from kvferry.router.coverage import assess_models
 from kvferry.router.evidence import Evidence
 from kvferry.router.instances import Pair
 from kvferry.router.lag import RunningClock
@@ -54,6 +55,8 @@ _INSTANCES_PER_PROBE = 16
 # How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
 _ABSENCE_SECONDS = 60.0
 _NO_PAIR, _SEE_READY = "no compatible prefill/decode pair is ready", "See /ready for the state of each instance, and retry."
+# Instances that start together are announced and probed a moment apart.
+_MIN_LOGGED_GAP_SECONDS = 3.0
 _MIN_LOGGED_STALL_SECONDS, _STALL_LOG_INTERVAL_SECONDS = 1.0, 10.0
 
 
@@ -85,6 +88,7 @@ class Cluster:
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
         self._logged_mismatches: set[str] = set()
+        self._gaps: dict[str, tuple[str, float]] = {}  # By model: the cause, and since when. Infinity once it is logged.
         self._logged_stall_at = -math.inf
         self.rng = Random()
 
@@ -98,6 +102,7 @@ class Cluster:
                 self._start_probes(backend, tasks)
                 await asyncio.sleep(_POLL_SECONDS)
                 self._log_mismatches()
+                self._log_gaps()
 
     def apply_listing(self, listing: tuple[NodeInfo, ...], backend: Backend) -> None:
         """Update the registry from a directory listing."""
@@ -296,6 +301,21 @@ class Cluster:
         for why in current.keys() - self._logged_mismatches:
             log.warning("%s", current[why])
         self._logged_mismatches = set(current)
+
+    def _log_gaps(self) -> None:
+        """Log when a model's requests cannot be disaggregated, and when they can again."""
+        now, models = self.clock.now(), assess_models(self.registry)
+        for model, (_, since) in self._gaps.items():
+            if since == math.inf and model in models and not models[model].why:
+                log.info("requests are disaggregated again: %s", shown(model=model))
+        before, self._gaps = self._gaps, {}
+        for model, each in models.items():
+            if each.why:
+                since = before[model][1] if model in before and before[model][0] == each.why else now
+                if now - since >= _MIN_LOGGED_GAP_SECONDS:
+                    log.warning("%s", each.why)
+                    since = math.inf
+                self._gaps[model] = each.why, since
 
     def _log_stall(self, seconds: float) -> None:
         if seconds >= _MIN_LOGGED_STALL_SECONDS and self.clock.now() - self._logged_stall_at >= _STALL_LOG_INTERVAL_SECONDS:

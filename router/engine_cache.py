@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import takewhile
 
 import numpy as np
@@ -14,7 +15,7 @@ from kvferry.stored import MapBlocks, TierMap
 from kvferry.transfer import native
 from kvferry.types import PoolCounts
 
-__all__ = ["EngineCache", "hash_blocks"]
+__all__ = ["EngineCache", "PromptTotals", "hash_blocks"]
 
 
 def hash_blocks(parent: Hashable, tokens: Sequence[int] | Tokens, block_size: int) -> list[int]:
@@ -27,6 +28,24 @@ def hash_blocks(parent: Hashable, tokens: Sequence[int] | Tokens, block_size: in
     return [parent := hash((parent, *tokens[end - block_size : end])) for end in ends]
 
 
+@dataclass(frozen=True, slots=True)
+class PromptTotals:
+    """The prompt tokens that an engine has prefilled or found in caches since it started.
+
+    Attributes:
+        reporter: The engine's URL.
+        saved: The tokens that it did not compute, by "engine" and :data:`kvferry.stored.STORE_SOURCES`.
+        token_seconds: Its prefill time per token, or 0 if unknown.
+        num_stored_tokens: Further tokens that it did not compute, which came from some tier of the store.
+    """
+
+    reporter: str
+    num_tokens: int
+    saved: Mapping[str, int]
+    token_seconds: float
+    num_stored_tokens: int = 0
+
+
 class EngineCache:
     """The cached blocks by their :func:`hash_blocks` hash. Engines do not publish block IDs, so slots are assigned here.
 
@@ -35,6 +54,9 @@ class EngineCache:
         num_blocks: The capacity, or 0 if unknown.
         usage: The fraction of the capacity that running requests hold.
         has_events: Whether the engine reports the blocks that it caches.
+        totals: The engine's counters, once they have been read.
+        lacks_totals: How to make the engine report them, if it does not.
+        wants_totals: Set this to have the next health check read them.
     """
 
     def __init__(self) -> None:
@@ -42,6 +64,9 @@ class EngineCache:
         self.num_blocks = self.block_tokens = 0
         self.usage = 0.0
         self.has_events = False
+        self.totals: PromptTotals | None = None
+        self.lacks_totals = ""
+        self.wants_totals = False
         self.clear()
 
     def __len__(self) -> int:

@@ -215,6 +215,14 @@ class Registry:
         """Return whether a decode instance lists this exact model name."""
         return (engine, model, _DECODE) in self._table.listed.groups
 
+    def list_models(self) -> list[tuple[str, str]]:
+        """Return the engine and the name of each model that an instance lists."""
+        return sorted({(engine, model) for engine, model, _ in self._table.listed.groups})
+
+    def is_listed(self, model: str, engine: str, side: int) -> bool:
+        """Return whether a model has a prefill (side 0) or decode (side 1) instance, ready or not."""
+        return bool(self._table.listed.find(engine, model, side))
+
     def get_load(self, name: str) -> int:
         """Return this router's requests in flight at an instance, which may be draining."""
         record = self.records.get(name) or self._draining.get(name)

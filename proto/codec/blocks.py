@@ -48,7 +48,7 @@ def get_fields(value: Any) -> dict[str, Any]:
 def read_fields(cls: type[T], message: Message) -> T:
     """Build a dataclass from the scalar and repeated scalar fields that have the same names in ``message``."""
     values = (getattr(message, name) for name in cls.__annotations__)
-    return cls(*(value if isinstance(value, str | bytes | int) else tuple(value) for value in values))
+    return cls(*(value if isinstance(value, str | bytes | int | float) else tuple(value) for value in values))
 
 
 def write_maps(value: tuple[TierMap, ...]) -> daemon_pb2.MapBlocksResponse:
@@ -159,6 +159,8 @@ def _write_lookup(value: Lookup) -> daemon_pb2.Lookup:
             )
             for part in value.parts
         ],
+        restored=value.restored,
+        restore_seconds=value.restore_seconds,
     )
 
 
@@ -178,6 +180,8 @@ def _read_lookup(message: daemon_pb2.Lookup) -> Lookup:
             )
             for part in message.parts
         ),
+        restored=tuple(message.restored),
+        restore_seconds=message.restore_seconds,
     )
 
 

@@ -43,7 +43,7 @@ from kvferry.node import (
     TierUse,
 )
 from kvferry.proto import daemon_pb2, types_pb2
-from kvferry.proto.codec.blocks import read_use, write_use
+from kvferry.proto.codec.blocks import read_fields, read_use, write_use
 from kvferry.proto.codec.shared import (
     inverse,
     read_address,
@@ -63,6 +63,7 @@ from kvferry.proto.codec.shared import (
     write_ticket,
 )
 from kvferry.proto.codec.store import MAX_STORE_RANKS, read_retention
+from kvferry.stored import Reuse
 from kvferry.types import BlockId, BlockState, Epoch, GrantId, NodeId, OwnerId, Path, PoolCounts, RequestId
 
 __all__ = [
@@ -162,6 +163,7 @@ def write_status(value: NodeStatus) -> daemon_pb2.GetStatusResponse:
         disk_error=value.disk_error,
         reload_error=value.reload_error,
         predicted_hit_ratios=[daemon_pb2.PredictedHitRatio(**asdict(each)) for each in value.predicted_hit_ratios],
+        reuse=daemon_pb2.Reuse(**asdict(value.reuse)) if value.reuse else None,
         key_salt=value.key_salt,
     )
 
@@ -194,6 +196,7 @@ def read_status(message: daemon_pb2.GetStatusResponse) -> NodeStatus:
         disk_error=message.disk_error,
         reload_error=message.reload_error,
         predicted_hit_ratios=tuple(PredictedHitRatio(each.size_factor, each.hit_ratio) for each in message.predicted_hit_ratios),
+        reuse=read_fields(Reuse, message.reuse) if message.HasField("reuse") else None,
         key_salt=message.key_salt,
     )
 

@@ -11,7 +11,9 @@ from kvferry.redact import redact
 from kvferry.router.admin.control.fleet import Member, list_pools
 from kvferry.router.admin.control.usage import describe_member
 from kvferry.router.admin.health import Health, describe_state, get_severity, list_node_warnings
+from kvferry.router.admin.views import is_whole
 from kvferry.router.cluster import Cluster
+from kvferry.router.coverage import list_gaps
 from kvferry.router.registry import Registry
 from kvferry.types import is_probe
 
@@ -56,6 +58,7 @@ def describe_cluster(
         problems.append(("error", "", f"The directory is unreachable: {redact(str(cluster.directory_error))}"))
     if not registry.is_ready() and not registry.is_directory_only():
         problems.append(("error", "", "No instances are ready to serve requests."))
+    problems += [("error", "", f"{gap[0].upper()}{gap[1:]}.") for gap in list_gaps(registry)]
     problems += [("warning", member.name, text) for member in members for text in dict.fromkeys(_list_faults(member))]
     by_cause = {each.cause: each for each in links if each.cause}  # One cause often affects every link.
     problems += [("warning", each.prefill, f"{each.prefill} → {each.decode}: {cause}") for cause, each in by_cause.items()]
@@ -63,6 +66,7 @@ def describe_cluster(
     problems.sort(key=lambda each: each[0] != "error")
     return pb.GetClusterResponse(
         ready=registry.is_ready(),
+        whole=is_whole(registry),
         models=sorted({each.model for each in instances} - {""}),
         warnings=[
             pb.ClusterWarning(severity=level, instance=name, message=text) for level, name, text in problems[:_MAX_WARNINGS]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 
+from kvferry.errors import InvalidRequestError
 from kvferry.handoff import HandoffReport
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
@@ -18,6 +20,20 @@ from kvferry.router.timeline import Span, Timeline
 __all__ = ["FinishedRequest", "RequestLog"]
 
 _MAX_REQUESTS = 2048
+_ORDERS: dict[str, Callable[[FinishedRequest], float]] = {
+    "duration": lambda each: each.seconds,
+    "ttft": lambda each: each.ttft or 0,
+}
+_AGGREGATION_REASONS = {
+    "no_prefill_server": "no prefill instance was available",
+    "not_kept": "the prefill instance did not keep the KV",
+    "several_prompts": "the request has several prompts",
+    "prompt_logprobs": "the request asks for the log probabilities of its prompt",
+    "local_prefill": "a local prefill was expected to be faster",
+    "same_instance": "one instance was chosen for both phases",
+    "stateful": "the request needs state that the decode instance has",
+    "endpoint": "this endpoint cannot be disaggregated",
+}
 
 
 @dataclass(slots=True)
@@ -80,6 +96,10 @@ class RequestLog:
         found = [each for each in self._requests if each.outcome != "ok"] if request.failed_only else list(self._requests)
         if name := request.instance:
             found = [each for each in found if each.pair and name in (each.pair.prefill.label, each.pair.decode.label)]
+        if request.order_by not in ("", "recent"):
+            if request.order_by not in _ORDERS:
+                raise InvalidRequestError("order_by: must be recent, duration or ttft", field="order_by")
+            found.sort(key=_ORDERS[request.order_by], reverse=True)
         response = pb.ListRequestsResponse()
         response.requests.extend(map(_describe, take_page(found, request, response)))
         return response
@@ -93,8 +113,8 @@ class RequestLog:
         request = max(found, key=lambda each: len(each.id))
         record, timeline = _describe(request), request.timeline
         record.routing.reason = timeline.explain_choice() or "The request ended before it was routed."
-        if request.aggregation_reason:
-            record.routing.reason += f" There was no hand-off ({request.aggregation_reason})."
+        if reason := request.aggregation_reason:
+            record.routing.reason += f" There was no hand-off, because {_AGGREGATION_REASONS.get(reason, reason)}."
         record.routing.candidates.extend(pb.RoutingCandidate(**each._asdict()) for each in timeline.candidates)
         record.routing.options.extend(pb.RoutingOption(**each._asdict()) for each in timeline.list_options())
         if (ttft := timeline.measure_ttft()) is not None:
@@ -138,7 +158,7 @@ def _list_stages(request: FinishedRequest) -> list[Span]:
     for span in request.timeline.spans:
         if span.start > busy_until and not (span.name == "decode" and stages and stages[-1].name == "prefill"):
             stages.append(Span("queue", busy_until, span.start))
-        stages.append(span)
+        stages.append(replace(span))
         busy_until = max(busy_until, span.end)
     prefills = [index for index, each in enumerate(stages) if each.name == "prefill"]
     if (report := request.report) and request.pair and prefills:
@@ -146,4 +166,19 @@ def _list_stages(request: FinishedRequest) -> list[Span]:
         remainder = min(report.tail_seconds, report.transfer_seconds) if request.pair.decode.standalone else 0.0
         end = min(stages[prefills[-1]].end + remainder, request.arrived + request.seconds)
         stages.insert(prefills[-1] + 1, Span("transfer", end - report.transfer_seconds, end))
+    if request.pair and request.pair.decode.standalone and stages and stages[-1].name == "decode":
+        _start_decode_with_its_work(stages, request)
     return stages
+
+
+def _start_decode_with_its_work(stages: list[Span], request: FinishedRequest) -> None:
+    """Take the prefill out of the last stage. A decode request waits for a concurrent prefill, or runs the prefill itself."""
+    decode, first_token = stages[-1], math.inf if request.ttft is None else request.arrived + request.ttft
+    if request.pair and request.pair.is_aggregated:
+        if decode.start < first_token < decode.end:
+            stages.insert(-1, Span("prefill", decode.start, first_token))
+            decode.start = first_token
+        return
+    kv_arrived = max((each.end for each in stages if each.name in ("prefill", "transfer")), default=-math.inf)
+    if decode.start < (start := min(kv_arrived, first_token)) < decode.end:
+        decode.start = start

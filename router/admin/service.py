@@ -21,7 +21,7 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin import overview
 from kvferry.router.admin.audits import audit_prompt
 from kvferry.router.admin.control.explain import explain_request
-from kvferry.router.admin.control.fleet import Fleet
+from kvferry.router.admin.control.fleet import Fleet, Member
 from kvferry.router.admin.control.links import get_links, probe_links
 from kvferry.router.admin.control.memo import Memo
 from kvferry.router.admin.control.paging import take_page
@@ -32,19 +32,30 @@ from kvferry.router.admin.health import HealthTracker
 from kvferry.router.admin.link_reports import create_link_monitor
 from kvferry.router.admin.privacy import conceal, needs_admin
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
+from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
 from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
 from kvferry.router.audit.auditor import Auditor
 from kvferry.router.audit.sampling import ContinuousAudit
 from kvferry.router.backends.combined import CombinedBackend
-from kvferry.security import list_warnings
+from kvferry.router.misses.causes import Cause
+from kvferry.security import get_credentials, list_warnings
 
 __all__ = ["AdminService", "Reply"]
 
 audit = logging.getLogger("kvferry.audit")
 
-_POLLED_METHODS = ("GetBlockMap", "GetCluster", "GetLinks", "ListHolds", "ListInstances", "ListPrefixes", "ListTenants")
+_POLLED_METHODS = (
+    "GetBlockMap",
+    "GetCluster",
+    "GetLinks",
+    "GetSavings",
+    "ListHolds",
+    "ListInstances",
+    "ListPrefixes",
+    "ListTenants",
+)
 _MAX_CACHED_REPLIES = 64
 _TRACK_SECONDS = 0.5
 _TRACK_SECONDS_PER_INSTANCE = 0.002
@@ -95,6 +106,7 @@ class AdminService:
         self._health = HealthTracker(cluster, self.events)
         self._requests = RequestLog()
         self._series = TimeSeries(time.time())
+        self._savings = Savings(cluster.metrics)
         self._replies: Memo[Reply] = Memo(_MAX_CACHED_REPLIES)
         admission.on_finish = self._record_request
 
@@ -122,6 +134,13 @@ class AdminService:
         max_age = self.fleet.get_refresh_seconds(getattr(request, "instance", ""))
         return await self._replies.get((method, request.SerializeToString(), is_admin), max_age, respond)
 
+    def update_savings(self, members: list[Member]) -> None:
+        """Add up what all instances have reported, and have their engines' counters read again for the next call."""
+        self._savings.update(members)
+        for member in members:
+            if member.cache is not None:
+                member.cache.wants_totals = True
+
     async def _respond(self, method: str, request: Any, caller: str, *, is_admin: bool) -> Reply:
         response: Message
         match method:
@@ -138,6 +157,9 @@ class AdminService:
                 response = await audit_prompt(self._auditor, request)
             case "GetTimeSeries":
                 response = self._series.sample(request.window_seconds, time.time())
+            case "GetSavings":
+                self.update_savings(members := await self.fleet.select())
+                response = self._savings.describe(members, is_admin=is_admin)
             case "ListRequests":
                 response = self._requests.list_requests(request)
             case "ListEvents":
@@ -149,6 +171,8 @@ class AdminService:
                 response = await self._plane.call(method, request, caller)
         if not is_admin:
             conceal(response)
+        if isinstance(response, pb.ExplainRequestResponse):  # Only now, or they would betray a concealed cause.
+            response.miss_descriptions.update({each.cause: Cause(each.cause).description for each in response.request.misses})
         return Reply(response)
 
     def _describe_session(self, principal: Principal) -> pb.GetSessionResponse:
@@ -167,8 +191,13 @@ class AdminService:
         addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
         incidents = (each.summary for each in self.links.tracker.incidents.open.values())
         reloads = (f"The router's {failure}" for failure in self._cluster.metrics.list_reload_failures())
-        notices = (*self._findings.list_warnings(), *reloads, *list_warnings(addresses), *list_http_warnings(config), *incidents)
+        exposures, expiries = list_warnings(addresses), list[str]()
+        if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
+            exposures, expiries = expiries, exposures
+        notices = (*self._findings.list_warnings(), *reloads, *expiries, *incidents)
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices)
+        for message in (*exposures, *list_http_warnings(config)):
+            response.warnings.add(severity="warning", message=message, is_security=True)
         response.num_requests_running, response.refresh_seconds = len(self._admission.running), self.fleet.get_refresh_seconds()
         return response
 
@@ -192,6 +221,8 @@ class AdminService:
             request = FinishedRequest.from_exchange(exchange, endpoint, self._cluster.clock.now())
             self._requests.add(request)
             self._series.add(request)
+            for miss in request.misses:
+                self._savings.add_miss(request.pair.model if request.pair else "", miss)
 
     def _record_operation(self, operation: pb.Operation) -> None:
         details = {name: getattr(operation, name) or None for name in ("instance", "destination", "key", "summary", "error")}

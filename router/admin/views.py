@@ -13,10 +13,11 @@ from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
 from kvferry.redact import redact
 from kvferry.router.admin.health import list_node_warnings
 from kvferry.router.admin.watch import Answer
+from kvferry.router.coverage import assess_models, list_gaps
 from kvferry.router.registry import Incompatible, PairState, PairStatus, Record, Registry
 from kvferry.types import PoolCounts, Role, is_probe, request_of
 
-__all__ = ["count_nodes", "readiness", "state"]
+__all__ = ["count_nodes", "is_whole", "readiness", "state"]
 
 _MAX_HANDOFFS = 40
 
@@ -32,6 +33,10 @@ def readiness(members: Registry, directory_error: KvferryError | None) -> dict[s
         "whole": why is None,
         "directory_only": members.is_directory_only(),
         "why": why,
+        "models": {
+            model: {"prefill": each.num_prefill, "decode": each.num_decode, "why": each.why}
+            for model, each in assess_models(members).items()
+        },
         "warnings": [warning for node in members.nodes() for warning in list_node_warnings(node)],
         "prefill": {name: record.is_ready for name, record in records if record.instance.role.prefills},
         "decode": {name: record.is_ready for name, record in records if record.instance.role.decodes},
@@ -42,6 +47,11 @@ def readiness(members: Registry, directory_error: KvferryError | None) -> dict[s
         ],
         "directory_error": _text(directory_error),
     }
+
+
+def is_whole(registry: Registry) -> bool:
+    """Return whether nothing is degraded, which includes a router that only observes KV stores."""
+    return registry.is_directory_only() or _explain_degradation(registry, registry.statuses(), registry.incompatible()) is None
 
 
 def state(
@@ -97,12 +107,13 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
     num_new, num_failed = (sum(each.state is wanted for each in statuses) for wanted in (PairState.NEW, PairState.FAILED))
     if num_new or num_failed:
         return f"{num_new} probes are pending and {num_failed} have failed"
+    gaps = "; ".join(list_gaps(registry))
     if registry.is_ready():
-        return None
+        return gaps or None
     if not statuses:
         return "no compatible prefill/decode pair is registered"
     starting = ", ".join(node.address.node for node in registry.find_starting_nodes())
-    return f"no worker has attached to {starting} yet" if starting else "no pair is healthy"
+    return f"no worker has attached to {starting} yet" if starting else gaps or "no pair is healthy"
 
 
 def _instance(record: Record, error: KvferryError | None) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from kvferry.metrics import Metrics
 from kvferry.node import NodeInfo, NodeStatus
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
+from kvferry.router.admin.control.fleet import Pool
 from kvferry.router.registry import Registry
 
 __all__ = ["Answer", "Watch"]
@@ -26,6 +27,11 @@ class Answer:
 
     node: NodeInfo
     status: NodeStatus | KvferryError
+
+    @property
+    def pool(self) -> Pool:
+        known = self.node.address.node, self.node.control
+        return Pool(*known, self.status) if isinstance(self.status, NodeStatus) else Pool(*known, error=self.status)
 
 
 class Watch:

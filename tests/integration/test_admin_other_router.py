@@ -5,10 +5,14 @@ import asyncio
 import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from kvferry.config import Common
+from kvferry.config import Common, DaemonConfig
+from kvferry.control import Acquire, OpenRank
+from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.proto.codec import api
 from kvferry.types import Role
 from tests.fakes.cluster import eventually
-from tests.fakes.stores import compute_keys, store_fleet
+from tests.fakes.stores import call, compute_keys, serve, store_fleet
 from tests.integration.daemons import LAYOUT
 from tests.integration.test_admin_shared_store import run_blocks
 from tests.integration.test_sidecar import Cluster, hand_off
@@ -58,3 +62,31 @@ async def test_text_is_found_with_the_models_tokenizer(tmp_path, capsys):
         assert (await fleet.admin("LocatePrefix", prefix={"text": TEXT}))["key"] == compute_keys(TEXT)[-1].hex()
         [pinned] = await run_blocks(capsys, "pin", TEXT, f"--router={fleet.cluster.url}")
         assert pinned["blocks"] == 3
+
+
+async def test_savings_come_from_the_stores_if_the_engine_has_no_url(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", tp_size=2, is_announced=False, engine_url="none")
+        await fleet.store("p", TEXT[: 2 * LAYOUT.block_tokens])
+        await fleet.workers["p"][0].call(api.ACQUIRE, Acquire("next/prefill", compute_keys(TEXT), 3))
+        savings = await fleet.admin("GetSavings")
+        blocks = {
+            each["name"]: int(each["numTokens"]) // LAYOUT.block_tokens for each in savings["saved"] + savings["storeMisses"]
+        }
+        assert blocks == {"engine": 0, "memory": 2, "disk": 0, "peer": 0, "objects": 0, "never_stored": 1}
+        assert "engine_url" in savings["notes"][0]
+
+
+async def test_a_directory_that_is_the_routers_http_port_names_the_right_flag(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", is_announced=False, engine_url="none")
+        directory = GrpcDirectory(fleet.cluster.url.removeprefix("http://"), 30)
+        fleet.stack.push_async_callback(directory.close)
+        with pytest.raises(PeerUnavailableError, match="--directory-listen"):
+            await directory.announce(fleet.cluster.router.cluster.registry.nodes()[0], 1)
+
+
+async def test_a_store_that_does_not_fit_names_its_setting(tmp_path):
+    async with serve(DaemonConfig(node="p", socket_dir=tmp_path, pool_bytes=64 << 10, store_bytes=100 << 40)):
+        with pytest.raises(MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\), which is per rank"):
+            await call(f"unix:{tmp_path}/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, 1, True))

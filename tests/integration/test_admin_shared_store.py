@@ -128,7 +128,9 @@ async def test_an_unusable_store_is_a_warning(tmp_path):
         await eventually(lambda: len(fleet.cluster.router.cluster.registry.nodes()) == 4, "all pools are listed")
         ready, expected = await fleet.http.get("/ready"), f"d cannot use the KV store that --store-bytes asks for: {why}"
         assert (ready.status_code, ready.json()["whole"], ready.json()["warnings"]) == (200, True, [expected])
-        assert {"severity": "warning", "instance": "d", "message": expected} in (await fleet.admin("GetCluster"))["warnings"]
+        assert {"severity": "warning", "instance": "d", "message": expected, "isSecurity": False} in (
+            await fleet.admin("GetCluster")
+        )["warnings"]
         await fleet.store("p", TEXT)
         assert why in (await fleet.admin("MigratePrefix", prefix=QUERY, destination="d"))["message"]
 

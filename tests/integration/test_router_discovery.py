@@ -2,8 +2,12 @@
 
 import asyncio
 import contextlib
+import os
+import re
+import sys
 import time
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -87,6 +91,54 @@ async def test_announced_instances_join_and_drain(fleet):
     await fleet.until(lambda body: body["whole"])
     assert await route(fleet, side="decode") == {"d1", "d2"}
     assert fleet.servers["p"].computed == 9
+
+
+async def test_ready_badge_and_log_name_the_models_that_cannot_be_disaggregated(fleet, caplog, monkeypatch):
+    monkeypatch.setattr("kvferry.router.cluster._MIN_LOGGED_GAP_SECONDS", 0)
+
+    async def expect_gaps(*gaps):
+        body = await fleet.until(lambda body: body["why"] == "; ".join(gaps))
+        assert (body["whole"], [each["why"] for each in body["models"].values()]) == (False, list(gaps))
+        overview = (await fleet.http.post("/admin/api/GetCluster", json={})).json()
+        assert not overview["whole"]
+        assert {f"M{gap[1:]}." for gap in gaps} <= {each["message"] for each in overview["warnings"]}
+        await eventually(lambda: set(gaps) <= set(caplog.messages), "the gaps are logged")
+
+    await fleet.add("p", "d")
+    assert (await fleet.until(lambda body: body["whole"]))["models"] == {"m": {"prefill": 1, "decode": 1, "why": None}}
+    no_prefill = "model m has no prefill instance, so its decode instances run the prefills"
+    fleet.servers["p"].models = ("a",)
+    await expect_gaps("model a has no decode instance, so its requests cannot be served", no_prefill)
+    await fleet.cluster.directory.withdraw(fleet.nodes["p"].address)
+    await expect_gaps(no_prefill)
+
+
+async def test_upgrade_script_restarts_an_instance_only_when_the_last_one_is_back(fleet):
+    """The script's commands report to this test and wait for it. A restarted instance is back after two polls."""
+    names, drained, starting = ["p1", "p2", "d"], [], {}
+    await fleet.add(*names)
+    await fleet.until(lambda body: body["whole"])
+    [script] = re.findall(r"```sh\n(.*?)```", (Path(__file__).parents[2] / "docs/deploy/upgrading.md").read_text(), re.DOTALL)
+    commands = (
+        'kvferry() { echo drain "$4"; read _; }; restart() { echo restart "$1"; read _; }; sleep() { echo wait; read _; }\n'
+    )
+    environment = {"ROUTER": str(fleet.http.base_url).rstrip("/"), "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+    pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
+    shell = await asyncio.create_subprocess_exec("sh", "-c", commands + script, "sh", *names, env=environment, **pipes)
+    async for line in shell.stdout:
+        match line.decode().split():
+            case ["drain", name]:
+                assert not starting
+                drained.append(name)
+                await fleet.cluster.directory.withdraw(fleet.nodes[name].address)
+            case ["restart", name]:
+                starting[name] = iter((False, True))
+            case _:
+                for name in [name for name, polls in starting.items() if next(polls)]:
+                    del starting[name]
+                    await fleet.add(f"{name}-new")
+        shell.stdin.write(b"\n")
+    assert (await shell.wait(), drained, starting) == (0, names, {})
 
 
 async def test_handoffs_pause_only_while_announced_weights_differ(fleet):

@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from tests.e2e.cluster_process import wait_until
 
 ADMIN_KEY = "test-admin-key-0123456789"
-VIEWS = ("Placement", "Cluster", "Requests", "Holds and tenants", "Actions", "Links")
+VIEWS = ("Overview", "Placement", "Cluster", "Requests", "Holds and tenants", "Actions", "Links")
 
 _TIMEOUT_SECONDS = 60
 _AXE = Path(__file__).parents[2] / "router/admin/ui/node_modules/axe-core/axe.min.js"
@@ -92,7 +92,7 @@ class Dashboard:
 
 
 @contextlib.contextmanager
-def open_dashboard(browser, url, key=ADMIN_KEY, **options):
+def open_dashboard(browser, url, key=ADMIN_KEY, view="placement", **options):
     """Open the dashboard at laptop size. Fails on exit if the page logged an error or contacted another origin."""
     expect.set_options(timeout=_TIMEOUT_SECONDS * 1000)
     with browser.new_context(viewport={"width": 1280, "height": 800}, **options) as context:
@@ -102,6 +102,8 @@ def open_dashboard(browser, url, key=ADMIN_KEY, **options):
         page.on("pageerror", lambda error: errors.append(error.stack))
         page.on("request", lambda request: requests.append(request.url))
         page.goto(f"{url}/admin#key={key}" if key else f"{url}/admin")
+        if view:
+            page.goto(f"{url}/admin#/{view}")
         dashboard = Dashboard(page)
         try:
             yield dashboard

@@ -100,8 +100,13 @@ def test_sign_in_warnings_empty_views_and_outage(browser, locked_router):
         expect(ui.page.get_by_role("alert")).to_contain_text("viewer")
         ui.check_accessibility()
         ui.sign_in("viewer+0123456789/abcdef=")
-        expect(ui.page.get_by_label("Cluster warnings")).to_contain_text("plaintext")
+        expect(ui.page.get_by_role("banner")).to_contain_text("Not serving")
+        expect(ui.page.get_by_role("main")).not_to_contain_text("plaintext")
+        ui.click("Not secured")
+        expect(ui.dialog).to_contain_text("plaintext")
+        ui.click("Close")
         empty = {
+            "Overview": "No instances yet",
             "Placement": "No instances yet",
             "Cluster": "No links",
             "Requests": "No requests yet",

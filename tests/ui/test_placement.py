@@ -130,5 +130,5 @@ def test_keyboard_search_zoom_and_block_selection(ui, cluster):
     keyboard.press("?")
     expect(ui.dialog).to_contain_text("Keyboard shortcuts")
     keyboard.press("Escape")
-    keyboard.press("3")
+    keyboard.press("4")
     expect(ui.panel("Recent requests")).to_be_visible()

@@ -116,7 +116,7 @@ def test_views_are_accessible_unclipped_and_show_markup_as_text(browser, cluster
         check("per cell")
         ui.show("Cluster")
         expect(ui.page.get_by_role("figure").locator("canvas")).to_have_count(6)
-        for view, text in zip(VIEWS[1:], (f"model{MARKUP}", tenant, tenant, "unpin", "Link matrix"), strict=True):
+        for view, text in zip(VIEWS, ("Saved by", tenant, f"model{MARKUP}", tenant, tenant, "unpin", "Link matrix"), strict=True):
             ui.show(view)
             check(text)
         ui.page.goto(f"{cluster.url}/admin#/requests?id={stored.request_id}")

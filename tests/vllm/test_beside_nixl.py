@@ -9,10 +9,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from playwright.sync_api import expect
 
+from kvferry.bench.dashboard.paint import launch_browser
 from tests.fakes.vllm import free_port, router_process
 from tests.integration.daemons import eventually
 from tests.tiny_models import tiny_llama
+from tests.ui.dashboard import open_dashboard
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
@@ -32,6 +35,15 @@ def read_recipe(directory, role):
     nixl |= {"kv_buffer_device": "cpu", "kv_role": role}
     kvferry["kv_connector_extra_config"]["sidecar"]["store_bytes"] = "16MiB"
     return config
+
+
+def check_dashboard(url, num_prompts):
+    """Each prompt was found once in the store and once in the prefill engine. The decode engine's hits save no prefill."""
+    with launch_browser() as browser, open_dashboard(browser, url, key=None, view=None) as ui:
+        for source in ("Engine cache", "Host memory"):
+            expect(ui.row("Saved by caches", source)).to_contain_text(re.compile(rf"%{192 * num_prompts:,}[\d.]+ [µm]?s"))
+        expect(ui.page.get_by_label("Summary")).to_contain_text("Healthy")
+        expect(ui.row("Lost to misses", "never stored")).to_contain_text(f"{192 * num_prompts:,}")
 
 
 async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch):
@@ -67,6 +79,8 @@ async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch
             (decode.url, "decode", "ready"),
         ]
         assert (await admin("GetCluster"))["warnings"] == []
+        assert await router.generate(prompts) == expected  # Now the engine has them.
+        await asyncio.to_thread(check_dashboard, str(observer.http.base_url).rstrip("/"), len(prompts))
         assert (await admin("ListRequests"))["requests"] == []
         command = sys.executable, "-m", "kvferry.cli", "blocks", "--json", f"--router={observer.http.base_url}"
         pools = {each["node"]: each["pool"] for each in json.loads(await asyncio.to_thread(subprocess.check_output, command))}

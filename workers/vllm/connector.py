@@ -359,6 +359,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         weights, num_requests = self._scheduler.weights.view, self._scheduler.num_requests
         self._idle.note_step(time.monotonic(), is_idle=is_idle, has_requests=num_requests > 0)
         self._readers.set_blocking(self._idle.may_block)
+        scheduled = scheduler_output.num_scheduled_tokens.values()
+        self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
         work, sketches = None if plan == EMPTY_PLAN else plan, self._audits.plan(scheduler_output)
         return StepMetadata(work, is_idle, weights, num_requests, traces, self._idle.may_block, sketches)
 
@@ -479,8 +481,12 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def get_kv_connector_stats(self) -> Stats | None:
         """Return and clear this process's counters. vLLM sums those of the scheduler and all ranks."""
         stats, self._stats = self._stats, None
-        if self.role.name == "SCHEDULER" and (count := self._scheduler.take_num_unidentified()):
-            stats = unidentified(count).aggregate(stats or Stats({}))
+        if self.role.name == "SCHEDULER":
+            self._scheduler.meter.end_step(time.monotonic())  # vLLM calls this once with the output of each step.
+            if counts := self._scheduler.meter.take_counts():
+                stats = Stats(counts).aggregate(stats or Stats({}))
+            if count := self._scheduler.take_num_unidentified():
+                stats = unidentified(count).aggregate(stats or Stats({}))
         return None if stats is None or stats.is_empty() else stats
 
     def build_connector_worker_meta(self) -> RankReport | None:

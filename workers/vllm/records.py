@@ -45,6 +45,7 @@ class Record:
         is_admitted: False while it waits for a check of the weights.
         is_stale: Whether it has held KV from before a weight update.
         has_failed_load: Whether a load has failed and the request has not yielded its place since.
+        is_counted: Whether the sources of its prompt have been counted, here or by its prefill instance.
         num_cached: The number of tokens that vLLM had when it was last offered a load.
         loads_in_step: Whether that load overlaps with the step that computes the suffix.
         num_earlier_outputs: The number of its output tokens when vLLM last allocated its blocks.
@@ -63,6 +64,7 @@ class Record:
     loads_in_step: bool = False
     num_earlier_outputs: int = 0
     num_restored: int = 0
+    is_counted: bool = False
 
     @property
     def is_offered(self) -> bool:

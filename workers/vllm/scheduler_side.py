@@ -37,6 +37,7 @@ from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
 from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan, digest_of
 from kvferry.workers.vllm.params import Renewals, Source, build_response_params, get_transfer_id, source_of
+from kvferry.workers.vllm.prompt_meter import PromptMeter
 from kvferry.workers.vllm.records import Prefill, Record, RequestView
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Shards, Topology
@@ -91,6 +92,7 @@ class SchedulerSide:
         can_resume: bool = True,
     ) -> None:
         self.weights = EngineWeights()
+        self.meter = PromptMeter()
         self.splits: SplitPoints | None = None  # from the first request with may_share on
         self.store: StoreScheduler
         self._pool: BlockPool
@@ -160,6 +162,8 @@ class SchedulerSide:
         record = Record(
             RequestId(request.request_id), request, source=self._read_source(request), num_restored=request.num_output_tokens
         )
+        # Another connector clears the first of these once it has the KV, also for the request's later samples.
+        record.is_counted = any(map((request.kv_transfer_params or {}).get, ("do_remote_prefill", "remote_engine_id")))
         first_id = RequestId(get_first_sample_id(request))  # With data parallelism it may be on another engine.
         if type(index := (request.kv_transfer_params or {}).get(AFTER_SAMPLE)) is int:  # It is moving, with its own hand-off.
             awaited = RequestId(get_sample_id(request, index))
@@ -253,6 +257,9 @@ class SchedulerSide:
         source, record.source = record.source, None  # After a preemption the prompt is recomputed locally.
         if source is None:
             self.store.follow_prompt(request)  # A connector that is listed later may have shortened it since the count.
+            if not record.is_counted:
+                record.is_counted, stored = True, self.store.split_by_tier(record.id, tokens) if tokens else ()
+                self.meter.count_prompt(request.num_prompt_tokens, record.num_cached, stored)
             if tokens:
                 self.store.read(request, tokens, blocks.get_block_ids())
             return

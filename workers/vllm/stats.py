@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from kvferry.handoff import HandoffReport
+from kvferry.stored import STORE_SOURCES
 from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorStats
 
 __all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
@@ -68,7 +69,10 @@ _COUNTERS = {
     "fetched_prompts": "Requests that loaded a cached prefix from the KV store.",
     "lost_prompts": "Requests whose hand-off or store read failed or was refused.",
     "unidentified_prompts": "Requests that shared no KV because the engine's weights could not be identified.",
+    "timed_prefill_tokens": "Prompt tokens of the large prefill steps, which are timed.",
+    "timed_prefill_seconds": "Seconds that those tokens took.",
 }
+_PROMPT_TOKENS = "Prompt tokens by the source of their KV. Requests that another instance has prefilled are left out."
 
 
 class Metrics(KVConnectorPromMetrics):
@@ -80,6 +84,13 @@ class Metrics(KVConnectorPromMetrics):
         for name, what in _COUNTERS.items():
             counter = self._counter_cls(name=f"vllm:kvferry_{name}", documentation=what, labelnames=labelnames)
             self._counters[name] = {engine: counter.labels(*values) for engine, values in labels.items()}
+        counter = self._counter_cls(
+            name="vllm:kvferry_prompt_tokens", documentation=_PROMPT_TOKENS, labelnames=[*labelnames, "source"]
+        )
+        for source in ("engine", *STORE_SOURCES, "computed"):
+            self._counters[f"prompt_tokens:{source}"] = {
+                engine: counter.labels(*values, source) for engine, values in labels.items()
+            }
 
     def observe(self, transfer_stats_data: Mapping[str, float], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():

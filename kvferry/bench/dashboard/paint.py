@@ -54,4 +54,5 @@ def open_page(url: str) -> Iterator[float]:
         page.set_default_timeout(_TIMEOUT_MS)
         page.add_init_script(_RECORD_PAINT)
         page.goto(url)
+        page.evaluate("location.hash = '#/placement'")
         yield float(page.locator("[data-painted-ms]").evaluate("body => body.dataset.paintedMs")) / 1000

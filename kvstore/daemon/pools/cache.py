@@ -18,6 +18,7 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import CostModel, ReadCounters
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.node import NodeInfo, NodeStatus
+from kvferry.stored import Reuse
 from kvferry.types import BlockId, OwnerId, Pin, is_probe, request_of
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class CachePool(BasePool):
             objects=self.objects.use() if self.objects else None,
             reads=self.reads.counts(),
             replicas=self.replicas,
+            reuse=Reuse(self.lookups.num_prompt_blocks, tuple(self.lookups.num_hit_blocks), self.costs.get_measured()),
             key_salt=self.links.salt,
         )
 

@@ -9,12 +9,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from kvferry.clock import Clock
+from kvferry.control import Acquire, Acquired
 from kvferry.errors import Stage
 from kvferry.keys import KEY_BYTES, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.pool.misses import Misses
 from kvferry.layout import differences, render_differences
-from kvferry.stored import Lookup, MissCount, MissReason, NamespaceUse
+from kvferry.stored import STORE_SOURCES, Lookup, MissCount, MissReason, NamespaceUse
 from kvferry.types import OwnerId, RequestId, decode_owner, is_probe, request_of
 
 __all__ = ["Lookups"]
@@ -41,6 +42,8 @@ class Lookups:
 
     def __init__(self, clock: Clock) -> None:
         self.misses = Misses()
+        self.num_prompt_blocks = 0
+        self.num_hit_blocks = [0] * len(STORE_SOURCES)
         self._clock = clock
         self._store: Store | None = None
         self._position = -1
@@ -58,8 +61,13 @@ class Lookups:
         detail = render_differences(differences(before.layout, store.layout)) or "the memory layout changed"
         self.misses.note(keys, MissReason.LAYOUT, self._clock.now(), detail)
 
-    def answered(self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey]) -> None:
-        """Record the outcome of a lookup of ``keys`` that the pool has just served for ``owner``."""
+    def answered(
+        self, owner: OwnerId, namespace: Namespace, keys: Sequence[BlockKey], restored: tuple[int, ...] = (), seconds: float = 0.0
+    ) -> None:
+        """Record the outcome of a lookup of ``keys`` that the pool has just served for ``owner``.
+
+        ``restored`` counts the blocks from disk, from peers and from objects, for which the lookup waited ``seconds``.
+        """
         request = request_of(owner)
         if self._store is None or not keys or is_probe(request):
             return
@@ -69,11 +77,19 @@ class Lookups:
         now = self._clock.now()
         parts = self.misses.explain(keys, is_stored, now)
         stage = Stage.DECODE if owner == decode_owner(request) else Stage.PREFILL
-        self._recent.append((now, Lookup(request, stage, namespace, 0.0, parts)))
+        self._recent.append((now, Lookup(request, stage, namespace, 0.0, parts, restored, seconds if restored else 0.0)))
         self._keep_chain(request, b"".join(keys))
         use = self._touch(namespace)
         for part in parts:
             use.blocks[part.missed] += part.blocks
+
+    def count_reuse(self, request: Acquire, acquired: Acquired) -> None:
+        """Count a prompt that an engine is about to prefill. Clients' leases are left out, because they repeat for each rank."""
+        if is_probe(request_of(request.owner)):
+            return
+        self.num_prompt_blocks += len(request.keys)
+        for source, num_blocks in enumerate((max(0, acquired.cached_blocks - sum(acquired.restored)), *acquired.restored)):
+            self.num_hit_blocks[source] += num_blocks
 
     def sent(self, request: RequestId, namespace: Namespace, nbytes: int) -> None:
         """Count bytes sent to a peer for a namespace. Probes are excluded."""

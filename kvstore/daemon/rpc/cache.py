@@ -163,10 +163,13 @@ class CacheServices:
             acquired = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         else:
             self._node.count_lookup(request.owner, request.keys)
+            started = self._node.clock.now()
             acquired = await self._restorer.acquire(request)
+            waited = self._node.clock.now() - started
             self._node.session.on_end(self._node.costs.worker_left)
             self._node.costs.begin(request.owner, self._node.clock.now())
-            self._node.lookups.answered(request.owner, request.namespace, request.keys)
+            self._node.lookups.answered(request.owner, request.namespace, request.keys, acquired.restored, waited)
+            self._node.lookups.count_reuse(request, acquired)
         self.members.require(request.owner)
         self._retain(request)
         self._node.links.salt = request.key_salt
@@ -203,6 +206,7 @@ class CacheServices:
         node.count_lookup(request.owner, keys)
         if len(keys) > store.available:
             keys = keys[: store.ask(lambda pool, now: pool.count_attainable(request.keys, now - _LASTING_HOLD_SECONDS))]
+        started = node.clock.now()
         with self._anchor_tail(request):
             if request.source:
                 await self._pull(request)
@@ -213,7 +217,8 @@ class CacheServices:
         self.members.require(request.owner)
         self._retain(request)
         # The statistics are recorded after the response, while the client copies.
-        asyncio.get_running_loop().call_soon(node.lookups.answered, request.owner, request.namespace, request.keys)
+        outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
+        asyncio.get_running_loop().call_soon(node.lookups.answered, *outcome)
         if header is not None and held.blocks and self._read_header(held.blocks[0]) != header:
             return held.blocks[:1]  # The value was replaced in the meantime, so the other blocks are not its own.
         return held.blocks

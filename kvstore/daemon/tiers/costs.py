@@ -102,6 +102,10 @@ class CostModel:
         """Return the prefill time per block in seconds."""
         return _COMPUTING_SECONDS if self._computing is None else self._computing
 
+    def get_measured(self) -> float:
+        """Return the prefill time per block in seconds, or 0 before the first sample."""
+        return self._computing or 0.0
+
     def reading(self, peer: NodeAddress) -> float:
         """Return the read time per block in seconds, excluding the fixed cost. It is 0 for an unknown peer."""
         return self._reading[peer].seconds if peer in self._reading else 0.0

@@ -13,10 +13,12 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api
 from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
 from kvferry.router.admin.control.miss_causes import Guess, Sighting, guesses, refined
-from kvferry.stored import Lookup, LookupPart, MissReason
+from kvferry.stored import STORE_SOURCES, Lookup, LookupPart, MissReason
 from kvferry.types import RequestId, Role
 
 __all__ = ["explain_request"]
+
+_TIER_NAMES = {"disk": "disk", "peer": "another instance", "objects": "the object store"}
 
 
 async def explain_request(
@@ -34,7 +36,7 @@ async def explain_request(
         return list(min(filter(None, ranks), key=_count_hits, default=()))
 
     found, failures = await fan_out(await fleet.select(request.instance), fetch)
-    reported_at = time.monotonic()
+    reported_at, reported_on = time.monotonic(), time.time()
     lookups = sorted(((member, each) for member in found for each in found[member]), key=lambda each: -each[1].age_seconds)
     if not lookups and record is None:
         unreachable = ", ".join(each.instance for each in failures)
@@ -61,8 +63,26 @@ async def explain_request(
             block_tokens=member.block_tokens,
             parts=map(_describe_part, parts),
             not_compared=problem,
+            restored_blocks={source: count for source, count in zip(STORE_SOURCES[1:], lookup.restored, strict=False) if count},
+            restore_seconds=lookup.restore_seconds,
         )
+        if record is not None and any(lookup.restored):
+            _add_restore(response.request, response.lookups[-1], reported_on - lookup.age_seconds - record.time)
     return response
+
+
+def _add_restore(record: pb.RequestRecord, lookup: pb.CacheLookup, end: float) -> None:
+    """Add a stage for a restore that ended ``end`` seconds after the request arrived. A prefill that waited starts then."""
+    end = min(max(end, 0), record.duration_seconds)
+    detail = ", ".join(f"{count} blocks from {_TIER_NAMES[tier]}" for tier, count in sorted(lookup.restored_blocks.items()))
+    start, stages = max(0, end - lookup.restore_seconds), list(record.stages)
+    is_prefill = lookup.instance == (record.prefill or record.decode)
+    waiting = [each for each in stages if is_prefill and each.name == "prefill" and each.start_seconds < end < each.end_seconds]
+    for each in waiting:
+        each.start_seconds = end
+    position = next((index for index, each in enumerate(stages) if each.name in ("prefill", "decode")), len(stages))
+    restore = pb.RequestStage(name="restore", start_seconds=start, end_seconds=end, detail=f"{detail} on {lookup.instance}")
+    record.stages.insert(position, restore)
 
 
 async def _refine(

@@ -100,7 +100,9 @@ class Member:
 
     @property
     def model(self) -> str:
-        return self.worker.model if self.worker else "" if self.cache is None else next(iter(self.cache.models), "")
+        """The name under which the engine serves its model, or else the one that its sidecar announces."""
+        served = "" if self.cache is None else next(iter(self.cache.models), "")
+        return served or (self.worker.model if self.worker else "")
 
     @property
     def block_tokens(self) -> int:
@@ -144,18 +146,23 @@ class Fleet:
 
     async def select(self, selector: str = "", *, fresh: bool = False) -> list[Member]:
         """Return the instance or pool that ``selector`` names, or all instances, prefill first. Raises NotFoundError."""
-        targets, caches, max_age = self.list_targets(), self._list_caches(), 0 if fresh else self.get_refresh_seconds(selector)
+        targets, max_age = self.list_targets(), 0 if fresh else self.get_refresh_seconds(selector)
         wanted = [each for each in targets.items() if selector in ("", each[0], get_instance_name(*each))]
         if not wanted and (shared := await self.find_shared_store(selector)):
             wanted = [(shared, targets[shared])] if shared in targets else []
         pools = await asyncio.gather(*(self.statuses.get(each, max_age, partial(self.fetch_pool, *each)) for each in wanted))
-        groups: dict[str, list[Pool]] = {name: [] for name in caches if selector in ("", name)}
-        for pool in sorted(pools, key=lambda each: _order_naturally(each.node)):
-            groups.setdefault(selector or get_instance_name(pool.node, pool.control), []).append(pool)
-        if selector and not groups:
+        if not (members := self.group(pools, selector)) and selector:
             raise NotFoundError(
                 f"unknown node {selector!r}", why=f"known nodes: {', '.join(targets) or 'none'}", field="instance"
             )
+        return members
+
+    def group(self, pools: Iterable[Pool], selector: str = "") -> list[Member]:
+        """Return the instances that ``pools`` and the engines' caches form, or the one that ``selector`` names."""
+        caches = self._list_caches()
+        groups: dict[str, list[Pool]] = {name: [] for name in caches if selector in ("", name)}
+        for pool in sorted(pools, key=lambda each: _order_naturally(each.node)):
+            groups.setdefault(selector or get_instance_name(pool.node, pool.control), []).append(pool)
         members = [Member(name, groups[name], caches.get(name)) for name in sorted(groups, key=_order_naturally)]
         return sorted(members, key=lambda each: _ROLE_ORDER.index(each.worker.role if each.worker else None))
 

@@ -104,7 +104,12 @@ def _list_failures(members: Iterable[Member]) -> list[pb.InstanceFailure]:
 
 def _describe_tiers(member: Member) -> Iterator[pb.TierUsage]:
     if (cache := member.cache) is not None:
-        yield pb.TierUsage(tier="engine", counts=_describe_counts(cache.count_blocks()), note=_ENGINE_NOTES[cache.has_events])
+        yield pb.TierUsage(
+            tier="engine",
+            counts=_describe_counts(cache.count_blocks()),
+            note=_ENGINE_NOTES[cache.has_events],
+            is_unknown=not cache.has_events,
+        )
     if not member.stores or (status := member.stores[0].status) is None:
         return
     yield pb.TierUsage(tier="host", counts=_describe_counts(status.pool))

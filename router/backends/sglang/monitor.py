@@ -7,6 +7,8 @@ timestamps in ``/v1/loads`` show whether the schedulers are running.
 from __future__ import annotations
 
 import math
+import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -21,6 +23,7 @@ from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
 from kvferry.router.cluster import Cluster
+from kvferry.router.engine_cache import PromptTotals
 from kvferry.router.instances import SGLANG, Pair
 from kvferry.router.lag import running_timeout
 from kvferry.trails import Feature
@@ -35,6 +38,9 @@ _SHARED_SETTINGS = ("page_size", "disaggregation_transfer_backend")
 # The other reasons for which /ready returns 503. Only the plug-in tells them apart: a /health during a pause would time out, and
 # leave the instance marked as unhealthy.
 _NOT_PAUSED = (Feature.LEAVING, Feature.UNHEALTHY)
+_PROMPT_TOKENS = re.compile(rb"\nsglang:prompt_tokens_total\{.*\} (\d[\d.e+]*)")
+_CACHED_TOKENS = re.compile(rb'\nsglang:cached_tokens_total\{.*\bcache_source="(\w+)".*\} (\d[\d.e+]*)')
+_TIMED = ("busy_us", "uncached_tokens")
 # How kvferry's transfer backend refuses a hand-off.
 _OTHER_WEIGHTS, _OTHER_ADAPTER, _OTHER_TOKENS = (
     "weights of the instances differ",
@@ -55,7 +61,7 @@ class Monitor(ProxyMonitor):
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         super().__init__(client, role, cluster, SGLANG)
         self.bootstrap_host, self.bootstrap_port = urlsplit(client.name).hostname or "", 0
-        self.returns_experts = False
+        self.returns_experts = self._has_metrics = False
         self._num_initial_ranks = 1
         self._where = Where(peer=client.name)
         self._stall_seconds = stall_seconds
@@ -121,8 +127,11 @@ class Monitor(ProxyMonitor):
                 await self.list_models(self.client.key.get_headers())
                 await self._read_weights()
                 started = self._cluster.clock.now()
-                self._read_loads((await self._get("/v1/loads"))["loads"], is_paused=is_paused)
+                loads = (await self._get("/v1/loads"))["loads"]
+                self._read_loads(loads, is_paused=is_paused)
                 self._checked_at = started
+                if self.cache.wants_totals and self.instance.role.prefills:  # A decode instance repeats the prefill's counts.
+                    await self._read_totals(loads)
         except TimeoutError:
             raise HungError("the health check timed out", where=self._where) from None
         except (ValueError, LookupError, TypeError, ZeroDivisionError) as error:
@@ -158,6 +167,7 @@ class Monitor(ProxyMonitor):
         self.bootstrap_port, self.cache.block_tokens = int(info["disaggregation_bootstrap_port"]), int(info["page_size"])
         self._model = str(info["served_model_name"])
         self.returns_experts = bool(info.get("enable_return_routed_experts"))
+        self._has_metrics = bool(info.get("enable_metrics"))
         self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
         self._subscribe(info)
@@ -191,6 +201,23 @@ class Monitor(ProxyMonitor):
         counts = [count for _, count in by_rank]
         has_all_ranks = all(rank == index for index, (rank, _) in enumerate(by_rank))
         self._report_load(counts if has_all_ranks else [sum(counts)], capacity)
+
+    async def _read_totals(self, loads: list[dict[str, Any]]) -> None:
+        cache, cached = self.cache, Counter[bytes]()
+        cache.wants_totals = False
+        if not self._has_metrics:
+            cache.totals, cache.lacks_totals = None, "Start SGLang with --enable-metrics."
+            return
+        status, metrics = await self.client.fetch("/metrics")
+        if status != 200:
+            return
+        for source, count in _CACHED_TOKENS.findall(metrics):
+            cached[source] += int(float(count))
+        num_tokens = int(sum(map(float, _PROMPT_TOKENS.findall(metrics))))
+        microseconds, num_timed = (sum(each.get(f"total_prefill_{name}", 0) for each in loads) for name in _TIMED)
+        num_stored, cache.lacks_totals = cached[b"storage"], ""
+        saved = {"engine": cached.total() - num_stored}  # This includes HiCache's own host memory.
+        cache.totals = PromptTotals(self.client.name, num_tokens, saved, microseconds / 1e6 / max(num_timed, 1), num_stored)
 
     async def _get(self, path: str) -> Any:
         status, raw = await self.client.fetch(path, self.client.key.get_headers())

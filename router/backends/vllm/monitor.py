@@ -27,6 +27,7 @@ from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.blame import HungError, StoppingError, recast
 from kvferry.router.cluster import Cluster
+from kvferry.router.engine_cache import PromptTotals
 from kvferry.router.instances import VLLM
 from kvferry.router.lag import running_timeout
 from kvferry.trails import Feature
@@ -45,6 +46,8 @@ _MAX_CONNECTORS = 16
 _ABORTED = re.compile(rb'\nvllm:request_success_total\{.*\bfinished_reason="abort".*\} ([\d.e+]+)')
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
 _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
+_PROMPT_TOKENS = re.compile(rb'\nvllm:kvferry_prompt_tokens_total\{.*\bsource="(\w+)".*\} (\d[\d.e+]*)')
+_TIMED = re.compile(rb"\nvllm:kvferry_timed_prefill_(tokens|seconds)_total\{.*\} (\d[\d.e+-]*)")
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
 _NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,9})"')
 _USAGE = re.compile(rb"\nvllm:kv_cache_usage_perc\{.*\} (\d[\d.e+-]*)")
@@ -160,7 +163,7 @@ class Monitor(ProxyMonitor):
                 if follows_events and (next_scrape == -math.inf or has_rescaled):
                     with contextlib.suppress(PeerUnavailableError):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
-                if follows_load or self._pending_since < math.inf or now() >= next_scrape:
+                if follows_load or self.cache.wants_totals or self._pending_since < math.inf or now() >= next_scrape:
                     started = now()
                     self._read_metrics((await self.client.fetch("/metrics"))[1])
                     self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
@@ -218,6 +221,7 @@ class Monitor(ProxyMonitor):
             self._progress = progress
             self._note_progress(self._scraped_at)
         self._read_aborts(text)
+        self._read_totals(text)
         handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
         num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.findall(text), self.cache
         cache.num_blocks = int(num_blocks[1]) if num_blocks else 0  # vLLM reports the sum over all ranks.
@@ -235,6 +239,17 @@ class Monitor(ProxyMonitor):
         self._update(kv_format=replace(self.instance.kv_format, settings=settings))
         received, lost = (sum(float(value) for name, value in handoffs if name == kind) for kind in (b"received", b"lost"))
         self.handoffs.set_totals(received, lost)
+
+    def _read_totals(self, metrics: bytes) -> None:
+        cache, tokens = self.cache, Counter[str]()
+        for source, count in _PROMPT_TOKENS.findall(metrics):
+            tokens[source.decode()] += int(float(count))
+        timed = _TIMED.findall(metrics)
+        num_timed, seconds = (sum(float(value) for name, value in timed if name == unit) for unit in (b"tokens", b"seconds"))
+        saved = {source: count for source, count in tokens.items() if source != "computed"}
+        cache.totals = PromptTotals(self.client.name, tokens.total(), saved, seconds / max(num_timed, 1)) if tokens else None
+        cache.lacks_totals = "" if tokens else "Run vLLM with this release of the connector, and without --disable-log-stats."
+        cache.wants_totals = False
 
     def _read_aborts(self, metrics: bytes) -> None:
         self.num_aborted = sum(map(float, _ABORTED.findall(metrics)))

@@ -1,15 +1,25 @@
-"""The router's time series, event log and cache of admin replies."""
+"""The router's time series, savings, request log, event log and cache of admin replies."""
 
 import asyncio
 from contextlib import aclosing
 
 import pytest
+from prometheus_client import generate_latest
 
-from kvferry.errors import OverloadedError
+from kvferry.errors import InvalidRequestError, OverloadedError
+from kvferry.metrics import Metrics
+from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admin.control.fleet import Member
 from kvferry.router.admin.control.memo import Memo
 from kvferry.router.admin.events import EventLog
-from kvferry.router.admin.requests import FinishedRequest
+from kvferry.router.admin.requests import FinishedRequest, RequestLog
+from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
+from kvferry.router.engine_cache import EngineCache, PromptTotals
+from kvferry.router.instances import Instance, Pair
+from kvferry.router.misses.causes import Cause, Miss
+from kvferry.router.timeline import Span, Timeline
+from kvferry.types import Role
 
 
 def test_series_reports_rates_quantiles_and_gaps():
@@ -45,3 +55,54 @@ async def test_memo_shares_bounds_and_forgets_calls():
     assert [await memo.get("a", age, compute) for age in (1e9, 0)] == [0, 1]
     memo.clear()
     assert await memo.get("a", 1e9, compute) == 2
+
+
+def test_savings_survive_restarts_and_are_priced_once_prefill_is_timed():
+    savings, cache = Savings(metrics := Metrics()), EngineCache()
+    cache.models, members = ("m",), [Member("p", [], cache)]
+
+    def report(num_tokens, num_saved, token_seconds):
+        cache.totals = PromptTotals("http://p", num_tokens, {"disk": num_saved}, token_seconds)
+        savings.update(members)
+        response = savings.describe(members, is_admin=True)
+        [disk] = [each for each in response.saved if each.name == "disk"]
+        return response.num_prompt_tokens, disk.num_tokens, disk.seconds if disk.HasField("seconds") else None
+
+    assert report(100, 40, 0) == (100, 40, None)
+    assert report(200, 60, 0.5) == report(200, 60, 0.25) == (200, 60, 30)
+    assert report(50, 8, 0) == (250, 68, 32)
+
+    for cause in (Cause.OTHER_TENANT, Cause.NEW_CONTENT):
+        savings.add_miss("m", Miss(cause, 4))
+    savings.update([])
+    assert len(savings.describe([], is_admin=True).request_misses) == 2
+    [public] = savings.describe([], is_admin=False).request_misses
+    assert (public.name, public.num_tokens, public.seconds) == ("new_content", 8, 2)
+    assert b"other_tenant" not in generate_latest(metrics.registry)
+
+
+@pytest.mark.parametrize(
+    ("prefill", "spans", "expected"),
+    [
+        ("p", [("prefill", 0, 3.8), ("decode", 0.1, 7)], [("prefill", 0, 3.8), ("decode", 3.8, 7)]),
+        ("p", [("prefill", 0, 7), ("decode", 0.1, 7)], [("prefill", 0, 7), ("decode", 4, 7)]),  # Decode has not waited for it.
+        ("d", [("decode", 0, 7)], [("prefill", 0, 4), ("decode", 4, 7)]),
+    ],
+)
+def test_stages_start_with_their_work(prefill, spans, expected):
+    log, pair = RequestLog(), Pair(*(Instance(name, Role.BOTH, standalone=True) for name in (prefill, "d")))
+    log.add(
+        FinishedRequest("r", 0, 0, 7, "", "", "", "ok", pair=pair, timeline=Timeline([Span(*each) for each in spans]), ttft=4)
+    )
+    for _ in range(2):
+        assert [(each.name, each.start_seconds, each.end_seconds) for each in log.find("r").stages] == expected
+
+
+def test_requests_sort_by_latency():
+    log = RequestLog()
+    for name, seconds, ttft in (("slow", 9, 1), ("late", 5, 4), ("new", 1, None)):
+        log.add(FinishedRequest(name, 0, 0, seconds, "", "", "", "ok", ttft=ttft))
+    for order, first in (("", "new"), ("duration", "slow"), ("ttft", "late")):
+        assert log.list_requests(pb.ListRequestsRequest(order_by=order, page_size=1)).requests[0].id == first
+    with pytest.raises(InvalidRequestError):
+        log.list_requests(pb.ListRequestsRequest(order_by="size"))

@@ -1,6 +1,13 @@
 import { createContext } from "preact";
 import { useContext } from "preact/hooks";
-import type { BlockCounts, Instance, Link } from "./schema";
+import type { Tone } from "../components/basics";
+import type { BlockCounts, GetClusterResponse, Instance, Link } from "./schema";
+
+/** Sums up whether the cluster works. A router that only observes KV stores is whole without being ready. */
+export function assessHealth(cluster: GetClusterResponse | undefined, instances: Instance[]): { label: string; tone: Tone } {
+  if (cluster?.whole && instances.every(({ state }) => state === "ready")) return { label: "Healthy", tone: "good" };
+  return { label: cluster?.ready || cluster?.whole ? "Degraded" : "Not serving", tone: "bad" };
+}
 
 /** The data that the shell polls once for all views. */
 export const Overview = createContext({
@@ -8,6 +15,9 @@ export const Overview = createContext({
   instances: [] as Instance[],
   links: [] as Link[],
   models: [] as string[],
+  health: assessHealth(undefined, []),
+  numProblems: 0,
+  securityWarnings: [] as string[],
 });
 export const useOverview = () => useContext(Overview);
 

@@ -40,6 +40,9 @@ export function formatAge(seconds: number): string {
 /** Turns a code such as never_stored into words. */
 export const formatCode = (code: string): string => code.replaceAll("_", " ");
 
+const BLOCK_STATES: Record<string, string> = { owned: "in use", leased: "being read" };
+export const formatBlockState = (state: string): string => BLOCK_STATES[state] ?? state;
+
 /** Makes a sentence of a message from the router. A leading name such as prefill-0 keeps its case. */
 export function formatSentence(text: string): string {
   return `${text.replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase())}${/[.?!]$/.test(text) ? "" : "."}`;

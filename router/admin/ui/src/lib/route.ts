@@ -2,17 +2,17 @@
 import { apiKey } from "../api/client";
 import { Store, useStore } from "./store";
 
-export type ViewName = "placement" | "cluster" | "requests" | "holds" | "actions" | "links";
+export type ViewName = "overview" | "placement" | "cluster" | "requests" | "holds" | "actions" | "links";
 export type Params = Record<string, string | undefined>;
 
 function readRoute(): { view: string; params: Params } {
   if (location.hash.startsWith("#key=")) {
     // A plus sign is part of the key, not a space. Taking the key out of the address bar keeps it out of shared links.
     apiKey.set(new URLSearchParams(location.hash.slice(1).replaceAll("+", "%2B")).get("key") ?? "");
-    history.replaceState(null, "", "#/placement");
+    history.replaceState(null, "", "#/overview");
   }
   const [, view, query] = /^#\/([^?]*)(.*)/.exec(location.hash) ?? [];
-  return { view: view || "placement", params: Object.fromEntries(new URLSearchParams(query)) };
+  return { view: view || "overview", params: Object.fromEntries(new URLSearchParams(query)) };
 }
 
 export const route = new Store(readRoute());

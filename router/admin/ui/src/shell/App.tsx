@@ -1,11 +1,12 @@
 import { useEffect } from "preact/hooks";
 import { ActionDialog } from "../actions/ActionDialog";
 import { apiKey, MAX_PAGE_SIZE } from "../api/client";
-import { Overview } from "../api/overview";
+import { assessHealth, Overview } from "../api/overview";
 import { cacheSeconds, refreshAll, useQuery } from "../api/queries";
 import type { GetSessionResponse } from "../api/schema";
 import { Empty, Notice, Panel } from "../components/basics";
 import { Dialog } from "../components/Dialog";
+import { unique } from "../lib/collections";
 import { closeDialog, dialog } from "../lib/dialogs";
 import { formatCount, formatSentence } from "../lib/format";
 import { route } from "../lib/route";
@@ -14,7 +15,7 @@ import { KeyForm } from "./KeyForm";
 import { HelpDialog } from "./shortcuts";
 import { TopBar } from "./TopBar";
 import { VIEWS } from "./views";
-import { Warnings } from "./Warnings";
+import { SecurityDialog, Warnings } from "./Warnings";
 
 const SESSION_REFRESH_SECONDS = 15;
 
@@ -31,6 +32,7 @@ function CurrentView() {
 function CurrentDialog({ session }: { session?: GetSessionResponse }) {
   const open = useStore(dialog);
   if (open === "help") return <HelpDialog version={session?.version} />;
+  if (open === "security") return <SecurityDialog />;
   if (!open || !session) return null;
   if (open !== "key" && session.isAdmin) return <ActionDialog action={open} />;
   return (
@@ -53,11 +55,16 @@ function Dashboard() {
   const isFailing = Boolean(cluster.error);
   useEffect(() => (isFailing ? refreshAll : undefined), [isFailing]);
 
+  const warnings = cluster.data?.warnings ?? [];
+  const problems = warnings.filter(({ isSecurity }) => !isSecurity);
   const overview = {
     isAdmin: session.data?.isAdmin ?? false,
     instances: listing.data?.instances ?? [],
     links: cluster.data?.links ?? [],
     models: cluster.data?.models ?? [],
+    health: assessHealth(cluster.data, listing.data?.instances ?? []),
+    numProblems: unique(problems.map(({ message }) => message)).length,
+    securityWarnings: warnings.flatMap(({ isSecurity, message }) => (isSecurity ? message : [])),
   };
   return (
     <Overview.Provider value={overview}>
@@ -79,7 +86,7 @@ function Dashboard() {
               {formatSentence(error.message)} {isLoaded && "The data below is out of date."} Retrying…
             </Notice>
           )}
-          <Warnings warnings={cluster.data?.warnings ?? []} />
+          <Warnings warnings={problems} />
           {listing.data?.nextPageToken && (
             <Notice tone="warn">Only the first {formatCount(MAX_PAGE_SIZE)} instances are shown.</Notice>
           )}

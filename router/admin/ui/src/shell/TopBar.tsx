@@ -10,16 +10,21 @@ import { toggleTheme } from "../lib/theme";
 import { VIEWS } from "./views";
 
 function Status() {
-  const { instances, isAdmin } = useOverview();
+  const { instances, isAdmin, health, securityWarnings } = useOverview();
   const isPaused = useStore(paused);
   const numReady = instances.filter(({ state }) => state === "ready").length;
   return (
     <>
       <a href={linkTo("cluster")}>
-        <Badge tone={numReady > 0 && numReady === instances.length ? "good" : "bad"}>
-          {numReady} of {instances.length} ready
+        <Badge tone={health.tone}>
+          {health.label}: {numReady} of {instances.length} ready
         </Badge>
       </a>
+      {securityWarnings.length > 0 && (
+        <button type="button" class="warn" onClick={() => dialog.set("security")}>
+          Not secured
+        </button>
+      )}
       <button
         type="button"
         class={isPaused ? "warn" : ""}

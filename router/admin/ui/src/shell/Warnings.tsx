@@ -1,6 +1,9 @@
+import { useOverview } from "../api/overview";
 import type { ClusterWarning } from "../api/schema";
+import { Dialog } from "../components/Dialog";
 import { getTone } from "../components/status";
 import { unique } from "../lib/collections";
+import { closeDialog } from "../lib/dialogs";
 
 const MAX_LINES = 3;
 
@@ -27,5 +30,17 @@ export function Warnings({ warnings }: { warnings: ClusterWarning[] }) {
         <Banner key={severity} severity={severity} warnings={warnings.filter((each) => each.severity === severity)} />
       ))}
     </>
+  );
+}
+
+export function SecurityDialog() {
+  return (
+    <Dialog title="Security" onClose={closeDialog}>
+      <div class="stack">
+        {useOverview().securityWarnings.map((message) => (
+          <p key={message}>{message}</p>
+        ))}
+      </div>
+    </Dialog>
   );
 }

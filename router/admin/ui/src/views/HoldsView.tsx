@@ -8,6 +8,7 @@ import { type Column, Table } from "../components/Table";
 import { sum, unique } from "../lib/collections";
 import {
   formatAge,
+  formatBlockState,
   formatBytes,
   formatCode,
   formatCount,
@@ -55,7 +56,7 @@ const HOLDS: Column<Hold>[] = [
       listStates(hold).map((state) => (
         <span key={state}>
           <Swatch color={state} />
-          {state}{" "}
+          {formatBlockState(state)}{" "}
         </span>
       )),
   },

@@ -25,8 +25,8 @@ const COLUMNS: Column<PoolUsage>[] = [
   createColumn("Blocks", "total"),
   createColumn("Free", "free"),
   createColumn("Of which cached", "cached"),
-  createColumn("Owned", "owned"),
-  createColumn("Leased", "leased"),
+  createColumn("In use", "owned"),
+  createColumn("Being read", "leased"),
   createColumn("Quarantined", "quarantined"),
 ];
 

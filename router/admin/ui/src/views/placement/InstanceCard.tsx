@@ -13,8 +13,9 @@ interface Props extends Appearance {
   isCompact: boolean;
 }
 
-function describeUsage({ counts, tier }: TierUsage, isCompact: boolean): string {
+function describeUsage({ counts, tier, isUnknown }: TierUsage, isCompact: boolean): string {
   if (!counts) return "";
+  if (isUnknown) return isCompact ? "?" : "contents unknown";
   if (!counts.total) return `${formatCount(counts.cached)} ${tier === "object" ? "uploaded" : "cached"}`;
   return isCompact
     ? formatPercent(countUsed(counts) / counts.total)
@@ -31,7 +32,11 @@ function Tier({ instance, usage, maps, isCompact, ...appearance }: Props & { usa
 
         <span class="tools">{match ? <mark>{formatCount(match.numBlocks)} found</mark> : describeUsage(usage, isCompact)}</span>
       </div>
-      {map && <BlockGrid map={map} height={isCompact ? 18 : 76} {...appearance} />}
+      {usage.isUnknown ? (
+        <p class="unknown">{!isCompact && usage.note}</p>
+      ) : (
+        map && <BlockGrid map={map} height={isCompact ? 18 : 76} {...appearance} />
+      )}
     </a>
   );
 }

@@ -66,7 +66,7 @@ export function InstanceMap({
 }: Appearance & { instance: Instance; tier?: string; maps: BlockMap[] }) {
   const { name, state, cause, blockTokens, blockBytes } = instance;
   const map = maps.find((each) => each.instance === name && each.tier === tier && each.end > each.start);
-  const note = instance.tiers.find((each) => each.tier === tier)?.note;
+  const { note, isUnknown } = instance.tiers.find((each) => each.tier === tier) ?? {};
   const facts = [
     instance.role,
     instance.model,
@@ -99,7 +99,9 @@ export function InstanceMap({
           </div>
         </div>
         {cause && <Notice tone={getTone(state)}>{cause}</Notice>}
-        {map ? (
+        {isUnknown ? (
+          <p class="unknown">The contents are unknown.</p>
+        ) : map ? (
           <ZoomableGrid map={map} {...appearance} />
         ) : (
           <Empty title="No block map">{tier === "object" && "The object store is shared and has no fixed slots."}</Empty>

@@ -41,7 +41,7 @@ function Totals({ instances }: { instances: Instance[] }) {
       <Stat label="Cached in sidecar pools" detail="blocks">
         {formatCount(sum(pools, ({ cached }) => cached))}
       </Stat>
-      <Stat label="Held" detail="blocks">
+      <Stat label="Held by requests" detail="blocks">
         {formatCount(sum(pools, countHeld))}
       </Stat>
     </dl>

@@ -2,7 +2,15 @@
 import type { BlockMap, LocatePrefixResponse } from "../../api/schema";
 import type { LegendEntry } from "../../components/basics";
 import { clamp, compareNames, unique } from "../../lib/collections";
-import { formatAge, formatCompact, formatCount, formatPercent, formatTenant, shortenKey } from "../../lib/format";
+import {
+  formatAge,
+  formatBlockState,
+  formatCompact,
+  formatCount,
+  formatPercent,
+  formatTenant,
+  shortenKey,
+} from "../../lib/format";
 
 export const COLOR_MODES = { state: "State", tenant: "Tenant", age: "Age", heat: "Heat" };
 export type ColorMode = keyof typeof COLOR_MODES;
@@ -90,7 +98,7 @@ export function assignTenantColors(maps: BlockMap[], previous: ReadonlyMap<strin
 
 export function createPalette(mode: ColorMode, tenantColors: ReadonlyMap<string, string>): Palette {
   if (mode === "state")
-    return { legend: STATES.map((state) => ({ label: state, color: state })), getColor: (cell) => cell.state };
+    return { legend: STATES.map((state) => ({ label: formatBlockState(state), color: state })), getColor: (cell) => cell.state };
   if (mode === "tenant") {
     const tenants = [...tenantColors].map(([name, color]) => ({ label: formatTenant(name), color }));
     return {
@@ -135,7 +143,7 @@ export function describeCell(cell: Cell): string[] {
   if (cell.fill === 0) return ["empty"];
   const isGroup = cell.end - cell.start > 1;
   return [
-    isGroup ? `${cell.state}, ${formatPercent(cell.fill)} used` : cell.state,
+    isGroup ? `${formatBlockState(cell.state)}, ${formatPercent(cell.fill)} used` : formatBlockState(cell.state),
     cell.tenant !== undefined && `Tenant: ${formatTenant(cell.tenant)}`,
     cell.age !== undefined && `Last used: ${formatAge(cell.age)} ago`,
     cell.heat !== undefined && `Hits: ${isGroup && cell.heat > 0 ? "up to " : ""}${formatCompact(cell.heat)}`,

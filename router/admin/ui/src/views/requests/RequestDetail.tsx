@@ -58,7 +58,24 @@ function Lookup({ lookup: { instance, stage, parts, notCompared } }: { lookup: C
   );
 }
 
-function Summary({ request }: { request: RequestRecord }) {
+function Misses({ request, descriptions }: { request: RequestRecord; descriptions: Record<string, string> }) {
+  return (
+    <>
+      <h3>Why it missed the cache</h3>
+      <ul class="stack" aria-label="Misses">
+        {request.misses.map(({ cause, numTokens, detail }) => (
+          <li key={`${cause} ${detail}`}>
+            <Badge tone="warn">{formatCode(cause)}</Badge> {pluralize(numTokens, "token")}
+            {detail && `: ${detail}`}
+            <p class="muted">{descriptions[cause]}</p>
+          </li>
+        ))}
+      </ul>
+    </>
+  );
+}
+
+function Summary({ request, descriptions }: { request: RequestRecord; descriptions: Record<string, string> }) {
   const { routing, ttftSeconds, numPromptTokens, numOutputTokens } = request;
   const transferBytes = Number(request.transferBytes);
   return (
@@ -84,6 +101,7 @@ function Summary({ request }: { request: RequestRecord }) {
         </Fact>
       </dl>
       <Waterfall request={request} />
+      {request.misses.length > 0 && <Misses request={request} descriptions={descriptions} />}
       {routing && <Routing routing={routing} />}
     </>
   );
@@ -103,11 +121,11 @@ export function RequestDetail({ id }: { id: string }) {
         }
       >
         <Loaded query={query}>
-          {({ request, lookups }) => (
+          {({ request, lookups, missDescriptions }) => (
             <div class="stack padded">
               <code>{id}</code>
               {request ? (
-                <Summary request={request} />
+                <Summary request={request} descriptions={missDescriptions} />
               ) : (
                 <Notice tone="info">
                   This router has no timings for the request. It is still running, is too old, or went through another router.

@@ -2,13 +2,15 @@ import { useState } from "preact/hooks";
 import { usePagedQuery } from "../../api/queries";
 import type { RequestRecord } from "../../api/schema";
 import { Empty, Legend, Name, Panel } from "../../components/basics";
-import { ActiveFilter, Pager, Toggle } from "../../components/controls";
+import { ActiveFilter, Pager, Segmented, Toggle } from "../../components/controls";
 import { Loaded, State } from "../../components/status";
 import { type Column, Table } from "../../components/Table";
 import { formatCount, formatDuration, formatPercent, formatTenant, formatTime, MISSING } from "../../lib/format";
-import { linkWith, navigate, useParams } from "../../lib/route";
+import { linkWith, navigate, parseOption, useParams } from "../../lib/route";
 import { RequestDetail } from "./RequestDetail";
 import { STAGE_LEGEND, Timeline } from "./Waterfall";
+
+const ORDERS = { recent: "Newest", duration: "Slowest", ttft: "Highest TTFT" };
 
 function formatRoute({ prefill, decode }: RequestRecord): string {
   if (!decode) return MISSING;
@@ -51,7 +53,11 @@ function createColumns(requests: RequestRecord[]): Column<RequestRecord>[] {
       render: ({ ttftSeconds }) => (ttftSeconds === undefined ? MISSING : formatDuration(ttftSeconds)),
     },
     { title: "Duration", kind: "number", render: ({ durationSeconds }) => formatDuration(durationSeconds) },
-    { title: "Stages", kind: "wide", render: ({ stages }) => <Timeline stages={stages} seconds={maxSeconds} /> },
+    {
+      title: "Stages",
+      kind: "wide",
+      render: (each) => <Timeline stages={each.stages} seconds={maxSeconds} firstToken={each.ttftSeconds} />,
+    },
   ];
 }
 
@@ -75,14 +81,16 @@ function OpenById() {
 }
 
 export function RequestsView() {
-  const { id, instance, failed } = useParams();
-  const query = usePagedQuery("ListRequests", { pageSize: 20, instance, failedOnly: Boolean(failed) });
+  const { id, instance, failed, order } = useParams();
+  const orderBy = parseOption(order, ORDERS, "recent");
+  const query = usePagedQuery("ListRequests", { pageSize: 20, instance, failedOnly: Boolean(failed), orderBy });
   const empty =
     instance || failed ? (
       <Empty title="No request matches the filters" />
     ) : (
       <Empty title="No requests yet">
-        Requests to this router's <code>/v1</code> API appear here when they finish.
+        Requests to this router's <code>/v1</code> API appear here when they finish. The overview also counts those of other
+        routers.
       </Empty>
     );
   return (
@@ -93,6 +101,7 @@ export function RequestsView() {
         tools={
           <>
             <ActiveFilter param="instance" />
+            <Segmented label="Order" param="order" options={ORDERS} value={orderBy} />
             <Toggle label="Failed only" param="failed" />
             <OpenById />
           </>

@@ -16,9 +16,8 @@ const CANDIDATES: Column<RoutingCandidate>[] = [
     ),
   },
   { title: "Role", render: ({ role }) => role },
-  { title: "In flight", kind: "number", render: ({ numRequests }) => formatCount(numRequests) },
-  { title: "Cached", kind: "number", render: ({ hitRatio }) => formatPercent(hitRatio) },
-  { title: "Cost", kind: "number", render: ({ cost }) => cost.toFixed(2) },
+  { title: "Requests running", kind: "number", render: ({ numRequests }) => formatCount(numRequests) },
+  { title: "Prompt cached", kind: "number", render: ({ hitRatio }) => formatPercent(hitRatio) },
 ];
 
 function showTerm(title: string, getSeconds: (option: RoutingOption) => number): Column<RoutingOption> {

@@ -5,6 +5,7 @@ import { formatDuration } from "../../lib/format";
 const COLORS: Record<string, string> = {
   queue: "other",
   lookup: "category-3",
+  restore: "category-5",
   prefill: "category-0",
   transfer: "category-1",
   decode: "category-2",
@@ -15,8 +16,8 @@ export const STAGE_LEGEND = Object.entries(COLORS).map(([label, color]) => ({ la
 const getSeconds = (stage: RequestStage): number => stage.endSeconds - stage.startSeconds;
 const getId = (stage: RequestStage): string => `${stage.name} ${stage.startSeconds}`;
 
-/** Draws stages on one track whose full width is `seconds`. */
-export function Timeline({ stages, seconds }: { stages: RequestStage[]; seconds: number }) {
+/** Draws stages on one track whose full width is `seconds`, with a line at the time of the first token. */
+export function Timeline({ stages, seconds, firstToken }: { stages: RequestStage[]; seconds: number; firstToken?: number }) {
   const label = stages.map((stage) => `${stage.name} ${formatDuration(getSeconds(stage))}`).join(", ") || "No stages";
   return (
     <span class="timeline" role="img" aria-label={label} title={label}>
@@ -31,6 +32,7 @@ export function Timeline({ stages, seconds }: { stages: RequestStage[]; seconds:
           }}
         />
       ))}
+      {firstToken !== undefined && <b style={{ left: `${100 * Math.min(firstToken / seconds, 1)}%` }} />}
     </span>
   );
 }
@@ -42,11 +44,20 @@ export function Waterfall({ request }: { request: RequestRecord }) {
         const stages = request.stages.filter((stage) => stage.name === name);
         return (
           <li key={name}>
-            {name} <Timeline stages={stages} seconds={request.durationSeconds} />
+            {name} <Timeline stages={stages} seconds={request.durationSeconds} firstToken={request.ttftSeconds} />
             <span>{formatDuration(sum(stages, getSeconds))}</span>
+            {stages.some(({ detail }) => detail) && (
+              <small class="muted">{unique(stages.flatMap(({ detail }) => detail || [])).join("; ")}</small>
+            )}
           </li>
         );
       })}
+      {request.ttftSeconds !== undefined && (
+        <li>
+          first token <Timeline stages={[]} seconds={request.durationSeconds} firstToken={request.ttftSeconds} />
+          <span>at {formatDuration(request.ttftSeconds)}</span>
+        </li>
+      )}
     </ul>
   );
 }

@@ -1,0 +1,105 @@
+import { useOverview } from "../../api/overview";
+import { useQuery } from "../../api/queries";
+import type { GetSavingsResponse } from "../../api/schema";
+import { Empty, Notice, Panel, Stat } from "../../components/basics";
+import { Segmented } from "../../components/controls";
+import { Loaded } from "../../components/status";
+import { formatCompact, formatPercent, pluralize } from "../../lib/format";
+import { parseOption, useParams } from "../../lib/route";
+import { NoInstances } from "../NoInstances";
+import { countTokens, formatTotalTime, Shares } from "./Shares";
+import { SizePlot } from "./SizePlot";
+
+const SOURCES: Record<string, string> = {
+  engine: "Engine cache",
+  memory: "Host memory",
+  disk: "Disk",
+  peer: "Other instances",
+  objects: "Object store",
+};
+const VIEWPOINTS = { router: "This router's requests", store: "All store lookups" };
+
+function Headline({ savings }: { savings: GetSavingsResponse }) {
+  const { instances, health, numProblems } = useOverview();
+  const numReady = instances.filter(({ state }) => state === "ready").length;
+  const [numSaved, numTokens] = [countTokens(savings.saved), Number(savings.numPromptTokens)];
+  return (
+    <dl class="panel stats" aria-label="Summary">
+      <Stat label="Status" detail={`${numReady} of ${pluralize(instances.length, "instance")} ready`}>
+        {health.label}
+      </Stat>
+      <Stat label="Needs attention" detail={numProblems > 0 && "listed above"}>
+        {numProblems > 0 ? pluralize(numProblems, "problem") : "Nothing"}
+      </Stat>
+      <Stat label="Cache hit ratio" detail={`of ${formatCompact(numTokens)} prompt tokens`}>
+        {formatPercent(numSaved / numTokens)}
+      </Stat>
+      <Stat label="Prefill time saved" detail="estimated">
+        {formatTotalTime(savings.saved)}
+      </Stat>
+    </dl>
+  );
+}
+
+function Misses({ savings: { requestMisses, storeMisses } }: { savings: GetSavingsResponse }) {
+  // Behind another router, this one may still see a few requests. They must not hide the rest.
+  const isRouted = 2 * countTokens(requestMisses) >= countTokens(storeMisses);
+  const viewpoint = parseOption(useParams().misses, VIEWPOINTS, isRouted ? "router" : "store");
+  const misses = viewpoint === "router" ? requestMisses : storeMisses;
+  return (
+    <Panel
+      title="Lost to misses"
+      note={misses.some(({ seconds }) => seconds) && `${formatTotalTime(misses)} of prefill`}
+      tools={<Segmented label="Misses of" param="misses" options={VIEWPOINTS} value={viewpoint} />}
+    >
+      <Shares
+        title="Cause"
+        shares={misses}
+        total={countTokens(misses)}
+        color="category-1"
+        hasDescriptions
+        empty={<Empty title="No misses on record" />}
+      />
+    </Panel>
+  );
+}
+
+export function OverviewView() {
+  const { instances } = useOverview();
+  const query = useQuery("GetSavings", {});
+  if (instances.length === 0)
+    return (
+      <div class="panel">
+        <NoInstances />
+      </div>
+    );
+  return (
+    <Loaded query={query}>
+      {(savings) => (
+        <>
+          <Headline savings={savings} />
+          <div class="halves">
+            <Panel title="Saved by caches" note="Whichever router sent the requests">
+              <Shares
+                title="Source"
+                shares={savings.saved}
+                total={Number(savings.numPromptTokens)}
+                color="category-2"
+                labels={SOURCES}
+              />
+              {savings.notes.map((note) => (
+                <Notice key={note} tone="info">
+                  {note}
+                </Notice>
+              ))}
+            </Panel>
+            <Panel title="Would more memory pay?" note="Predicted hit ratio of the stores' host memory">
+              <SizePlot predictions={savings.predictions} storeBytes={Number(savings.storeBytes)} />
+            </Panel>
+          </div>
+          <Misses savings={savings} />
+        </>
+      )}
+    </Loaded>
+  );
+}

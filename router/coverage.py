@@ -1,0 +1,49 @@
+"""Decides for each model whether its requests can be disaggregated. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvferry.router.instances import ANY_MODEL, VLLM
+from kvferry.router.registry import Registry
+
+__all__ = ["Coverage", "assess_models", "list_gaps"]
+
+
+class Coverage(NamedTuple):
+    """A model's ready instances. One with both roles counts twice. ``why`` is None if a prefill and a decode instance fit."""
+
+    num_prefill: int
+    num_decode: int
+    why: str | None
+
+
+def assess_models(registry: Registry) -> dict[str, Coverage]:
+    """Return the coverage of each model and adapter that an instance lists."""
+    listed, found = registry.list_models(), dict[str, Coverage]()
+    named = {engine for engine, model in listed if model != ANY_MODEL}
+    for engine, model in listed:
+        if model == ANY_MODEL and engine in named:  # Instances whose models are unknown count for all of the others.
+            continue
+        num_prefill, num_decode = (len(set(registry.list_ready(model, engine, side))) for side in (0, 1))
+        why = None if any(registry.find_ready(model, engine)) else _explain(registry, engine, model, num_prefill, num_decode)
+        other = found.get(model, Coverage(0, 0, None))  # Two kinds of engine may serve one model.
+        found[model] = Coverage(other.num_prefill + num_prefill, other.num_decode + num_decode, other.why or why)
+    return found
+
+
+def list_gaps(registry: Registry) -> list[str]:
+    """Return a sentence for each model whose requests cannot be disaggregated."""
+    return [each.why for each in assess_models(registry).values() if each.why]
+
+
+def _explain(registry: Registry, engine: str, model: str, num_prefill: int, num_decode: int) -> str:
+    lacking = [role for side, role in enumerate(("prefill", "decode")) if not registry.is_listed(model, engine, side)]
+    if lacking:
+        gap = f"no {lacking[0]} instance"
+    elif num_prefill and num_decode:
+        gap = "no compatible prefill and decode instances"
+    else:
+        gap = f"no ready {'decode' if num_prefill else 'prefill' if num_decode else 'prefill and decode'} instance"
+    effect = "its decode instances run the prefills" if engine == VLLM and num_decode else "its requests cannot be served"
+    return f"{f'model {model}' if model else 'the model'} has {gap}, so {effect}"
