@@ -32,7 +32,9 @@ class FakeCluster:
 
     async def ready(self) -> None:
         async def answered() -> bool:
-            return bool((await self.http.get("/ready")).json()["whole"])
+            body = (await self.http.get("/ready")).json()
+            is_decode_only = body["ready"] and not body["prefill"] and all(body["decode"].values())  # This is never whole.
+            return bool(body["whole"] or is_decode_only)
 
         await eventually(answered, "all pairs serve")
 
