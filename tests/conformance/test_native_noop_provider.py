@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import random
 import time
 from contextlib import ExitStack, closing
 
@@ -130,13 +131,35 @@ def test_tcp_link_cannot_write_device_memory(connect):
         assert rig.write(1, LAYERS[:1], link)[0] is Status.NOT_REGISTERED
 
 
-def test_core_reports_a_batch_that_is_large_enough_for_its_rails_to_pause(connect):
-    rig, nbytes = connect(on_device=False), 1 << 30
-    regions = [endpoint.register(np.empty(nbytes, np.uint8)) for endpoint in (rig.source, rig.target)]  # No page is touched.
-    link, extent = rig.connect(num_regions=2), (np.zeros(1, np.uint64), np.full(1, nbytes, np.uint64))
-    for window in range(1, 4):
-        rig.target.open_window(window, 1, regions[1], *extent)
-        link.submit(window, 1, 0, window, 1, TAG, *regions, extent[0], *extent, math.inf)
-        assert [completion[1:3] for completion in link.poll(60)] == [(Status.OK, nbytes)]
-        assert [(event.window, event.nbytes) for event in rig.target.events(60)] == [(window, nbytes)]
+@pytest.mark.parametrize("num_rails", [1, 2, 3])
+def test_core_reports_interleaved_batches_of_any_size(connect, num_rails):
+    rig, rng, windows = connect(on_device=False), random.Random(num_rails), itertools.count(1)
+    regions = [endpoint.register(np.empty(1 << 30, np.uint8)) for endpoint in (rig.source, rig.target)]  # No page is touched.
+    link = rig.connect(num_rails, num_regions=2)
+    for _ in range(40):
+        sizes = {next(windows): rng.randrange(1, 1 << rng.choice([10, 24, 26, 28])) for _ in range(rng.randint(1, 4))}
+        for window, nbytes in sizes.items():
+            offsets, lengths = np.full(1, window % 4 << 28, np.uint64), np.full(1, nbytes, np.uint64)
+            rig.target.open_window(window, 1, regions[1], offsets, lengths)
+            link.submit(window, 1, rng.randrange(3), window, 1, TAG, *regions, offsets, offsets, lengths, math.inf)
+        sent, arrived = {}, {}
+        while len(sent) < len(sizes):
+            sent |= {batch: nbytes for batch, _, nbytes, _ in link.poll(60)}
+        while len(arrived) < len(sizes) and (events := rig.target.events(60)):
+            arrived |= {event.window: event.nbytes for event in events}
+        assert sent == arrived == sizes
+        assert all(map(rig.target.close_window, sizes))
+
+
+def test_core_wakes_a_rail_that_gets_none_of_the_last_slices(connect):
+    """The first slice is large, so the two small ones after it take the other rail. An unwoken rail sleeps 0.25 s."""
+    rig, num_late = connect(on_device=False), 0
+    offsets, lengths = np.arange(3 * 1024, dtype=np.uint64) * 2048, np.repeat(np.array([2000, 8, 8], np.uint64), 1024)
+    for window in range(1, 21):
+        rig.target.open_window(window, 1, 0, offsets[:1], np.full(1, 6 << 20, np.uint64))
+        rig.link.submit(window, 1, 0, window, 1, TAG, 0, 0, offsets, offsets, lengths, math.inf)
+        assert rig.link.poll(60)[0][1] is Status.OK
+        num_late += not (events := rig.target.events(0.15))
+        assert [event.window for event in events or rig.target.events(60)] == [window]
         assert rig.target.close_window(window)
+    assert num_late < 10

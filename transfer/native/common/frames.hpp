@@ -6,7 +6,8 @@
 // Shared memory: a ring entry is a Command, whose first field holds the entry size, followed by `count` Extents.
 //
 // RDMA: the NICs move the payload. A WRITE ends by writing its Command into a slot of the target's mailbox, with the
-// slot index as immediate data. The handshake socket carries the control messages:
+// slot index as immediate data. Its flags let the target sleep through the middle of a batch. Earlier releases send
+// no flags and ignore them. The handshake socket carries the control messages:
 //   SCOPE command  requests the rkeys of a window (op, window, epoch, region). `count` may raise the limit of kMaxKeys.
 //   SCOPE reply    carries a status and the writable RemoteRanges.
 //   LANDED reply   replaces the SCOPE reply if batch `op` had fully arrived before an earlier connection failed.
@@ -36,6 +37,10 @@ constexpr uint32_t kSlotBytes = 128;
 // The rkeys per window that every initiator accepts, and the most that fit in a reply. Nearby runs can share an rkey.
 constexpr size_t kMaxKeys = 256;
 constexpr size_t kMaxExtendedKeys = 2048;
+
+// The flags of an RDMA command. A batch's last slices have kEnding and are solicited events. The others have kContinued.
+constexpr uint8_t kContinued = 1;
+constexpr uint8_t kEnding = 2;
 
 enum class Kind : uint8_t { write = 1, read = 2, note = 3, bye = 4, pad = 5, scope = 6, release = 7 };
 enum class ReplyKind : uint8_t { ack = 1, data = 2, scope = 3, closed = 4, landed = 5 };

@@ -32,7 +32,7 @@ uint32_t StreamTarget::start(std::shared_ptr<Stream> stream) {
     }
     auto self = shared_from_this();
     try {
-        link->context->tasks.start([self, stream](Waiter& waiter) { return self->step(stream, waiter); });
+        stream->task = link->context->tasks.start([self, stream](Waiter& waiter) { return self->step(stream, waiter); });
     } catch (const std::system_error& error) {  // The thread limit is reached.
         remove_stream(stream, error.what());
         throw;
@@ -47,6 +47,12 @@ Next StreamTarget::step(const std::shared_ptr<Stream>& stream, Waiter& waiter) {
     stream->notifier.flush();
     remove_stream(stream, stream->reason);
     return Next::done;
+}
+
+void StreamTarget::wake_others(const Stream& stream) {
+    std::lock_guard lock(mutex_);
+    for (auto& other : streams_)
+        if (other.get() != &stream) link->context->tasks.wake(other->task);
 }
 
 void StreamTarget::remove_stream(const std::shared_ptr<Stream>& stream, const std::string& reason) {

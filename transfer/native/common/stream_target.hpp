@@ -29,6 +29,7 @@ protected:
         Stream(Fd sock, EventQueue& events) : sock(std::move(sock)), notifier(events) {}
         virtual ~Stream() = default;
         uint32_t number = 0;
+        std::atomic<TaskId> task{0};
         Fd sock;
         ArrivalNotifier notifier;
         // How the stream has ended. The status is ok after a graceful close.
@@ -46,6 +47,8 @@ protected:
     // Runs one step of the stream. Once that returns `done`, the stream must no longer access memory. A stream that waits
     // must notice when its socket is shut down.
     virtual Next serve(Stream& stream, Waiter& waiter) = 0;
+    // Has every other stream take a step.
+    void wake_others(const Stream& stream);
     // A retransmitted slice can arrive while the failed stream is still receiving the original. A stream therefore owns
     // a slice exclusively from a successful try_claim() to release_claim(). set_window() records the window it writes to.
     bool try_claim(Stream& stream, const Command& command);

@@ -141,9 +141,9 @@ ibv_wc_status VerbsQueue::probe(double seconds, ibv_sge page, uint64_t address, 
     throw std::system_error(ETIMEDOUT, std::generic_category(), "RDMA probe write");
 }
 
-void VerbsQueue::arm() {
-    ibv_req_notify_cq(qp_->send_cq, 0);
-    if (qp_->recv_cq != qp_->send_cq) ibv_req_notify_cq(qp_->recv_cq, 0);
+void VerbsQueue::arm(bool is_solicited_only) {
+    if (qp_->recv_cq != qp_->send_cq) ibv_req_notify_cq(qp_->send_cq, 0);
+    ibv_req_notify_cq(qp_->recv_cq, is_solicited_only);
 }
 
 void VerbsQueue::clear_channel() {

@@ -96,7 +96,8 @@ public:
     // Writes `page` to the peer's `address` on an otherwise idle queue pair and returns the completion status. Throws
     // std::system_error on timeout.
     ibv_wc_status probe(double seconds, ibv_sge page, uint64_t address, uint32_t key);
-    void arm();
+    // With `is_solicited_only`, a receive counts only if it failed or its sender set IBV_SEND_SOLICITED.
+    void arm(bool is_solicited_only = false);
     void clear_channel();
     // Moves the queue pair to the error state. Once the flush completions are polled, no peer request can execute any
     // more.

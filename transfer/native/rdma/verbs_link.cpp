@@ -210,7 +210,10 @@ void VerbsLink::post(Rail& rail, const Job& job, const std::vector<RemoteRange>&
         last.wr.rdma.remote_addr = rail.mailbox.address + slot * uint64_t{kSlotBytes};
         last.wr.rdma.rkey = rail.mailbox.key;
         last.imm_data = htobe32(slot);
-        last.send_flags = IBV_SEND_SIGNALED | IBV_SEND_INLINE;
+        command.flags = job.slice + rails_.size() >= command.slices ? kEnding : kContinued;
+        // The target must also wake before its mailbox is full.
+        bool is_solicited = command.flags == kEnding || slot % ((rail.mailbox.slots + 1) / 2) == 0;
+        last.send_flags = IBV_SEND_SIGNALED | IBV_SEND_INLINE | (is_solicited ? IBV_SEND_SOLICITED : 0);
         chain_.attach(reinterpret_cast<uint64_t>(&command), sizeof command, 0);
     }
     ++rail.next_id;

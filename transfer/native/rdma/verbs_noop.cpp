@@ -4,6 +4,7 @@
 #include <endian.h>
 #include <sys/mman.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstring>
 #include <utility>
@@ -19,7 +20,8 @@ struct NoopPair::Ring {
 
     alignas(64) std::atomic<uint64_t> written;
     alignas(64) std::atomic<uint64_t> read;
-    alignas(64) std::atomic<bool> armed;
+    enum Armed { no, for_solicited, for_any };
+    alignas(64) std::atomic<Armed> armed;
     Entry entries[kEntries];
 };
 
@@ -69,8 +71,8 @@ NoopPair::NoopPair(int ring, int fifo, uint32_t send_depth, uint32_t max_sges, u
         return 0;
     };
     context_.ops.poll_cq = [](ibv_cq* queue, int count, ibv_wc* out) { return get_pair(queue).poll(queue, count, out); };
-    context_.ops.req_notify_cq = [](ibv_cq* queue, int) {
-        get_pair(queue).arm();
+    context_.ops.req_notify_cq = [](ibv_cq* queue, int is_solicited_only) {
+        get_pair(queue).arm(queue, is_solicited_only);
         return 0;
     };
     qp_.context = &context_;
@@ -135,7 +137,8 @@ bool NoopPair::deliver(const ibv_send_wr& request) {
     if (written - ring_->read == Ring::kEntries) return false;
     ring_->entries[written % Ring::kEntries] = {request.imm_data, *reinterpret_cast<const Command*>(request.sg_list->addr)};
     ring_->written = written + 1;
-    if (ring_->armed && ring_->armed.exchange(false)) signal_event(fifo_.get());
+    auto needed = request.send_flags & IBV_SEND_SOLICITED ? Ring::for_solicited : Ring::for_any;
+    if (ring_->armed >= needed && ring_->armed.exchange(Ring::no)) signal_event(fifo_.get());
     return true;
 }
 
@@ -157,10 +160,11 @@ int NoopPair::poll(const ibv_cq* queue, int max_count, ibv_wc* out) {
     return count;
 }
 
-void NoopPair::arm() {
+// As on a device, a request for solicited events does not replace a pending one for all.
+void NoopPair::arm(const ibv_cq* queue, bool is_solicited_only) {
     std::lock_guard lock(mutex_);
-    if (mailbox_) ring_->armed = true;
-    else armed_ = true;
+    if (queue == &sent_) armed_ = !mailbox_;
+    else if (mailbox_) ring_->armed = std::max(ring_->armed.load(), is_solicited_only ? Ring::for_solicited : Ring::for_any);
 }
 
 }  // namespace kvferry

@@ -34,7 +34,7 @@ private:
     int post_send(const ibv_send_wr* request);
     bool deliver(const ibv_send_wr& request);
     int poll(const ibv_cq* queue, int max_count, ibv_wc* out);
-    void arm();
+    void arm(const ibv_cq* queue, bool is_solicited_only);
 
     Fd fifo_, sent_event_;
     Ring* ring_;

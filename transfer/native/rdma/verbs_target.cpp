@@ -19,21 +19,9 @@ constexpr int kPollsPerYield = 16;
 // After a slice of this size the rail sleeps. At line rate, spinning for the next would occupy a core per rail.
 constexpr uint64_t kBulkBytes = 256 << 10;
 constexpr int kCompletions = 32;
-// A rail in the middle of a large batch sleeps on a timer instead of taking an interrupt per slice. It assumes two
-// 800G ports, so it wakes before the batch can end.
-constexpr double kMaxBytesPerSecond = 200e9;
-constexpr double kMinPauseSeconds = 100e-6;
-constexpr double kMaxPauseSeconds = 1e-3;
-// This many later slices may have overtaken a slice on other rails.
-constexpr uint32_t kOvertakingSlices = 8;
-
-// Returns how long a rail with `slots` receives can ignore the slices that follow `command`, or 0.
-double choose_pause(const Command& command, uint32_t slots) {
-    if (command.nbytes < kBulkBytes || command.slices <= uint64_t{command.slice} + kOvertakingSlices) return 0;
-    double num_slices = std::min(command.slices - command.slice - kOvertakingSlices, slots / 2);
-    double seconds = num_slices * static_cast<double>(command.nbytes) / kMaxBytesPerSecond;
-    return seconds < kMinPauseSeconds ? 0 : std::min(seconds, kMaxPauseSeconds);
-}
+// A rail that has given access to a grant also wakes this often, in case a device drops a solicited event.
+constexpr double kMaxSleepSeconds = 0.25;
+constexpr size_t kMaxEnding = 16 * kOpSlots;
 
 // Posts work requests that execute on the local NIC and waits for them. Returns whether they succeeded.
 bool post_and_wait(VerbsQueue& queue, Chain& chain) {
@@ -92,16 +80,32 @@ Next VerbsTarget::serve(Stream& stream, Waiter& waiter) {
     if (progress(rail) || (rail.pool && rail.pool->adjust())) return Next::again;
     if (!rail.is_bulk && waiter.may_spin() && rail.spinner.spin([&] { return progress(rail); }, kPollsPerYield)) return Next::again;
     rail.notifier.flush();
-    if (double pause = std::exchange(rail.pause, 0); pause > 0 && rail.has_one_grant()) waiter.wake_at(now() + pause);
-    else {
-        rail.queue.arm();
-        if (progress(rail)) return Next::again;
-    }
+    arm(rail, waiter);
+    if (progress(rail)) return Next::again;
     if (!rail.deferred.empty()) waiter.wake_at(now() + kDeferredCheckSeconds);
     waiter.watch(rail.queue.channel(), POLLIN);
     waiter.watch(rail.sock.get(), static_cast<short>(POLLIN | (rail.has_unsent() ? POLLOUT : 0)));
     rail.is_waiting = true;
     return Next::wait;
+}
+
+// A rail sleeps until a solicited event instead of taking an interrupt per slice. The last slices of a batch may all take
+// other rails, so a rail that gets one wakes those, and they then wake for every slice until the batch is complete.
+void VerbsTarget::arm(Rail& rail, Waiter& waiter) {
+    bool is_ending = has_ending_batch();
+    if (std::exchange(rail.has_seen_end, false) && is_ending) wake_others(rail);
+    bool is_solicited_only = rail.has_flags && !is_ending;
+    if (is_solicited_only && rail.has_grants()) waiter.wake_at(now() + kMaxSleepSeconds);
+    rail.queue.arm(is_solicited_only);
+}
+
+bool VerbsTarget::has_ending_batch() {
+    std::lock_guard lock(ending_mutex_);
+    for (auto it = ending_.begin(); it != ending_.end();) {
+        uint32_t epoch;
+        it = link->is_done(it->first) || !link->context->windows.is_live(it->second, epoch) ? ending_.erase(it) : std::next(it);
+    }
+    return !ending_.empty();
 }
 
 void VerbsTarget::Rail::end(Status status, std::string reason) {
@@ -139,7 +143,7 @@ void VerbsTarget::take_command(Rail& rail, const ibv_wc& completion) {
     memcpy(&command, rail.mailbox + slot * size_t{kSlotBytes}, sizeof command);
     ++rail.num_commands;
     rail.is_bulk = command.nbytes >= kBulkBytes;
-    rail.pause = choose_pause(command, rail.slots);
+    rail.has_flags = command.flags != 0;
     record_arrival(rail, command);
 }
 
@@ -158,6 +162,11 @@ void VerbsTarget::record_arrival(Rail& rail, const Command& command) {
         return rail.end(Status::malformed, "the initiator sent a slice that is inconsistent with its batch");
     if (state == TargetLink::SliceState::duplicate) return;  // Retransmitted on another rail.
     auto finished = link->finish(command, Status::ok);
+    if (!finished.done && command.flags & kEnding) {
+        std::lock_guard lock(ending_mutex_);
+        if (ending_.size() < kMaxEnding) ending_[command.op] = command.window;
+        rail.has_seen_end = true;
+    }
     if (!finished.arrived) return;
     link->record_arrival(command, finished.nbytes);
     rail.notifier.arrived(finished.nbytes);
@@ -339,6 +348,7 @@ void VerbsTarget::quiesce(Rail& rail) {
             // The NIC has acknowledged these writes, so the initiator will not repeat them on another rail.
             for (int i = 0; i < count && rail.status != Status::malformed; ++i) take_command(rail, seen[i]);
         }
+    if (rail.has_seen_end) wake_others(rail);
     std::lock_guard lock(rail.mutex);
     for (auto& [id, held] : rail.held) {
         if (rail.pool) rail.pool->destroy(held.keys), --*num_bindings_;

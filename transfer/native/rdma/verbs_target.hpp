@@ -61,9 +61,9 @@ private:
             std::lock_guard lock(mutex);
             return control.has_unsent();
         }
-        bool has_one_grant() {
+        bool has_grants() {
             std::lock_guard lock(mutex);
-            return held.size() == 1;
+            return !held.empty();
         }
         bool flush() {
             std::lock_guard lock(mutex);
@@ -90,7 +90,8 @@ private:
         uint64_t num_commands = 0;  // Received through the mailbox.
         SpinWait spinner{kCommandSpinSeconds};
         uint32_t num_posted_receives = 0;
-        double pause = 0;  // Seconds for which the next wait may ignore completions, unless that would delay another grant.
+        bool has_flags = false;     // Whether the initiator marks the ends of its batches.
+        bool has_seen_end = false;  // Since the last wait.
         bool is_bulk = false;
         bool is_waiting = false;
         bool done = false;
@@ -99,6 +100,8 @@ private:
     Next serve(Stream& stream, Waiter& waiter) override;
     // progress(), take_arrivals() and poll_control() return true if they did any work or the rail has ended.
     bool progress(Rail& rail) { return take_arrivals(rail) | poll_control(rail); }
+    void arm(Rail& rail, Waiter& waiter);
+    bool has_ending_batch();
     static bool post_receive(Rail& rail);
     bool take_arrivals(Rail& rail);
     bool poll_control(Rail& rail);
@@ -113,6 +116,8 @@ private:
     static Status bind(Rail& rail, size_t max_keys, Binding& held, std::vector<RemoteRange>& ranges);
     void quiesce(Rail& rail);
 
+    std::mutex ending_mutex_;
+    std::map<uint64_t, uint64_t> ending_;  // The window of each incomplete batch of which a last slice has arrived.
     // The number of windows to which the link's rails have given access. The rails share it.
     const std::shared_ptr<std::atomic<size_t>> num_bindings_ = std::make_shared<std::atomic<size_t>>(0);
 };
