@@ -17,6 +17,7 @@ from kvferry.errors import ChecksumMismatchError, DeadlineExceededError, Stage, 
 from kvferry.handoff import Grant, PagesReady
 from kvferry.layout import CROSS_LAYER, HND
 from kvferry.transfer.grants import GrantState, writable
+from kvferry.transfer.integrity import checksummer
 from kvferry.transfer.protocol import wire
 from kvferry.transfer.protocol.wire import Hello, Welcome
 from kvferry.transfer.send.link import Handoff
@@ -49,9 +50,13 @@ def arrived(source: Source, target: Target, grant: Grant) -> Handoff:
     return handoff
 
 
-@pytest.mark.parametrize("every", [1, 3])
-def test_pages_that_arrive_as_they_were_sent_complete(path: Path, rig: Rig, every: int) -> None:
-    """With other blocks and another order there."""
+@pytest.mark.parametrize(
+    ("every", "limits"), [(1, ()), (3, ()), (3, ("_MAX_INLINE_BYTES",)), (3, ("_MAX_INLINE_BYTES", "_MAX_AWAITED_BYTES"))]
+)
+def test_pages_that_arrive_as_they_were_sent_complete(path: Path, rig: Rig, every: int, limits, monkeypatch) -> None:
+    """With other blocks and another order there. Without the ``limits``, checksums are computed on other threads."""
+    for limit in limits:
+        monkeypatch.setattr(checksummer, limit, 0)
     target = rig.target(replace(LAYOUT, order=HND, block_tokens=5, blocks=60))
     source = rig.source(POLICIES[path])
     for tokens, cached in ((100, 0), (99, 7), (3, 3), (200, 150)):

@@ -1,8 +1,9 @@
 """Compute page checksums, on a background thread unless they are small, so that transfer and control threads stay responsive.
 
 Sampled checksums advance with the layers, or with the blocks on a receiver that gets all layers at once, so little is left to
-hash at the end. They therefore miss a page that changes after it was hashed. ``--verify full`` and sliding windows hash
-everything at the end, and layers of unequal size advance only by blocks.
+hash at the end. They therefore miss a page that changes after it was hashed. The native core's threads take these steps and do
+not report back, so they cost Python no wake-up. ``--verify full`` hashes everything at the end, sliding windows need all pages,
+and layers of unequal size advance only by blocks.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Protocol
 
@@ -28,10 +30,10 @@ __all__ = ["Checks", "ChecksumCallback", "Checksummer", "RunningChecksums", "beg
 
 log = logging.getLogger(__name__)
 
-# Hashing this much takes about as long as waking the checksum thread.
+# Hashing this much takes about as long as waking another thread.
 _MAX_INLINE_BYTES = 512 << 10
-# A receiver waits for the result in any case, so it also hashes the sampled blocks of a 128 MiB segment itself, in under 0.5 ms.
-_MAX_AWAITED_BYTES = 4 << 20
+# A caller that has nothing else to wait for hashes this much itself. It is twice the sampled part of the largest frame.
+_MAX_AWAITED_BYTES = 16 << 20
 # Earlier steps leave up to this much for the end.
 _MAX_TAIL_BYTES = 128 << 10
 
@@ -73,6 +75,7 @@ class Checksummer:
         self._lock = threading.Lock()
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()  # An executor would cost each hand-off several times as much.
         self._thread: threading.Thread | None = None
+        self._workers: native.HashWorkers | None = None
         self._is_closed = False
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
@@ -82,6 +85,13 @@ class Checksummer:
     @property
     def memory(self) -> Bytes:
         return self._regions.memory(self._region)
+
+    def _start_hashing(self, hasher: native.Hasher, num_steps: int = 1, total: int = 1) -> None:
+        """Advance ``hasher`` in the background. If no thread can be started, the work is left to whoever finishes it."""
+        with self._lock, suppress(RuntimeError):
+            if not self._is_closed:
+                self._workers = self._workers or native.HashWorkers(self.memory)
+                self._workers.start(hasher, num_steps, total)
 
     def submit(self, grant: Grant, work: Callable[[], object]) -> Future[None]:
         """Like :meth:`post`, but return a future that is done once ``work`` has run."""
@@ -108,6 +118,8 @@ class Checksummer:
     def close(self) -> None:
         with self._lock:
             self._is_closed = True
+        if self._workers is not None:
+            self._workers.close()
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
@@ -131,65 +143,69 @@ class RunningChecksums:
         self._checks = checks
         self._pool, self._blocks, self._target = pool, blocks, target
         self._grant = grant  # narrowed to the tokens that advance_tokens() has not taken
-        self._values: list[int] = []  # the checksums of the tokens that it has taken
+        self._parts: list[native.Hasher] = []  # for the tokens that it has taken
         self._hasher: native.Hasher | None = None  # Planning waits for the first step, so that it does not delay any page.
-        self._num_layers = count_ordered_layers(pool, target) or 1  # Unordered layers are hashed in one step at the end.
+        self._num_steps = count_ordered_layers(pool, target) or 1  # Unordered layers are hashed in one step at the end.
         (layers, _), cell_bytes, _ = find_overlap(pool, target)
+        self._num_layers = len(layers)
         self._token_bytes = len(layers) * cell_bytes
-        self._layer_bytes = self._count_bytes(grant) // self._num_layers
+        self._step_bytes = self._count_bytes(grant) // self._num_steps
         self._num_started = 0
-        self._step: Future[None] | None = None
 
     def advance(self, num_layers: int) -> None:
         """Report that ``num_layers`` leading layers are final. To limit wake-ups, each step takes at least half of the rest."""
-        is_due = self._num_started + self._num_layers <= 2 * num_layers < 2 * self._num_layers
-        if is_due and self._count_remaining_bytes() > _MAX_TAIL_BYTES:
-            self._num_started = num_layers
-            self._step = self._checks.submit(self._grant, lambda: self._hash(num_layers))
+        if num_layers >= self._num_layers:
+            self.advance_all()
+        elif self._num_started + self._num_steps <= 2 * num_layers < 2 * self._num_steps:
+            self._start(num_layers, _MAX_TAIL_BYTES)
 
     def advance_tokens(self, end_token: int) -> None:
-        """Report that all layers are final up to ``end_token``. Steps are taken only while too much is left for the end."""
-        if self._num_started or self._pool.windows or self._count_remaining_bytes() <= _MAX_AWAITED_BYTES:
-            return
-        end_token -= end_token % self._target.block_tokens
-        part = _narrow(self._grant, self._grant.cached_tokens, end_token)
-        if end_token < self._grant.tokens and self._count_bytes(part) > _MAX_AWAITED_BYTES // 2:
-            self._grant = _narrow(self._grant, end_token, self._grant.tokens)
-            self._layer_bytes = self._count_bytes(self._grant) // self._num_layers
-            self._step = self._checks.submit(part, lambda: self._hash_blocks(part))
+        """Report that all layers are final up to ``end_token``."""
+        if end_token >= self._grant.tokens:
+            self.advance_all()
+        elif not (self._num_started or self._pool.windows):
+            end_token -= end_token % self._target.block_tokens
+            part = _narrow(self._grant, self._grant.cached_tokens, end_token)
+            if self._count_bytes(part) > _MAX_INLINE_BYTES:
+                self._grant = _narrow(self._grant, end_token, self._grant.tokens)
+                self._step_bytes = self._count_bytes(self._grant) // self._num_steps
+                self._parts.append(self._plan(part))
+                self._checks._start_hashing(self._parts[-1])
+
+    def advance_all(self) -> bool:
+        """Report that all pages are final. Return whether the last step runs in the background."""
+        self._start(self._num_steps, _MAX_INLINE_BYTES)
+        return self._num_started == self._num_steps
 
     def finish(self, on_done: ChecksumCallback, *, is_awaited: bool = False) -> Sequence[int] | None:
         """Return the checksums if little work remains. Otherwise return None, and call ``on_done`` on another thread.
 
         ``is_awaited`` means that no transfer is left to overlap with, which makes more work worth doing on this thread.
         """
-        max_bytes = _MAX_AWAITED_BYTES if is_awaited else _MAX_INLINE_BYTES
-        if self._step is None:
-            self._plan()  # This costs less here, where the ranks of a request arrive in a row, than on each pool's thread.
-        if self._count_remaining_bytes() > max_bytes or (self._step is not None and not self._step.done()):
-            self._checks.post(self._grant, lambda: on_done(self._hash(self._num_layers)))
+        hashers = [*self._parts, self._hasher or self._plan(self._grant)]
+        if sum([hasher.num_remaining for hasher in hashers]) > (_MAX_AWAITED_BYTES if is_awaited else _MAX_INLINE_BYTES):
+            self._checks.post(self._grant, lambda: on_done(self._hash(hashers)))
             return None
-        return self._hash(self._num_layers)
+        return self._hash(hashers)
 
-    def _count_remaining_bytes(self) -> int:
-        return (self._num_layers - self._num_started) * self._layer_bytes
+    def _start(self, num_steps: int, min_bytes: int) -> None:
+        """Start the leading ``num_steps`` if more than ``min_bytes`` have not been started."""
+        if (self._num_steps - self._num_started) * self._step_bytes > min_bytes:
+            self._num_started, self._hasher = num_steps, self._hasher or self._plan(self._grant)
+            self._checks._start_hashing(self._hasher, num_steps, self._num_steps)
 
     def _count_bytes(self, grant: Grant) -> int:
         """Return an upper bound on the bytes that the checksums of ``grant`` cover."""
         num_tokens = len(checked_blocks(self._target, grant)) * self._target.block_tokens
         return min(num_tokens, grant.tokens - grant.cached_tokens) * self._token_bytes
 
-    def _hash_blocks(self, part: Grant) -> None:
-        self._values += native.checksums(self._checks.memory, *checksummed(self._pool, self._blocks, self._target, part))
+    def _plan(self, grant: Grant) -> native.Hasher:
+        offsets, lengths, ends = checksummed(self._pool, self._blocks, self._target, grant)
+        return native.Hasher(offsets.view(np.uint64), lengths.view(np.uint64), ends.view(np.uint64))
 
-    def _plan(self) -> native.Hasher:
-        if self._hasher is None:
-            offsets, lengths, ends = checksummed(self._pool, self._blocks, self._target, self._grant)
-            self._hasher = native.Hasher(offsets.view(np.uint64), lengths.view(np.uint64), ends.view(np.uint64))
-        return self._hasher
-
-    def _hash(self, num_layers: int) -> list[int]:
-        return self._values + self._plan().advance(self._checks.memory, num_layers, self._num_layers)
+    def _hash(self, hashers: Sequence[native.Hasher]) -> list[int]:
+        memory = self._checks.memory
+        return [value for hasher in hashers for value in hasher.advance(memory, 1, 1)]
 
 
 def _narrow(grant: Grant, first_token: int, end_token: int) -> Grant:

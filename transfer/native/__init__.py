@@ -24,6 +24,7 @@ __all__ = [
     "Endpoint",
     "Event",
     "EventKind",
+    "HashWorkers",
     "Hasher",
     "Link",
     "Polled",
@@ -75,7 +76,16 @@ def _select_implementation() -> tuple[Any, str]:
 
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import Hasher, Polled, Relay, open_strided_window, prompts, receive_now, send_now
+    from kvferry.transfer.native._core import (
+        Hasher,
+        HashWorkers,
+        Polled,
+        Relay,
+        open_strided_window,
+        prompts,
+        receive_now,
+        send_now,
+    )
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 else:
     _chosen, DETAIL = _select_implementation()
@@ -87,6 +97,7 @@ else:
     create_ring = _chosen.create_ring
     # Optimizations that the fallback lacks are None.
     Hasher = getattr(_chosen, "Hasher", None)
+    HashWorkers = getattr(_chosen, "HashWorkers", None)
     Polled = getattr(_chosen, "Polled", None)
     Relay = getattr(_chosen, "Relay", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)

@@ -51,11 +51,22 @@ class Polled:
     # Takes a held source out of the poller.
     def remove(self) -> None: ...
 
-# Computes the result of checksums() in steps. Not thread-safe. Absent if built without xxhash.h.
+# Computes the result of checksums() in steps. Absent if built without xxhash.h.
 class Hasher:
     def __init__(self, offsets: _Words, lengths: _Words, ends: _Words, /) -> None: ...
     # Extends each checksum to the first `done` of `total` equal parts of its bytes, and returns the checksums so far.
     def advance(self, memory: _Bytes, done: int, total: int) -> list[int]: ...
+    # The bytes that have not been hashed.
+    @property
+    def num_remaining(self) -> int: ...
+
+# Advances hashers over `memory` on the process's worker threads. Raises RuntimeError if no thread can be started.
+class HashWorkers:
+    def __init__(self, memory: _Bytes) -> None: ...
+    # Starts Hasher.advance() in the background. A later call of that method does whatever is left.
+    def start(self, hasher: Hasher, done: int, total: int, /) -> None: ...
+    # No worker reads the memory afterwards.
+    def close(self) -> None: ...
 
 # Returns the CPU seconds that Python threads have spent in the core without the GIL, and the time.monotonic() at which the
 # latest inbound batch arrived. Both are recorded from the first call on.

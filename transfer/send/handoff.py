@@ -46,7 +46,7 @@ class Handoff:
     ``on_end`` is a cheaper replacement for its future, which then never completes.
     """
 
-    failing = is_whole = False
+    failing = is_whole = has_claimed_checksums = False
     oversized = 0  # the batch of its oversized frame in flight
     running_checksums: RunningChecksums | None = None
 

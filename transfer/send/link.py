@@ -182,7 +182,7 @@ class Link:
             session.ready_all(now := self._clock.now())
             if has_frames := session.has_frames:
                 self._out.send_announced(handoff, now, was_idle=True)
-            send_checksums = session.needs_checksums
+            send_checksums = self._claim_checksums(handoff)
         if send_checksums:
             self._finish_checksums(handoff)
         if not has_frames:
@@ -202,7 +202,7 @@ class Link:
         with self._lock:
             if handoff.session.state is SessionState.OPEN:
                 handoff.session.finish()
-                send_checksums = handoff.session.needs_checksums
+                send_checksums = self._claim_checksums(handoff)
             self._propagate_failure(handoff)
         if send_checksums:
             self._finish_checksums(handoff)
@@ -240,10 +240,13 @@ class Link:
                     self._propagate_failure(handoff)
                     touched.append(handoff)
             self._out.send()
+            due = [handoff for handoff in touched if self._claim_checksums(handoff)]
             is_idle = not self._handoffs and now - self._used_at >= IDLE_SECONDS
         if has_ended:
             fatal = [completion.status for completion in done if completion.status in _FATAL_STATUSES]
             self._handle_disconnect(fatal[0] if fatal else Status.PEER_LOST)
+        for handoff in due:
+            self._finish_checksums(handoff)
         if touched:
             self._resolve_ended(touched)
         if is_idle:
@@ -292,11 +295,22 @@ class Link:
             self._out.end_oversized(handoff)
         return handoff
 
+    def _claim_checksums(self, handoff: Handoff) -> bool:
+        """Return True once per hand-off, when its checksums are to be sent. The caller must hold the lock.
+
+        Those that are computed in the background are collected with the last frame's completion, which saves a wake-up.
+        """
+        session, running = handoff.session, handoff.running_checksums
+        if handoff.has_claimed_checksums or not session.needs_checksums:
+            return False
+        handoff.has_claimed_checksums = running is None or not session.is_sending or not running.advance_all()
+        return handoff.has_claimed_checksums
+
     def _finish_checksums(self, handoff: Handoff) -> None:
         """Compute and send the checksums of a hand-off whose pages have all been announced."""
         send = partial(self._send_checksums, handoff)
         if handoff.running_checksums is not None:
-            if (checksums := handoff.running_checksums.finish(send)) is not None:
+            if (checksums := handoff.running_checksums.finish(send, is_awaited=True)) is not None:
                 send(checksums)
         elif handoff.summing is not None:
             handoff.summing(send)

@@ -149,6 +149,11 @@ class Session:
         return bool(self._queued)
 
     @property
+    def is_sending(self) -> bool:
+        """Whether a frame is queued or in flight."""
+        return bool(self._queued or self._in_flight)
+
+    @property
     def has_room(self) -> bool:
         """Whether :meth:`ready` can accept at least one more frame."""
         return self._num_queued < MAX_WAITING_FRAMES

@@ -204,7 +204,7 @@ class GrantLedger:
         """Start hashing the layers or blocks that a writer has completed."""
         if not wrote_all_layers and (progress := self.grants.find_progress(number, source)):
             grant, num_layers = progress
-            if num_layers < self.layout.layers and (running := self._get_running(grant, source)):
+            if running := self._get_running(grant, source):
                 running.advance(num_layers)
         elif progress := self.grants.find_token_progress(number, source):
             grant, end_token = progress

@@ -30,10 +30,11 @@ pytestmark = pytest.mark.skipif(native.Hasher is None, reason="only the native c
 
 @contextmanager
 def open_pool(layout):
-    """Yield zeroed memory, its endpoint and its checksummer. Every step is large enough to run."""
+    """Yield zeroed memory, its endpoint and its checksummer. Every step is large enough to run, and ends at once."""
     memory = np.zeros(layout.pool_bytes, np.uint8)
     with (
-        mock.patch.object(checksummer, "_MAX_TAIL_BYTES", 0),
+        mock.patch.multiple(checksummer, _MAX_TAIL_BYTES=0, _MAX_INLINE_BYTES=0),
+        mock.patch.object(Checksummer, "_start_hashing", lambda _, hasher, n=1, total=1: hasher.advance(memory, n, total)),
         closing(Regions()) as regions,
         closing(Checksummer(layout, regions, regions.register(memory))) as checks,
     ):
@@ -57,7 +58,6 @@ def test_steps_read_only_finished_layers(pair, data):
                 written = byte_offsets(pool, source.blocks, PagesReady(layer, 1, 0, tokens))
                 memory[written] = final[written]
                 running.advance(layer + 1)
-                checks.submit(grant, int).result()
             assert running.finish(None) == expected
 
 
@@ -94,19 +94,17 @@ def test_steps_read_only_finished_tokens(pair, data):
     grant = Grant(0, 1, "r", tuple(range(theirs.blocks_for(tokens))), tokens, data.draw(st.integers(0, tokens - 1)), 2)
     final = np.random.default_rng(0).integers(1, 256, pool.pool_bytes, np.uint8)
     expected = native.checksums(final, *checksums._plan_blocks(pool, source.blocks, theirs, grant))
-    with open_pool(pool) as (memory, _, checks), mock.patch.object(checksummer, "_MAX_AWAITED_BYTES", 0):
+    with open_pool(pool) as (memory, _, checks):
         if running := begin_checksums(checks, pool, source.blocks, theirs, grant):
             for end in range(grant.cached_tokens + 1, tokens + 1):
                 written = byte_offsets(pool, source.blocks, PagesReady(0, pool.layers, 0, end))
                 memory[written] = final[written]
                 running.advance_tokens(end)
-                checks.submit(grant, int).result()
             assert running.finish(None) == expected
 
 
 @pytest.mark.parametrize("corrupt_chunk", [None, 0, 1, 3])
-def test_store_verifies_a_grant_that_arrives_in_chunks(corrupt_chunk, monkeypatch):
-    monkeypatch.setattr(checksummer, "_MAX_AWAITED_BYTES", 128)  # one block
+def test_store_verifies_a_grant_that_arrives_in_chunks(corrupt_chunk):
     layout, settled = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=256, order=CROSS_LAYER), queue.SimpleQueue()
     sent = np.random.default_rng(0).integers(1, 256, (4, layout.pool_bytes // 4), np.uint8)
     with open_pool(layout) as (memory, endpoint, checks):

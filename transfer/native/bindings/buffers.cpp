@@ -4,6 +4,7 @@
 
 #include "bindings/support.hpp"
 #include "common/copying.hpp"
+#include "common/hash_workers.hpp"
 
 namespace kvferry::bindings {
 namespace {
@@ -47,22 +48,51 @@ void require_groups(uint64_t size, const Words& offsets, const Words& lengths, c
             "ends must be sorted and must not exceed the number of extents");
 }
 
+struct PyHasher {
+    std::shared_ptr<SharedHasher> shared;
+
+    void require_within(uint64_t size) const {
+        require(shared->hasher.limit() <= size, "each extent needs an offset and a length within the buffer");
+    }
+};
+
+struct PyHashWorkers {
+    explicit PyHashWorkers(ReadableBytes memory) : memory(memory), workers(memory.data()) {}
+
+    ReadableBytes memory;  // Outlives the workers.
+    HashWorkers workers;
+};
+
 void bind_hasher(nb::module_& m) {
-    nb::class_<Hasher>(m, "Hasher")
+    nb::class_<PyHasher>(m, "Hasher")
         .def("__init__",
-             [](Hasher* self, Words offsets, Words lengths, Words ends) {
+             [](PyHasher* self, Words offsets, Words lengths, Words ends) {
                  require_groups(INT64_MAX, offsets, lengths, ends);
                  auto own = [](const Words& words) { return std::vector<uint64_t>(words.data(), words.data() + words.size()); };
-                 new (self) Hasher(own(offsets), own(lengths), own(ends));
+                 new (self) PyHasher{std::make_shared<SharedHasher>(own(offsets), own(lengths), own(ends))};
              })
+        .def_prop_ro("num_remaining", [](const PyHasher& self) { return self.shared->hasher.count_remaining(); })
         .def(
             "advance",
-            [](Hasher& self, ReadableBytes memory, uint32_t done, uint32_t total) {
-                require(self.limit() <= memory.size(), "each extent needs an offset and a length within the buffer");
-                ReleasedGil released;
-                return self.advance(memory.data(), done, total);
+            [](PyHasher& self, ReadableBytes memory, uint32_t done, uint32_t total) {
+                self.require_within(memory.size());
+                std::optional<ReleasedGil> released;
+                if (self.shared->hasher.count_remaining()) released.emplace();
+                return self.shared->advance(memory.data(), done, total);
             },
             "memory"_a.noconvert(), "done"_a, "total"_a);
+    nb::class_<PyHashWorkers>(m, "HashWorkers")
+        .def(nb::init<ReadableBytes>(), "memory"_a.noconvert())
+        .def("start",
+             [](PyHashWorkers& self, const PyHasher& hasher, uint32_t done, uint32_t total) {
+                 if (!self.memory.is_valid()) return;
+                 hasher.require_within(self.memory.size());
+                 self.workers.start(hasher.shared, done, total);
+             })
+        .def("close", [](PyHashWorkers& self) {
+            self.workers.close();
+            self.memory = {};
+        });
 }
 
 std::vector<uint64_t> checksums(ReadableBytes memory, Words offsets, Words lengths, Words ends) {

@@ -138,17 +138,20 @@ Hasher::Hasher(std::vector<uint64_t> offsets, std::vector<uint64_t> lengths, con
             digests_[i].nbytes += lengths_[at];
             limit_ = std::max(limit_, offsets_[at] + lengths_[at]);
         }
+        num_remaining_ += digests_[i].nbytes;
     }
 }
 
 Hasher::~Hasher() = default;
 
-std::vector<uint64_t> Hasher::advance(const uint8_t* memory, uint32_t done, uint32_t total) {
-    std::vector<uint64_t> values;
+bool Hasher::advance(const uint8_t* memory, uint32_t done, uint32_t total, uint64_t max_bytes) {
     for (Digest& digest : digests_) {
+        uint64_t wanted = done >= total ? digest.nbytes : digest.nbytes / total * done;
+        if (digest.num_hashed >= wanted) continue;
+        uint64_t nbytes = std::min(wanted - digest.num_hashed, max_bytes);
         size_t ahead = digest.next;  // The first extent that has not been touched.
         uint64_t num_touched = digest.num_hashed;
-        for (uint64_t goal = done >= total ? digest.nbytes : digest.nbytes / total * done; digest.num_hashed < goal;) {
+        for (uint64_t goal = digest.num_hashed + nbytes; digest.num_hashed < goal;) {
             size_t at = digest.next;
             if (ahead <= at + kLookaheadExtents)
                 for (; ahead < at + 2 * kLookaheadExtents && num_touched < goal; num_touched += lengths_[ahead++])
@@ -161,8 +164,16 @@ std::vector<uint64_t> Hasher::advance(const uint8_t* memory, uint32_t done, uint
             offsets_[at] += length;
             if (!(lengths_[at] -= length)) ++digest.next;
         }
-        values.push_back(XXH3_64bits_digest(&digest.state));
+        num_remaining_.fetch_sub(nbytes, std::memory_order_relaxed);
+        if (digest.num_hashed < wanted) return false;
+        max_bytes -= nbytes;
     }
+    return true;
+}
+
+std::vector<uint64_t> Hasher::get_digests() const {
+    std::vector<uint64_t> values;
+    for (const Digest& digest : digests_) values.push_back(XXH3_64bits_digest(&digest.state));
     return values;
 }
 #endif

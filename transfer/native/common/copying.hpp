@@ -1,5 +1,6 @@
 // Scatter/gather copies and checksums over memory mapped in this process.
 #pragma once
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <vector>
@@ -31,8 +32,12 @@ public:
 
     // Returns the end of the last extent in memory.
     uint64_t limit() const { return limit_; }
-    // Extends each digest to the first `done` of `total` equal parts of its bytes, and returns the digests so far.
-    std::vector<uint64_t> advance(const uint8_t* memory, uint32_t done, uint32_t total);
+    // Returns the bytes that have not been hashed. Any thread may call this.
+    uint64_t count_remaining() const { return num_remaining_.load(std::memory_order_relaxed); }
+    // Extends each digest to the first `done` of `total` equal parts of its bytes. Returns false if it stopped early,
+    // after `max_bytes`.
+    bool advance(const uint8_t* memory, uint32_t done, uint32_t total, uint64_t max_bytes = UINT64_MAX);
+    std::vector<uint64_t> get_digests() const;
 
 private:
     struct Digest;
@@ -40,6 +45,7 @@ private:
     std::vector<uint64_t> offsets_, lengths_;  // What remains of each extent.
     std::vector<Digest> digests_;
     uint64_t limit_ = 0;
+    std::atomic<uint64_t> num_remaining_{0};
 };
 #endif
 

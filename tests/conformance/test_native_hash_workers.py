@@ -1,0 +1,56 @@
+"""Hashing in the background gives the checksums of hashing at once, whoever finishes the work."""
+
+import random
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from tests.conformance.transport_rig import wait_until
+
+core = pytest.importorskip("kvferry.transfer.native._core")
+pytestmark = pytest.mark.skipif(not hasattr(core, "HashWorkers"), reason="the core was built without xxhash.h")
+
+MEMORY = np.random.default_rng(0).integers(0, 256, 4 << 20, np.uint8)
+
+
+def draw_ranges(rng):
+    count = rng.randrange(1, 40)
+    offsets, lengths = rng.choices(range(2 << 20), k=count), rng.choices([0, 1, 8192, 700_000], k=count)
+    ends = [*sorted(rng.choices(range(count + 1), k=rng.randrange(4))), count]
+    return [np.array(each, np.uint64) for each in (offsets, lengths, ends)]
+
+
+def test_core_hashers_may_be_finished_or_dropped_at_any_point():
+    rng, pending = random.Random(0), []
+    with closing(core.HashWorkers(MEMORY)) as workers, closing(core.HashWorkers(MEMORY)) as others:
+        for _ in range(300):
+            hasher = core.Hasher(*(ranges := draw_ranges(rng)))
+            for step in sorted(rng.sample(range(1, 9), rng.randrange(4))):
+                rng.choice([workers, others]).start(hasher, step, 8)
+            pending.append((hasher, ranges))
+            if rng.random() < 0.9:
+                hasher, ranges = pending.pop(rng.randrange(len(pending)))
+                if rng.random() < 0.8:
+                    assert hasher.advance(MEMORY, 1, 1) == core.checksums(MEMORY, *ranges)
+
+
+def test_core_workers_read_neither_later_steps_nor_after_close():
+    memory, ranges = MEMORY.copy(), [np.array([each], np.uint64) for each in (0, len(MEMORY), 1)]
+    memory[1 << 20 :], hasher, workers = 0, core.Hasher(*ranges), core.HashWorkers(memory)
+    workers.start(hasher, 1, 4)
+    wait_until(lambda: hasher.num_remaining == 3 << 20)
+    memory[:] = MEMORY
+    workers.start(hasher, 4, 4)
+    workers.close()
+    num_remaining = hasher.num_remaining
+    memory[:] = 0
+    workers.start(hasher, 4, 4)
+    assert hasher.num_remaining == num_remaining
+    assert hasher.advance(MEMORY, 1, 1) == core.checksums(MEMORY, *ranges)
+
+
+def test_core_workers_refuse_ranges_outside_their_memory():
+    hasher = core.Hasher(*(np.array([each], np.uint64) for each in (1, len(MEMORY), 1)))
+    with closing(core.HashWorkers(MEMORY)) as workers, pytest.raises(ValueError, match="within the buffer"):
+        workers.start(hasher, 1, 1)
