@@ -18,11 +18,13 @@ class RecentHashes(Generic[V]):
         self._max_entries = max_entries
         self.current: dict[int, V] = {}
         self.previous: dict[int, V] = {}
+        self.generation = 0
 
     def get(self, key: int) -> V | None:
-        return self.current.get(key, self.previous.get(key))
+        return self.previous.get(key) if (value := self.current.get(key)) is None else value
 
     def trim(self) -> None:
         """Start a new generation if the current one is full, and forget the previous one."""
         if 2 * len(self.current) >= self._max_entries:
             self.current, self.previous = {}, self.current
+            self.generation += 1

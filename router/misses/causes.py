@@ -38,8 +38,8 @@ class Cause(StrEnum):
     CACHE_RESET = "cache_reset", "The instance has restarted or cleared its cache."
     BELOW_BLOCK = "below_block", "The shared tokens do not fill a block, and only whole blocks are cached."
     NO_STATE = "no_state", "The model needs a recurrent state where the shared prefix ends, and none was kept there."
-    SLOW_FETCH = "slow_fetch", "A store had the prefix, but computing it was expected to be faster than fetching it."
-    FETCH_FAILED = "fetch_failed", "A store had the prefix, but did not deliver it in time."
+    SLOW_FETCH = "slow_fetch", "A store had the prefix, but fetching it was, or was expected to be, too slow."
+    FETCH_FAILED = "fetch_failed", "The peer that had the prefix was unreachable, or dropped it during the read."
     CACHE_OFF = "cache_off", "The instance has no prefix cache, or the request has an option that bypasses it."
     UNEXPLAINED = "unexplained", "The same prefix was sent to the same instance, and nothing shows why it missed."
 

@@ -21,7 +21,7 @@ _ENDS = list(accumulate(range(160), lambda end, _: end + max(_MIN_STEP_BYTES, en
 _STEPS = [(slice(start, end), end) for start, end in pairwise(_ENDS)]
 
 
-def hash_prefixes(scope: Hashable, prompt: bytes) -> list[_Prefix]:
+def hash_prefixes(scope: Hashable, prompt: bytes | memoryview) -> list[_Prefix]:
     """Return (hash, fraction of the prompt) for prefixes of increasing length. Different scopes give unrelated hashes.
 
     Each prefix is an eighth longer than the previous one, so their number is logarithmic in the prompt's length.

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -13,6 +14,7 @@ from tests.fakes import cluster
 from tests.fakes.agent_streams import Sdks, approximate, check_cuts, count, cutting, summarize
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import Cutter, merge
+from tests.fakes.planted_misses import Chat, calling, plant_changes, render_settings, write_text
 from tests.fakes.verify import ADMIN_KEY, audit, get_place
 from tests.tiny_models import add_tool_calls
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
@@ -39,7 +41,7 @@ FLAGS = (*CACHING_MAMBA.split(), EXTENSION, *AGENT_FLAGS)
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def pair(tmp_path_factory):
     folder = tmp_path_factory.mktemp("hybrid")
-    model = add_tool_calls(tiny_hybrid(folder / "model"))
+    model = render_settings(add_tool_calls(tiny_hybrid(folder / "model")))
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(folder, stack)
         options = {"directory": deployment.target, "store_bytes": "16MiB"}
@@ -104,6 +106,37 @@ async def test_stream_moves_with_its_state(pair):
         cuts.append(3)
         assert summarize(path, await sdks.read(path, body)) == approximate(expected)
         assert (await count(router, "moved"), await count_received(pair)) == (1, before + 1)
+
+
+@pytest.mark.vllm_ci
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
+async def test_planted_misses_are_named_through_the_sdks(pair):
+    admin = {"authorization": f"Bearer {ADMIN_KEY}"}
+
+    async def list_causes(headers):
+        requests = (await pair.router.post("/admin/api/ListRequests", headers)).json()["requests"]
+        return {each["cause"] for request in requests for each in request["misses"]}
+
+    async def plant(caller):
+        first = await caller.send(chat := Chat((write_text(130),), tenant=caller.api))
+        await caller.expect(replace(chat, turns=(write_text(130),)), None, "no_state", "comparison_response_not_found", None)
+        await plant_changes(caller)
+        return chat, first
+
+    async with calling(pair.router.http.base_url, 64) as callers:
+        sent = await asyncio.gather(*map(plant, callers))
+        assert "other_tenant" in await list_causes(admin)
+        assert "other_tenant" not in await list_causes(None)
+        metrics = (await pair.router.http.get("/metrics")).text
+        assert 'kvferry_missed_tokens_total{cause="no_state",model="tiny"}' in metrics
+        assert "other_tenant" not in metrics
+        await clear_cache(pair.prefill)
+        await clear_cache(pair.decode)
+        for caller, (chat, first) in zip(callers, sent, strict=True):
+            prefix = {"text": f"<|im_start|>system\n{chat.system}", "tenant": chat.tenant}
+            evicted = await pair.router.http.post("/admin/api/EvictPrefix", json={"prefix": prefix}, headers=admin)
+            assert evicted.status_code in (200, 404), "the store may have needed the room already"
+            await caller.expect(chat, first, "evicted", "unavailable", None)
 
 
 async def count_received(pair):

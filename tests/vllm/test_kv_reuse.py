@@ -7,6 +7,7 @@ tokens even if nothing is transferred.
 import asyncio
 import base64
 import io
+from dataclasses import replace
 
 import pytest
 import pytest_asyncio
@@ -14,7 +15,10 @@ import torch
 from safetensors.torch import load_file
 
 import kvferry
+from kvferry.config import Placement
 from kvferry.workers.models import fingerprint
+from tests.fakes import cluster
+from tests.fakes.planted_misses import Chat, calling, write_text
 from tests.integration.daemons import all_free, eventually
 from tests.vllm.conftest import PYTHON
 from tests.vllm.fleet import edited_copy, expected_tokens, make_adapter, make_prompts, start_fleet
@@ -248,6 +252,22 @@ async def test_lora_handoff_requires_equal_adapter_content(fleet, tmp_path):
     await fleet.decode.reset_prefix_cache()
     async with fleet.decode.counts(received=3, lost=0):
         assert await split(*fleet.pair, prompts, model="tuned") == expected
+
+
+async def test_misses_of_adapters_and_other_instances_are_named_through_the_sdks(fleet, tmp_path):
+    make_adapter(fleet.old, tmp_path / "adapter", seed=3)
+    urls = tuple(str(each.http.base_url).rstrip("/") for each in (fleet.prefill, fleet.newcomer))
+    await fleet.prefill.post("/v1/load_lora_adapter", lora_name="planted", lora_path=str(tmp_path / "adapter"))
+    # Placed by load, consecutive requests alternate between the instances, whose weights keep their stores apart.
+    async with cluster.serving([], decode=urls, wait_ready=False, placement=Placement.LOAD) as router:
+        records = router.router.cluster.registry.records
+        await cluster.eventually(lambda: sum(each.is_ready for each in records.values()) == 2, "both are ready", 60)
+        async with calling(router.url, 32) as callers:
+            for caller in callers:
+                first = await caller.send(chat := Chat((write_text(40),)))
+                await caller.expect(chat, first, "routed_elsewhere", "unavailable", None, "last on")
+                await caller.expect(replace(chat, model="planted"), first, "adapter_changed", "model_changed", "model_changed")
+    await fleet.prefill.post("/v1/unload_lora_adapter", lora_name="planted")
 
 
 async def test_embeddings_handoff_requires_equal_embeddings(fleet):

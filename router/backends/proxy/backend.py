@@ -21,6 +21,7 @@ from kvferry.router.api.headers import filter_headers
 from kvferry.router.audit.marks import Sampler
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.miss_tracking import MissLedger
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.moves import Mover
 from kvferry.router.cluster import Cluster
@@ -51,6 +52,7 @@ class ProxyBackend(ABC, Generic[M]):
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.cluster = cluster
         self.history = RoutingHistory() if config.placement is not Placement.LOAD else None
+        self.misses = MissLedger(cluster)
         self.max_failovers = config.max_failovers
         self.monitors: dict[str, M] = {}
         self.sampler: Sampler | None = None

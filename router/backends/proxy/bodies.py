@@ -14,15 +14,17 @@ import msgspec
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api import sse
 from kvferry.router.api.spliced import Outgoing, Piece, Spliced
-from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
+from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader, outline
 from kvferry.transfer import native
 
 __all__ = [
     "MAX_PARSED_BYTES",
+    "count_text_bytes",
     "edit_events",
     "find_message",
     "find_stream_error",
     "has_final_event",
+    "is_batch",
     "is_json",
     "is_set",
     "measure_prompt",
@@ -137,6 +139,12 @@ def is_set(body: Mapping[str, Any], flag: str) -> bool:
     return value.lower() not in _FALSE if isinstance(value, str) else bool(value)
 
 
+def is_batch(body: Mapping[str, Any]) -> bool:
+    """Return whether a request has an array of several prompts."""
+    prompt = next(filter(None, map(outline(body).get, ("prompt", "text", "input_ids"))), None)
+    return isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
+
+
 def measure_prompt(body: Mapping[str, Any], serialized: bytes = b"") -> tuple[int, int]:
     """Return (tokens, 0) for a prompt of token IDs, and otherwise (0, bytes of text). ``serialized`` saves serializing it."""
     for tokens in filter(None, map(body.get, ("prompt", "token_ids", "input_ids"))):
@@ -149,9 +157,12 @@ def measure_prompt(body: Mapping[str, Any], serialized: bytes = b"") -> tuple[in
         parts = [body[name] for name in PROMPT_FIELDS if name in body]
         text = write([each for each in parts if type(each) is not Raw])
         size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
-    if b'"data' in text:
-        size -= sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
-    return 0, size
+    return 0, size - len(text) + count_text_bytes(text) if b'"data' in text else size
+
+
+def count_text_bytes(text: bytes | memoryview) -> int:
+    """Return the size of JSON text in which each inline image or sound counts as 4 KiB at most."""
+    return len(text) - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
 
 
 def has_final_event(events: bytes) -> bool:

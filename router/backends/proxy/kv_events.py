@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -52,12 +53,14 @@ class CacheMirror:
     Attributes:
         block_size: Tokens per block, or 0 until the first block is stored.
         is_complete: No event was missed since the cache was last empty, so a block that is absent here is not cached.
+        cleared_at: When the engine last dropped all blocks, and ``removed_at`` when it last evicted any.
     """
 
     def __init__(self, endpoint: str, cache: EngineCache) -> None:
         self.endpoint = endpoint
         self.block_size = 0
         self.is_complete = False
+        self.cleared_at = self.removed_at = -math.inf
         self._cached, cache.has_events = cache, True
         self._task = asyncio.create_task(self._subscribe())
 
@@ -98,10 +101,14 @@ class CacheMirror:
         self.block_size, self._cached.has_events = 0, False
 
     def _clear(self, *, is_complete: bool) -> None:
+        if is_complete and len(self._cached):
+            self.cleared_at = time.monotonic()
         self._cached.clear()
         self.is_complete = is_complete
 
     def _apply(self, event: dict[str, Any]) -> None:
+        if event["type"] == "BlockRemoved":  # Of any tier or group, such as a recurrent state.
+            self.removed_at = time.monotonic()
         if event["type"] == "AllBlocksCleared":
             self._clear(is_complete=True)
         elif event.get("medium") not in ("GPU", None) or event.get("group_idx"):

@@ -41,6 +41,11 @@ class ProxyMonitor:
         progressed_at: When a check last saw the engine make progress.
         features: What its plug-in has announced.
         free_tokens: The room in its KV cache, less that of the requests that were moved there since it was last read.
+        hit_tokens: The granularity of its cache hits, if that is not its block size.
+        has_states: Its model has recurrent layers.
+        reports_hits: Whether its usage has the cached tokens, if it omits them for a miss too. Otherwise None.
+        reset_at: When it last seemed to restart.
+        num_computed: The tokens that it has computed for this router.
     """
 
     liveness_path: ClassVar[str] = "/health"
@@ -60,7 +65,17 @@ class ProxyMonitor:
         self.progressed_at = -math.inf
         self.features: frozenset[str] = frozenset()
         self.free_tokens = math.inf
+        self.hit_tokens = self.num_computed = 0
+        self.has_prefix_cache, self.has_states = True, False
+        self.reports_hits: bool | None = None
+        self.reset_at = -math.inf
         self._cluster = cluster
+
+    @property
+    def weights(self) -> object:
+        """A value that changes with the instance's weights, or None if they are unknown."""
+        kv_format = self.instance.kv_format
+        return dict(kv_format.settings).get("weight_version") or kv_format.fingerprint
 
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
         """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""

@@ -45,6 +45,8 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
     """
     if _LOGGABLE.fullmatch(model := str(request.call.body.get("model", ""))):
         exchange.log_fields["model"] = model
+    if request.call.path in _GENERATING_PATHS:
+        await request.track_misses(exchange.tenant)
     exchange.attach(request.run)
     if sampler := request.sampler:
         sampler.start(request)
@@ -60,6 +62,8 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
         if request.native:
             request.native.finish()
         request.count_tokens()
+        if request.misses:
+            request.misses.finish()
         if sampler:
             sampler.finish(request, exchange.tenant)
         if pair := request.run.pair:
@@ -161,9 +165,11 @@ def _annotate_body(raw: bytes, request: ProxyRequest[Any]) -> bytes:
 
 
 def _annotate(request: ProxyRequest[Any], body: dict[str, Any]) -> None:
-    """Record the usage of a response or an event, and add the ``kvferry`` field to that of a completion."""
+    """Record the usage of a response or an event, and add the router's own fields to it."""
     if found := usage.find_usage(body):
         _record_usage(request, found)
+    if request.misses:
+        request.misses.annotate(body)
     if request.call.path in COMPLETION_PATHS:
         body["kvferry"] = request.run.summarize()
 

@@ -9,15 +9,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, TypeVar
 
-from kvferry.router.api.bulk import Outgoing
+from kvferry.router.api.bulk import Outgoing, offload
 from kvferry.router.api.folds import Folds
 from kvferry.router.audit.marks import Mark
 from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import is_set, measure_prompt
+from kvferry.router.backends.proxy.bodies import is_batch, is_set, measure_prompt
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
+from kvferry.router.backends.proxy.miss_tracking import MissTracker
 from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.resume import trail as trails
@@ -25,6 +26,7 @@ from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.dispatch import Run
 from kvferry.router.instances import SGLANG, Pair
 from kvferry.router.lifecycle import MAX_ATTEMPTS, Rules
+from kvferry.router.misses.diagnostics import MESSAGES_PATH
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.policy import Demand
 
@@ -86,6 +88,7 @@ class ProxyRequest(ABC, Generic[B]):
         is_movable: Whether it may be moved off a leaving instance, if it has a trail. It has been moved to ``move_targets``.
         num_samples: The sequences that its engine generates for the prompt, if it is movable.
         sampler: The continuous audit, if it is on.
+        misses: Explains its cache misses, if it is a client's request with one prompt.
     """
 
     max_attempts = MAX_ATTEMPTS
@@ -117,6 +120,8 @@ class ProxyRequest(ABC, Generic[B]):
         self.is_movable = True
         self.num_samples = 1
         self.move_targets: Counter[str] = Counter()
+        self.misses: MissTracker | None = None
+        self._ranks: Mapping[str, int] = {}  # Those of the latest attempt.
         self._obstacle: str | None = None
         self._backend, self.sampler = backend, backend.sampler
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
@@ -133,6 +138,16 @@ class ProxyRequest(ABC, Generic[B]):
     @abstractmethod
     async def prepare(self) -> Demand: ...
 
+    async def track_misses(self, tenant: str) -> None:
+        """Prepare to explain the cache misses of a request that generates tokens. Raises InvalidRequestError."""
+        call, ledger = self.call, self._backend.misses
+        if call.body.get("prompt_embeds") or is_batch(call.body):
+            return
+        options = call.path == MESSAGES_PATH, self._backend.engine != SGLANG
+        # A thread would cost more than the new messages of a conversation do.
+        prompt = await offload(call.size // 4, ledger.splitter.split, call.body, *options)
+        self.misses = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant)
+
     def start(self, pair: Pair) -> Attempt:
         if self._backend.history:
             self._backend.history.record(self._prefixes, pair.key)
@@ -141,7 +156,11 @@ class ProxyRequest(ABC, Generic[B]):
             self.prefill_usage = self.trail = self.journal = None
             if self._backend.max_failovers:
                 self._start_recording(pair)
-        return self._create_attempt(pair)
+        attempt = self._create_attempt(pair)
+        if self.misses and not self.is_resumed:
+            name = pair.prefill.name
+            self.misses.dispatch(self.model, self._backend.monitors[name], pair.decode.label, self._ranks.get(name))
+        return attempt
 
     def find_failover_obstacle(self) -> str | None:
         if self.trail:

@@ -9,9 +9,8 @@ from typing import Any
 from kvferry.audits import PARAM
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.spliced import Outgoing
-from kvferry.router.backends.proxy.bodies import splice
+from kvferry.router.backends.proxy.bodies import is_batch, splice
 from kvferry.router.backends.proxy.failover.dialect import Dialect
-from kvferry.router.backends.proxy.raw import outline
 
 __all__ = ["DIALECT", "add_order", "build_pair", "is_batch", "sanitize"]
 
@@ -42,11 +41,6 @@ def sanitize(body: dict[str, Any], *, is_confined: bool) -> None:
         del body[name]
     for name in filter(body.get, _STATEFUL_FIELDS):
         raise InvalidRequestError(f"{name}: is not supported with SGLang", why="the two instances share no state", field=name)
-
-
-def is_batch(body: Mapping[str, Any]) -> bool:
-    prompt = next(filter(None, map(outline(body).get, ("prompt", "text", "input_ids"))), None)
-    return isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
 
 
 def add_order(path: str, body: Mapping[str, Any], order: Mapping[str, Any], room: int) -> Mapping[str, Any]:

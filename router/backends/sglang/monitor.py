@@ -85,6 +85,8 @@ class Monitor(ProxyMonitor):
             raise
         except KvferryError as error:
             self._settings, self._is_hung = [], isinstance(error, HungError)
+            if isinstance(error, PeerUnavailableError) and not self._is_hung:
+                self.reset_at = self._cluster.clock.now()
             if self._is_stalled():
                 self._cluster.report_stall(self.client.name, error)
             raise
@@ -168,6 +170,8 @@ class Monitor(ProxyMonitor):
         self._model = str(info["served_model_name"])
         self.returns_experts = bool(info.get("enable_return_routed_experts"))
         self._has_metrics = bool(info.get("enable_metrics"))
+        self.reports_hits, self.has_states = bool(info.get("enable_cache_report")), bool(info.get("uses_mamba_radix_cache"))
+        self.has_prefix_cache = not info.get("disable_radix_cache")
         self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
         self._subscribe(info)

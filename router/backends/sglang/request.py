@@ -100,6 +100,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             attempt.ranks.assign(flight, self._prefixes, attempt.named)
         if call.audit:
             attempt.ranks.follow(call.audit)
+        self._ranks = attempt.ranks.ranks
         return attempt
 
 
@@ -144,6 +145,8 @@ class _Attempt(ProxyAttempt[Monitor]):
             await self._report_abort(answer)  # The decode instance may never learn of it.
         else:
             self._feedback.note_prefill(answer)
+            if self._request.misses and not self._is_resumed:
+                self._request.misses.note_prefill(answer)
 
     async def decode(self) -> Ending | None:
         try:

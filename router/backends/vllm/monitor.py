@@ -53,6 +53,8 @@ _NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,
 _USAGE = re.compile(rb"\nvllm:kv_cache_usage_perc\{.*\} (\d[\d.e+-]*)")
 _REQUESTS = re.compile(rb'\nvllm:num_requests_(?:running|waiting)\{(?:.*\bengine="(\d{1,9})")?.*\} (\d{1,9})')
 _HAS_QUEUE = re.compile(rb'\nvllm:num_requests_waiting_by_reason\{.*\breason="capacity".*\} [1-9]')
+_CACHE_CONFIG = re.compile(rb"\nvllm:cache_config_info\{(.*)\}")
+_LABEL = re.compile(rb'(\w+)="([^"]*)"')
 _BLOCK_SIZE = re.compile(rb'\nvllm:cache_config_info\{(?:.*,)?block_size="(\d+)"')
 
 
@@ -168,7 +170,7 @@ class Monitor(ProxyMonitor):
                     self._read_metrics((await self.client.fetch("/metrics"))[1])
                     self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
         except PeerUnavailableError as failure:
-            self._is_down = True
+            self._is_down, self.reset_at = True, now()
             if was_down:  # A vLLM that has killed its engine on SIGTERM stops listening, but leaves its requests open forever.
                 self._cluster.report_stall(self.client.name, recast(failure, StoppingError))
             raise
@@ -222,6 +224,7 @@ class Monitor(ProxyMonitor):
             self._note_progress(self._scraped_at)
         self._read_aborts(text)
         self._read_totals(text)
+        self._read_cache_config(text)
         handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
         num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.findall(text), self.cache
         cache.num_blocks = int(num_blocks[1]) if num_blocks else 0  # vLLM reports the sum over all ranks.
@@ -250,6 +253,13 @@ class Monitor(ProxyMonitor):
         cache.totals = PromptTotals(self.client.name, tokens.total(), saved, seconds / max(num_timed, 1)) if tokens else None
         cache.lacks_totals = "" if tokens else "Run vLLM with this release of the connector, and without --disable-log-stats."
         cache.wants_totals = False
+
+    def _read_cache_config(self, metrics: bytes) -> None:
+        config = dict(_LABEL.findall(found[1])) if (found := _CACHE_CONFIG.search(metrics)) else {}
+        units = (config.get(name, b"") for name in (b"cache_hit_alignment_tokens", b"prefix_match_unit"))
+        self.hit_tokens = int(next((each for each in units if each.isdigit()), 0))
+        self.has_prefix_cache = config.get(b"enable_prefix_caching") != b"False"
+        self.has_states = config.get(b"mamba_block_size", b"").isdigit()
 
     def _read_aborts(self, metrics: bytes) -> None:
         self.num_aborted = sum(map(float, _ABORTED.findall(metrics)))

@@ -104,6 +104,7 @@ class VllmRequest(ProxyRequest[VllmBackend]):
             attempt.ranks.assign(flight, self._prefixes, dict.fromkeys(pair.key, self.call.headers.get(RANK_HEADER)))
         if self.call.audit:
             attempt.ranks.follow(self.call.audit)
+        self._ranks = attempt.ranks.ranks
         return attempt
 
 
@@ -317,6 +318,8 @@ class _Attempt(ProxyAttempt[Monitor]):
         if not self._is_resumed:  # Its prompt is longer than the call's.
             self._request.prefill_usage = usage
             self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
+            if self._request.misses:
+                self._request.misses.note_prefill(answer, usage)
         return params
 
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:

@@ -1,0 +1,229 @@
+"""Collects the evidence on a proxied request's cache misses, and reports their causes to the operator and the caller."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from prometheus_client import Counter
+
+from kvferry.errors import KvferryError
+from kvferry.proto.codec import api, rpc
+from kvferry.router.backends.proxy import usage
+from kvferry.router.backends.proxy.bodies import is_set
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.cluster import Cluster
+from kvferry.router.dispatch import Run
+from kvferry.router.misses import diagnostics
+from kvferry.router.misses.attribution import Circumstances, attribute, estimate_reusable
+from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
+from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Comparison, Sent, SentPrompts
+from kvferry.router.misses.memory import Match, PromptMemory, Variant
+from kvferry.router.misses.prompts import FIRST_MESSAGE, Prompt, Splitter
+from kvferry.router.scheduling.policy import Flight
+from kvferry.stored import LookupPart
+from kvferry.types import RequestId
+
+__all__ = ["MissLedger", "MissTracker"]
+
+_LOOKUP_SECONDS = 1.0
+# A call to a sidecar costs about a fifth of a request, so each request earns this many, and a few can be saved up.
+_LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS = 0.05, 32.0
+_BYTES_PER_TOKEN = 4
+_RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]+)"')
+
+
+class MissLedger:
+    """What the requests to one kind of engine share."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.memory = PromptMemory(seed := secrets.randbits(64))
+        self.splitter = Splitter(seed)
+        self.sent = SentPrompts()
+        self._num_lookups = _MAX_SAVED_LOOKUPS
+        self._counters: dict[tuple[str, Cause], Counter] = {}
+
+    def count(self, model: str, misses: Sequence[Miss]) -> None:
+        """Add a request to the metrics, which need no key and therefore do not show other tenants."""
+        self._num_lookups = min(self._num_lookups + _LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS)
+        for cause, num_tokens, _ in hide_other_tenants(misses):
+            if (counter := self._counters.get((model, cause))) is None:
+                counter = self._counters[model, cause] = self.cluster.metrics.counter("missed_tokens").labels(model, cause.value)
+            counter.inc(num_tokens)
+
+    def request_lookup(self, address: str, request: str) -> asyncio.Future[Sequence[LookupPart]] | None:
+        """Start asking a store what it found for a request, unless too many requests have done so."""
+        if self._num_lookups < 1:
+            return None
+        self._num_lookups -= 1
+        return self.cluster.spawn(self._get_lookup(address, RequestId(request)))
+
+    async def _get_lookup(self, address: str, request: RequestId) -> Sequence[LookupPart]:
+        try:
+            lookups = await rpc.call(self.cluster.channels.to(address), api.GET_LOOKUPS, request, _LOOKUP_SECONDS, address)
+        except KvferryError:
+            return ()
+        return lookups[-1].parts if lookups else ()
+
+
+class MissTracker:
+    """Follows one request with one prompt. ``tenant`` owns its response. Raises InvalidRequestError."""
+
+    _match: Match  # These are set by the first call of `dispatch`.
+    _monitor: ProxyMonitor
+
+    def __init__(
+        self, ledger: MissLedger, run: Run[bytes], path: str, body: Mapping[str, Any], prompt: Prompt, tenant: str
+    ) -> None:
+        self._ledger, self._run, self._path, self._tenant = ledger, run, path, tenant
+        self._prompt: Prompt | None = prompt
+        self._namespace = str(body.get("cache_salt") or "")
+        self._compared_id = diagnostics.read_compared_id(path, body)
+        self._bypass = "the request asks for the prompt's logprobs" if _needs_prompt_logprobs(body) else ""
+        self._comparison: Comparison | None = None
+        self._sent: Sent | None = None
+        self._flight: Flight | None = None
+        self._dispatched_at = -math.inf
+        self._counts: usage.Counts | None = None
+        self._lookup: asyncio.Future[Sequence[LookupPart]] | None = None
+        self._is_finished = self._is_attributed = False
+        previous = body.get("previous_response_id") if path == RESPONSES_PATH else None
+        self._lacks_history = isinstance(previous, str) and not self._continue(prompt, previous)
+
+    def dispatch(self, model: str, monitor: ProxyMonitor, decode: str, rank: int | None) -> None:
+        """Note an attempt that computes the prompt on the instance of ``monitor``, and decodes on the one labeled ``decode``."""
+        if (prompt := self._prompt) is not None:
+            base = monitor.cache.models[0] if monitor.cache.models else model
+            variant = Variant(base, model if model in monitor.adapters else "", prompt.options)
+            self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant), None
+            if self._path in (MESSAGES_PATH, RESPONSES_PATH):
+                self._sent = Sent.from_prompt(prompt, self._match.visit, hash(self._namespace))
+            if self._compared_id and (earlier := self._ledger.sent.get(self._tenant, self._compared_id)):
+                self._comparison = diagnostics.compare(self._match, hash(self._namespace), earlier)
+        visit, self._monitor, self._flight = self._match.visit, monitor, self._run.feedback.flight
+        visit.instance, visit.rank, visit.decode = monitor.instance.label, rank, decode
+        self._dispatched_at, self._counts, self._lookup = self._ledger.cluster.clock.now(), None, None
+
+    def note_prefill(self, response: bytes, found: Mapping[str, Any] | None = None) -> None:
+        """Note the prefill instance's response, whose usage is ``found`` if it has been parsed.
+
+        If a known prefix has missed, this asks the instance's store why, while the request decodes.
+        """
+        if self._is_finished:
+            return
+        visit, monitor = self._match.visit, self._monitor
+        with contextlib.suppress(ValueError, TypeError, AttributeError, OverflowError):
+            self._counts = usage.count(found or usage.find_trailing_usage(response) or {})
+        visit.ready_at = visit.used_at = self._ledger.cluster.clock.now()
+        visit.num_computed = monitor.num_computed
+        if monitor.store and self._read_counts():
+            num_lost = estimate_reusable(self._match) - visit.num_cached
+            is_lost = num_lost > max(monitor.cache.block_tokens, 0 if self._match.extends else visit.num_cached)
+            if is_lost and (engine_id := _RESPONSE_ID.search(response, 0, 256)):
+                self._lookup = self._ledger.request_lookup(monitor.store.control, engine_id[1].decode())
+
+    def annotate(self, body: dict[str, Any]) -> None:
+        """Remember the ID in a response or an event that has usage, and add the diagnostics that the request has asked for."""
+        if self._sent is None:
+            return
+        holder = body.get("message") or body.get("response") or body
+        if isinstance(response_id := holder.get("id"), str):
+            self._ledger.sent.add(self._tenant, response_id, self._sent)
+        if self._compared_id is None:
+            return
+        if self._path == MESSAGES_PATH and response_id:
+            holder["diagnostics"] = diagnostics.describe_for_anthropic(self._compared_id, self._comparison)
+        if body.get("type") == "message_start":
+            return
+        self.finish()
+        misses = hide_other_tenants(self._run.misses)
+        holder["kvferry"] = {"misses": [each._asdict() for each in misses]}
+        if self._path == RESPONSES_PATH:
+            causes = {each.cause: each.num_tokens for each in misses} if self._is_attributed else None
+            holder["prompt_cache_diagnostics"] = diagnostics.describe_for_openai(self._comparison, self._match.visit, causes)
+
+    def finish(self) -> None:
+        """Attribute the misses, if the engine has reported its cached tokens. Later calls do nothing."""
+        self._prompt = None
+        if self._is_finished or self._dispatched_at == -math.inf:
+            return
+        self._is_finished = True
+        try:
+            self._attribute()
+        finally:
+            self._match.prompt.release()
+
+    def _attribute(self) -> None:
+        run, visit, monitor = self._run, self._match.visit, self._monitor
+        self._is_attributed = self._read_counts()
+        if visit.ready_at == math.inf and (run.first_token_at is not None or run.prompt_tokens):  # There was no hand-off.
+            visit.used_at = self._ledger.cluster.clock.now()
+            visit.ready_at = run.first_token_at or visit.used_at
+        visit.num_output, visit.weights = run.completion_tokens, monitor.weights
+        monitor.num_computed += visit.num_tokens - visit.num_cached + visit.num_output * (visit.instance == visit.decode)
+        visit.num_computed = monitor.num_computed
+        if not self._is_attributed:
+            return
+        run.misses = attribute(self._match, self._describe_circumstances())
+        if self._lacks_history:
+            num_missed = visit.num_tokens - visit.num_cached
+            run.misses = (Miss(Cause.UNEXPLAINED, num_missed, "this router has not seen the stored conversation"),)
+        self._ledger.count(visit.variant.adapter or monitor.instance.models[0], run.misses)
+
+    def _continue(self, prompt: Prompt, response_id: str) -> bool:
+        """Put a stored response's conversation before the prompt's messages, and return whether it is known."""
+        reply = hash(response_id) % (1 << 64)
+        if (sent := self._ledger.sent.get(self._tenant, response_id)) is None:
+            prompt.continue_from([reply], [0])
+            return False
+        visit = sent.visit
+        size = visit.num_output * visit.num_bytes // visit.num_tokens if visit.num_tokens else visit.num_output * _BYTES_PER_TOKEN
+        prompt.continue_from([*sent.hashes[FIRST_MESSAGE:], reply], [*sent.sizes[FIRST_MESSAGE:], size])
+        return True
+
+    def _read_counts(self) -> bool:
+        """Copy the prompt's token counts to its visit, and return whether both are known."""
+        run, visit, counts = self._run, self._match.visit, self._counts
+        visit.num_tokens = counts.prompt if counts and counts.prompt else run.prompt_tokens
+        cached = counts.cached if counts and counts.cached is not None else run.cached_tokens
+        if (reports := self._monitor.reports_hits) is not None and self._path != "/generate":
+            cached = (cached or 0) if reports else None
+        if type(cached) is not int or visit.num_tokens <= 0:
+            return False
+        visit.num_cached = min(max(cached, 0), visit.num_tokens)
+        return True
+
+    def _describe_circumstances(self) -> Circumstances:
+        monitor, flight, lookup, cache = self._monitor, self._flight, self._lookup, self._monitor.cache
+        store = monitor.store.worker if monitor.store else None  # Its blocks end where those of all layers do.
+        seen = Circumstances(
+            self._dispatched_at,
+            monitor.hit_tokens or (store.layout.block_tokens if store else cache.block_tokens) or 1,
+            (1 - cache.usage) * cache.num_blocks * cache.block_tokens / len(monitor.rank_loads),
+            monitor.has_states,
+            self._bypass or ("" if monitor.has_prefix_cache or monitor.store else "the instance has no prefix cache"),
+            monitor.reset_at,
+            num_ranks=len(monitor.rank_loads),
+            is_shared=bool(flight and flight.prefill.backlog.num_foreign),
+        )
+        if mirror := monitor.mirror:
+            seen.reset_at = max(seen.reset_at, *(each.cleared_at for each in mirror.ranks))
+            seen.removed_at = max(each.removed_at for each in mirror.ranks) if mirror.is_complete else math.inf
+        if flight and (stored := flight.demand.stored_ratios) and monitor.instance.name in (flight.demand.fetchers or ()):
+            seen.num_stored, seen.may_fetch = round(max(stored.values()) * flight.demand.prompt_tokens), flight.fetch
+        if lookup and lookup.done() and not lookup.cancelled():
+            seen.lookup = lookup.result()
+        return seen
+
+
+def _needs_prompt_logprobs(body: Mapping[str, Any]) -> bool:
+    """Return whether the engine has to compute the whole prompt, whatever it has cached."""
+    if "echo" in body and is_set(body, "echo") and body.get("logprobs") is not None:
+        return True
+    return body.get("prompt_logprobs") is not None or (body.get("logprob_start_len") == 0 and is_set(body, "return_logprob"))

@@ -1,0 +1,244 @@
+"""Situations that the generator does not produce. Many have the token counts of misses that the engines' users reported."""
+
+import json
+import random
+import string
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvferry.errors import InvalidRequestError
+from kvferry.router.backends.proxy import bodies as requests
+from kvferry.router.misses import attribution
+from kvferry.router.misses.causes import Cause
+from kvferry.router.misses.diagnostics import Sent, SentPrompts
+from kvferry.router.misses.memory import PromptMemory, Variant
+from kvferry.router.misses.prompts import Splitter
+from kvferry.stored import LookupPart, MissReason
+from kvferry.transfer import native
+from tests.fakes.miss_world import CHAT, MESSAGES, RESPONSES, TEXT, Tracking, create_monitor
+
+BASE = Variant("base", "", ())
+split = Splitter(1).split
+
+
+def write(num_tokens, seed=0):
+    return "".join(random.Random(f"{num_tokens} {seed}").choices(string.ascii_lowercase, k=4 * num_tokens))
+
+
+def chat(*texts, **fields):
+    """Return a body with a system message, and then the user's and the assistant's in turn."""
+    roles = ["system", *["user", "assistant"] * len(texts)]
+    messages = [
+        text if isinstance(text, dict) else {"role": role, "content": text} for role, text in zip(roles, texts, strict=False)
+    ]
+    return {"messages": messages, **fields}
+
+
+class Instance:
+    def __init__(self, block_tokens=16, **attributes):
+        self.tracking, self.monitor = Tracking(), create_monitor("a", block_tokens, 10**7 // block_tokens, **attributes)
+
+    def dispatch(self, body, path=CHAT, **options):
+        return self.tracking.dispatch(path, json.dumps(body).encode(), self.monitor, **options)
+
+    def send(self, body, num_tokens, num_cached, path=CHAT, response=None, **options):
+        """Return the cause and the detail of most missed tokens."""
+        misses = self.dispatch(body, path, **options)(num_tokens, num_cached, response)
+        assert sum(each.num_tokens for each in misses) == num_tokens - num_cached
+        cause, _, detail = max(misses, key=lambda each: each.num_tokens)
+        return cause, detail
+
+
+def test_system_prompt_that_is_shorter_than_a_block():
+    instance = Instance(784, has_states=True)
+    instance.send(chat(write(240), write(100, 1)), 350, 0)
+    assert instance.send(chat(write(240), write(100, 2)), 350, 0) == (Cause.BELOW_BLOCK, "blocks of 784 tokens")
+
+
+def test_hits_that_are_coarser_than_the_reported_blocks():
+    instance = Instance(2, hit_tokens=4096)
+    instance.send(chat("", write(2048)), 2048, 0)
+    assert instance.send(chat("", write(2048)), 2048, 0) == (Cause.BELOW_BLOCK, "blocks of 4096 tokens")
+
+
+def test_speculative_decoding_drops_the_last_block():
+    instance = Instance(1536, has_states=True)
+    for num_tokens, num_cached in ((4000, 1536), (2500, 0)):
+        instance.send(chat("", write(num_tokens)), num_tokens, 0)
+        assert instance.send(chat("", write(num_tokens)), num_tokens, num_cached)[0] is Cause.BELOW_BLOCK
+
+
+@pytest.mark.parametrize("path", [CHAT, TEXT])
+def test_state_lies_in_the_tokens_that_differ(path):
+    instance = Instance(528, has_states=True)
+    for seed, cause in enumerate((Cause.NEW_CONTENT, Cause.NO_STATE)):
+        texts = write(1600), write(600, seed)
+        assert instance.send(chat(*texts) if path == CHAT else {"prompt": "".join(texts)}, 2200, 0, path)[0] is cause
+
+
+def test_state_lies_in_the_opening_of_the_response():
+    instance, turns = Instance(64, has_states=True), [write(100), write(900)]
+    instance.send(chat(*turns), 1026, 0)
+    assert instance.send(chat(*turns, "OK", write(50)), 1090, 0)[0] is Cause.NO_STATE
+
+
+@pytest.mark.parametrize("drops_billing", [False, True])
+def test_billing_header_changes_the_system_prompt_unless_the_engine_drops_it(drops_billing):
+    instance = Instance()
+    for turn in range(2):
+        system = [{"type": "text", "text": text} for text in (f"x-anthropic-billing-header: cch={turn};", write(4800))]
+        body = {"system": system, "messages": [{"role": "user", "content": "hi"}], "diagnostics": {"previous_message_id": "m0"}}
+        num_cached, response = 4800 * turn * drops_billing, {"id": f"m{turn}"}
+        cause, _ = instance.send(body, 4810, num_cached, MESSAGES, response, drops_billing=drops_billing)
+    assert cause is (Cause.BELOW_BLOCK if drops_billing else Cause.SYSTEM_CHANGED)
+    assert (response["diagnostics"] is None) == drops_billing
+
+
+def test_timestamp_in_the_system_prompt_of_single_turns():
+    instance = Instance()
+    causes = [instance.send(chat(f"It is 12:0{n}. {write(900)} Request {n}.", write(40, n)), 960, 0)[0] for n in range(2)]
+    assert causes == [Cause.NEW_CONTENT, Cause.SYSTEM_CHANGED]
+
+
+def test_system_message_that_the_template_moves_to_the_start():
+    instance, turns = Instance(), [write(1800), write(60000)]
+    instance.send(chat(*turns), 61800, 0)
+    cause, detail = instance.send(chat(*turns, "OK", write(20), {"role": "system", "content": "A reminder."}), 61850, 1792)
+    assert (cause, detail.split(" is ")[0]) == (Cause.SYSTEM_CHANGED, "message 4")
+
+
+@pytest.mark.parametrize("ranks", [(None, None), (0, 3)])
+def test_turns_that_rotate_over_data_parallel_ranks(ranks):
+    instance, turns = Instance(256, rank_loads=[0] * 4), [write(100), write(30000)]
+    instance.send(chat(*turns), 30100, 0, rank=ranks[0])
+    assert instance.send(chat(*turns, "OK", write(50)), 30160, 0, rank=ranks[1])[0] is Cause.ROUTED_ELSEWHERE
+
+
+def test_engine_that_never_hits_is_not_said_to_evict():
+    instance, body = Instance(), chat(write(100), write(3000))
+    assert [instance.send(body, 3100, 0)[0] for _ in range(3)] == [Cause.NEW_CONTENT, Cause.UNEXPLAINED, Cause.UNEXPLAINED]
+    instance.tracking.clock.advance(600)
+    assert instance.send(body, 3100, 0) == (Cause.EVICTED, "last used 602 s before")
+    instance.tracking.clock.advance(600)
+    instance.monitor.mirror = SimpleNamespace(is_complete=True, ranks=[SimpleNamespace(cleared_at=0, removed_at=0)])
+    assert instance.send(body, 3100, 0)[0] is Cause.UNEXPLAINED, "its KV events show no eviction"
+    instance.monitor.has_prefix_cache = False
+    assert instance.send(body, 3100, 0)[0] is Cause.CACHE_OFF
+
+
+def test_prefix_that_is_still_being_computed():
+    instance = Instance()
+    instance.dispatch(chat(write(3000), "one"))
+    assert instance.send(chat(write(3000), "two"), 3010, 0)[0] is Cause.NOT_READY
+
+
+def test_image_counts_as_its_tokens_and_not_as_its_bytes():
+    image = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": f"data:image/png;base64,{write(200_000)}"}}]}
+    instance = Instance()
+    instance.send(chat(write(10), image, "OK", write(9000, 1)), 10_000, 0)
+    assert instance.send(chat(write(10), image, "OK", write(9000, 2)), 10_000, 992)[0] is Cause.NEW_CONTENT
+
+
+def test_stored_conversation_is_part_of_the_prompt():
+    instance, first = Instance(), {"instructions": write(500), "input": write(2000)}
+    instance.send(first, 2500, 0, RESPONSES, {"id": "r1"})
+    turn = {"input": write(20), "previous_response_id": "r1", "prompt_cache_options": {"comparison_response_id": "r1"}}
+    assert instance.send(turn | {"instructions": write(500)}, 2530, 2496, RESPONSES, hit := {})[0] is Cause.NEW_CONTENT
+    assert instance.send(turn, 2030, 0, RESPONSES, miss := {})[0] is Cause.SYSTEM_CHANGED, "instructions are not inherited"
+    assert [each["prompt_cache_diagnostics"]["type"] for each in (hit, miss)] == ["cache_hit", "cache_miss"]
+    assert instance.send(turn | {"previous_response_id": "r0"}, 2530, 0, RESPONSES)[0] is Cause.UNEXPLAINED
+
+
+@pytest.mark.parametrize(
+    ("field", "reason"),
+    [
+        ({"reasoning": {"effort": "high"}}, "reasoning_effort_changed"),
+        ({"text": {"format": {"type": "json_object"}}}, "text_format_changed"),
+        ({"text": {"verbosity": "low"}}, "verbosity_changed"),
+    ],
+)
+def test_option_is_a_reason_only_if_it_has_cost_a_hit(field, reason):
+    instance, body = Instance(), {"input": write(1000), "prompt_cache_options": {"comparison_response_id": "r1"}}
+    instance.send(body, 1000, 0, RESPONSES, {"id": "r1"})
+    instance.send(body | field, 1000, 0, RESPONSES, miss := {})
+    instance.send(body | field, 1000, 992, RESPONSES, hit := {})
+    expected = {"type": "cache_miss", "reason": reason, "cache_missed_tokens": 1000, "comparison_reusable_tokens": 1000}
+    assert [each["prompt_cache_diagnostics"] for each in (miss, hit)] == [expected, {"type": "cache_hit"}]
+
+
+@pytest.mark.parametrize(
+    ("evidence", "cause", "detail"),
+    [
+        ({"num_stored": 992, "may_fetch": False}, Cause.SLOW_FETCH, "the placement chose to recompute it"),
+        ({"num_stored": 992}, Cause.SLOW_FETCH, "the sidecar did not restore it"),
+        ({"num_stored": 992, "lookup": [LookupPart(0, 62, MissReason.PEER_UNREACHABLE)]}, Cause.FETCH_FAILED, "peer unreachable"),
+        (
+            {"lookup": [LookupPart(0, 62, MissReason.EVICTED, "the pool was full", 42)]},
+            Cause.EVICTED,
+            "evicted from the store 42 s before: the pool was full",
+        ),
+        ({"lookup": [LookupPart(0, 62, MissReason.NEVER_STORED)]}, Cause.ROUTED_ELSEWHERE, "last on a"),
+    ],
+)
+def test_evidence_from_the_stores(evidence, cause, detail):
+    memory = PromptMemory(1)
+    for instance in "ab":
+        match = memory.add("", split(chat("", write(1000))), BASE)
+        match.visit.instance, match.visit.num_tokens = instance, 1000
+    assert attribution.attribute(match, attribution.Circumstances(0, 16, **evidence))[0] == (cause, 992, detail)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_long_conversation_is_split_as_if_it_were_new(seed):
+    rng, splitter, is_anthropic = random.Random(seed), Splitter(1), seed % 2 == 1
+    messages, num_reused = chat(write(3000))["messages"] * (seed % 3), 0
+    for turn in range(30):
+        messages += chat("", *(write(rng.choice((5, 500, 3000)), (turn, each)) for each in range(2)))["messages"][1:]
+        if rng.random() < 0.2:
+            del messages[(start := rng.randrange(len(messages))) : start + rng.randint(1, 6)]
+        hinted = [*messages[:-1], *({"cache_control": {"type": "ephemeral"}, **each} for each in messages[-1:])]
+        body = requests.read(bytearray(json.dumps({"system": f"{turn // 7}", "messages": hinted}).encode()))
+        ours, fresh = (each.split(body, is_anthropic) for each in (splitter, Splitter(1)))
+        num_reused += None in ours.parts
+        assert (ours.hashes, ours.sizes, ours.first_index) == (fresh.hashes, fresh.sizes, fresh.first_index)
+        assert [ours.get_part(index) for index in range(len(ours.parts))] == fresh.parts
+        assert ours.hashes == split({"system": body["system"], "messages": messages}, is_anthropic).hashes
+        assert None not in splitter.split({**body, "cache_salt": f"other {turn}"}, is_anthropic).parts
+    assert num_reused > 5 or native.prompts is None
+
+
+def test_memory_is_bounded_and_keeps_what_is_in_use():
+    memory, sent, kept = PromptMemory(1, max_hashes=2000), SentPrompts(50_000), chat(write(100), write(100, -1))
+    for number in range(500):
+        match = memory.add("", prompt := split(chat(write(50, number), write(60, number))), BASE)
+        sent.add("", str(number), Sent.from_prompt(prompt, match.visit, 0))
+        assert memory.add("", split(kept), BASE).extends == (number > 0)
+    assert len(memory._known.current) + len(memory._known.previous) < 2100
+    assert (sent.get("", "0"), sent.get("other", "499"), bool(sent.get("", "499"))) == (None, None, True)
+
+
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers(-1, 9) | st.floats() | st.sampled_from(["", "user", "system", "\ud800", "x" * 9000]),
+    lambda inner: (
+        st.lists(inner, max_size=3)
+        | st.dictionaries(st.sampled_from(["role", "content", "text", "cache_control", "previous_message_id"]), inner, max_size=3)
+    ),
+    max_leaves=8,
+)
+FIELDS = ["messages", "input", "prompt", "text", "tools", "system", "reasoning", "diagnostics", "previous_response_id", "echo"]
+
+
+@given(st.lists(st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=4), max_size=4), st.data())
+def test_any_body_and_any_counts_add_up(bodies, data):
+    instance, path = Instance(), data.draw(st.sampled_from([CHAT, MESSAGES, RESPONSES]))
+    for body in bodies * 2:
+        num_tokens, num_cached = data.draw(st.integers(1, 500)), data.draw(st.integers(-1, 600))
+        try:
+            misses = instance.dispatch(body, path, drops_billing=True)(num_tokens, num_cached, {"id": "user"})
+        except InvalidRequestError:
+            assert "diagnostics" in body
+        else:
+            assert sum(each.num_tokens for each in misses) == num_tokens - min(max(num_cached, 0), num_tokens)
