@@ -4,44 +4,69 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import StrEnum
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
 __all__ = ["Cause", "Miss", "hide_other_tenants"]
 
 
 class Cause(StrEnum):
-    """Why tokens were not served from a cache. ``description`` is one line for an operator."""
+    """Why tokens were not served from a cache."""
 
-    description: str
+    NEW_CONTENT = "new_content"
+    PREVIOUS_OUTPUT = "previous_output"
+    TOOLS_CHANGED = "tools_changed"
+    SYSTEM_CHANGED = "system_changed"
+    MESSAGE_CHANGED = "message_changed"
+    HISTORY_TRUNCATED = "history_truncated"
+    OPTIONS_CHANGED = "options_changed"
+    REASONING_DROPPED = "reasoning_dropped"
+    MODEL_CHANGED = "model_changed"
+    ADAPTER_CHANGED = "adapter_changed"
+    WEIGHTS_CHANGED = "weights_changed"
+    SALT_CHANGED = "salt_changed"
+    OTHER_TENANT = "other_tenant"
+    ROUTED_ELSEWHERE = "routed_elsewhere"
+    NOT_READY = "not_ready"
+    EVICTED = "evicted"
+    CACHE_RESET = "cache_reset"
+    BELOW_BLOCK = "below_block"
+    NO_STATE = "no_state"
+    SLOW_FETCH = "slow_fetch"
+    FETCH_FAILED = "fetch_failed"
+    CACHE_OFF = "cache_off"
+    UNEXPLAINED = "unexplained"
 
-    def __new__(cls, name: str, description: str = "") -> Self:
-        member = str.__new__(cls, name)
-        member._value_, member.description = name, description
-        return member
+    @property
+    def description(self) -> str:
+        """One line for an operator."""
+        return _DESCRIPTIONS[self]
 
-    NEW_CONTENT = "new_content", "The tenant has not recently sent these tokens."
-    PREVIOUS_OUTPUT = "previous_output", "The previous response, which a decode instance generated or the template rewrote."
-    TOOLS_CHANGED = "tools_changed", "The tools, or their order, differ from those of an earlier request."
-    SYSTEM_CHANGED = "system_changed", "The system prompt differs from that of an earlier request."
-    MESSAGE_CHANGED = "message_changed", "A message differs from the one that an earlier request had in its place."
-    HISTORY_TRUNCATED = "history_truncated", "Earlier messages were dropped or summarized, which moved the later ones."
-    OPTIONS_CHANGED = "options_changed", "A field that the chat template reads, such as the reasoning effort, has changed."
-    REASONING_DROPPED = "reasoning_dropped", "After a new user message, the chat template omits the reasoning of earlier turns."
-    MODEL_CHANGED = "model_changed", "The prefix was computed for another model."
-    ADAPTER_CHANGED = "adapter_changed", "The prefix was computed with another LoRA adapter, or without one."
-    WEIGHTS_CHANGED = "weights_changed", "The prefix was computed with other weights."
-    SALT_CHANGED = "salt_changed", "The request named for comparison had another cache_salt."
-    OTHER_TENANT = "other_tenant", "Only another tenant or cache_salt has sent the prefix. Only admins see this cause."
-    ROUTED_ELSEWHERE = "routed_elsewhere", "Another instance or data-parallel rank computed the prefix."
-    NOT_READY = "not_ready", "The earlier request with this prefix was still in prefill, or had ended before that was done."
-    EVICTED = "evicted", "The prefix was evicted, or has expired."
-    CACHE_RESET = "cache_reset", "The instance has restarted or cleared its cache."
-    BELOW_BLOCK = "below_block", "The shared tokens do not fill a block, and only whole blocks are cached."
-    NO_STATE = "no_state", "The model needs a recurrent state where the shared prefix ends, and none was kept there."
-    SLOW_FETCH = "slow_fetch", "A store had the prefix, but fetching it was, or was expected to be, too slow."
-    FETCH_FAILED = "fetch_failed", "The peer that had the prefix was unreachable, or dropped it during the read."
-    CACHE_OFF = "cache_off", "The instance has no prefix cache, or the request has an option that bypasses it."
-    UNEXPLAINED = "unexplained", "The same prefix was sent to the same instance, and nothing shows why it missed."
+
+_DESCRIPTIONS = {
+    Cause.NEW_CONTENT: "The tenant has not recently sent these tokens.",
+    Cause.PREVIOUS_OUTPUT: "The previous response, which a decode instance generated or the template rewrote.",
+    Cause.TOOLS_CHANGED: "The tools, or their order, differ from those of an earlier request.",
+    Cause.SYSTEM_CHANGED: "The system prompt differs from that of an earlier request.",
+    Cause.MESSAGE_CHANGED: "A message differs from the one that an earlier request had in its place.",
+    Cause.HISTORY_TRUNCATED: "Earlier messages were dropped or summarized, which moved the later ones.",
+    Cause.OPTIONS_CHANGED: "A field that the chat template reads, such as the reasoning effort, has changed.",
+    Cause.REASONING_DROPPED: "After a new user message, the chat template omits the reasoning of earlier turns.",
+    Cause.MODEL_CHANGED: "The prefix was computed for another model.",
+    Cause.ADAPTER_CHANGED: "The prefix was computed with another LoRA adapter, or without one.",
+    Cause.WEIGHTS_CHANGED: "The prefix was computed with other weights.",
+    Cause.SALT_CHANGED: "The request named for comparison had another cache_salt.",
+    Cause.OTHER_TENANT: "Only another tenant or cache_salt has sent the prefix. Only admins see this cause.",
+    Cause.ROUTED_ELSEWHERE: "Another instance or data-parallel rank computed the prefix.",
+    Cause.NOT_READY: "The earlier request with this prefix was still in prefill, or had ended before that was done.",
+    Cause.EVICTED: "The prefix was evicted, or has expired.",
+    Cause.CACHE_RESET: "The instance has restarted or cleared its cache.",
+    Cause.BELOW_BLOCK: "The shared tokens do not fill a block, and only whole blocks are cached.",
+    Cause.NO_STATE: "The model needs a recurrent state where the shared prefix ends, and none was kept there.",
+    Cause.SLOW_FETCH: "A store had the prefix, but fetching it was, or was expected to be, too slow.",
+    Cause.FETCH_FAILED: "The peer that had the prefix was unreachable, or dropped it during the read.",
+    Cause.CACHE_OFF: "The instance has no prefix cache, or the request has an option that bypasses it.",
+    Cause.UNEXPLAINED: "The same prefix was sent to the same instance, and nothing shows why it missed.",
+}
 
 
 class Miss(NamedTuple):

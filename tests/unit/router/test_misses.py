@@ -3,6 +3,7 @@
 import json
 import random
 import string
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -242,3 +243,8 @@ def test_any_body_and_any_counts_add_up(bodies, data):
             assert "diagnostics" in body
         else:
             assert sum(each.num_tokens for each in misses) == num_tokens - min(max(num_cached, 0), num_tokens)
+
+
+def test_guide_lists_every_cause():
+    guide = (Path(__file__).parents[3] / "docs/operate/misses.md").read_text()
+    assert [each for each in Cause if not (each.description and f"`{each}`" in guide)] == []
