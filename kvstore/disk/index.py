@@ -17,11 +17,12 @@ import numpy as np
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.disk.free_slots import FreeSlots
 from kvferry.kvstore.disk.key_table import NONE, Children
+from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.records import NOBODY, Record
 from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.disk.rows import CHECKSUM, PARENT, TENANT, TURN, Slots, has_parent, list_keys, make_rows
-from kvferry.kvstore.disk.victims import LeafLru
+from kvferry.kvstore.disk.victims import Victims
 from kvferry.kvstore.pool.journal import Journal, Removal, Stored
 from kvferry.tail_keys import is_tail
 
@@ -54,6 +55,7 @@ class DiskIndex:
         records: Existing records. If two have the same key, the newer one wins.
         quotas: Block limits by tenant ID.
         allocated: The slots that may be used before :meth:`add_slots`. By default, all.
+        lifetimes: Learns which blocks to evict. Without it, the least recently used ones go first.
 
     Attributes:
         slots: Each slot's record. Only loading may change it from outside.
@@ -68,6 +70,7 @@ class DiskIndex:
         records: Iterable[Record] = (),
         quotas: Mapping[int, int] = MappingProxyType({}),
         allocated: Iterable[int] | None = None,
+        lifetimes: Lifetimes | None = None,
     ) -> None:
         self.journal = Journal()
         self.on_remove: Callable[[Record], None] = lambda record: None
@@ -78,7 +81,7 @@ class DiskIndex:
         self._children = Children(self.slots.rows)
         self.num_children: Mapping[BlockKey, int] = _Counts(self.slots, self._children, tails_only=False)
         self.num_tails: Mapping[BlockKey, int] = _Counts(self.slots, self._children, tails_only=True)
-        self._victims = LeafLru(slots, quotas)
+        self._victims = Victims(slots, quotas, lifetimes)
         self._free = FreeSlots(slots)
         self._locked: set[int] = set()
         self._kept: dict[BlockKey, Keep] = {}
@@ -159,18 +162,21 @@ class DiskIndex:
     def find(self, keys: Sequence[BlockKey]) -> tuple[Record, ...]:
         """Return the records of the longest prefix of ``keys`` that is on disk, and mark them as used."""
         found = []
-        for slot in map(self._find, keys):
-            if slot == NONE:
+        for key in keys:
+            if (slot := self._find(key)) == NONE:
                 break
-            self._victims.use(slot)
+            self._victims.use(key, slot)
             found.append(self.slots.read(slot))
         return tuple(found)
 
     def use(self, key: BlockKey) -> bool:
-        """Mark a block as most recently used, and return whether it is on disk."""
-        if (slot := self._find(key)) != NONE:
-            self._victims.use(slot)
+        """Record that a block has entered memory, and return whether it is on disk."""
+        self._victims.use(key, slot := self._find(key))
         return slot != NONE
+
+    def release(self, key: BlockKey, class_: int) -> None:
+        """Record that memory has evicted a block, to which the pool's policy gave this class."""
+        self._victims.release(key, self._find(key), class_)
 
     def keep(self, key: BlockKey, level: Keep) -> None:
         """Set the level of the prefix that ends at ``key``, which need not be on disk yet."""

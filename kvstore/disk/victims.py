@@ -6,24 +6,32 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from kvferry.keys import BlockKey
+from kvferry.kvstore.disk.key_table import NONE
+from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.rows import TENANT, TURN, Rows, Slots
 from kvferry.kvstore.disk.slot_queues import NO_QUEUE, SlotQueues
 
-__all__ = ["LeafLru"]
+__all__ = ["Victims"]
 
-# A rank is a block's level, followed by the time of its last use.
+# A rank is a block's level, followed by its deadline: the time of its last use plus its lifetime.
 _LEVEL_SHIFT = 60
 _TIME_MASK = (1 << _LEVEL_SHIFT) - 1
 _SHARED = 1  # The queue of all tenants without a quota.
 
 
-class LeafLru:
-    """Chooses the least recently used leaf of the lowest level. ``limited`` lists the tenants that have a quota.
+class Victims:
+    """Chooses the leaf of the lowest level whose lifetime ends first. ``limited`` lists the tenants that have a quota.
+
+    Without ``lifetimes``, that is the least recently used one. With them, a block has the longest lifetime while it is also in
+    memory, because it would not be written again when it leaves.
 
     The index tells it which slots are leaves, so a policy cannot evict a block before its children.
     """
 
-    def __init__(self, num_slots: int, limited: Iterable[int]) -> None:
+    def __init__(self, num_slots: int, limited: Iterable[int], lifetimes: Lifetimes | None = None) -> None:
+        self._lifetimes = lifetimes
+        self._max_lifetime = lifetimes.max_lifetime if lifetimes else 0
         self._queue_of = {tenant: queue for queue, tenant in enumerate(limited, _SHARED + 1)}
         self._leaves = SlotQueues(num_slots, _SHARED + len(self._queue_of))
         self._time = 0
@@ -42,11 +50,17 @@ class LeafLru:
     def add(self, slot: int, level: int) -> None:
         """Add a new block, which does not count as a leaf yet."""
         self._time += 1
-        self._leaves.ranks[slot] = level << _LEVEL_SHIFT | self._time
+        self._leaves.ranks[slot] = level << _LEVEL_SHIFT | self._time + self._max_lifetime
 
-    def use(self, slot: int) -> None:
-        self._time += 1
-        self._leaves.set_rank(slot, self._leaves.ranks[slot] & ~_TIME_MASK | self._time)
+    def use(self, key: BlockKey, slot: int) -> None:
+        """Record that a block enters memory. ``slot`` is NONE if the disk does not have it."""
+        if self._lifetimes:
+            self._lifetimes.end(key, self._time)
+        self._renew(slot, self._max_lifetime)
+
+    def release(self, key: BlockKey, slot: int, class_: int) -> None:
+        """Record that a block of this class has left memory. ``slot`` is NONE if the disk does not have it."""
+        self._renew(slot, self._lifetimes.begin(key, class_, self._time) if self._lifetimes else 0)
 
     def set_level(self, slot: int, level: int) -> None:
         self._leaves.set_rank(slot, level << _LEVEL_SHIFT | self._leaves.ranks[slot] & _TIME_MASK)
@@ -69,3 +83,8 @@ class LeafLru:
         queues = (_SHARED, *self._queue_of.values()) if tenant is None else (self._queue_of[tenant],)
         firsts = [slot for slot in map(self._leaves.find_first, queues) if slot is not None]
         return min(firsts, key=self._leaves.ranks.__getitem__, default=None)
+
+    def _renew(self, slot: int, lifetime: int) -> None:
+        self._time += 1
+        if slot != NONE:
+            self._leaves.set_rank(slot, self._leaves.ranks[slot] & ~_TIME_MASK | self._time + lifetime)

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from kvferry.keys import BlockKey
 from kvferry.kvstore.holds import Block
 
 __all__ = ["Policy"]
@@ -18,7 +19,12 @@ class Policy(ABC):
 
     A block must never be evicted before its descendants. Using a block also uses its ancestors, so the pool guarantees that
     ancestors have at least the block's ``uses`` and are added after it.
+
+    Attributes:
+        class_shape: For a policy that learns, the number of values of each feature by which it classifies blocks.
     """
+
+    class_shape: tuple[int, ...] = ()
 
     @abstractmethod
     def add(self, blocks: Iterable[Block], now: float) -> None:
@@ -38,6 +44,10 @@ class Policy(ABC):
 
     def pass_time(self, now: float) -> None:  # noqa: B027 - optional
         """Learn the current time, which the pool announces before it removes or evicts blocks."""
+
+    def find_class(self, key: BlockKey) -> int:
+        """Return the class of a block that is cached or was evicted recently, as a flat index into ``class_shape``."""
+        return 0
 
     def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
         """Return the class and the release time of each of these evictable blocks, for :meth:`estimate_values`."""

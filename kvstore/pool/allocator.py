@@ -62,8 +62,8 @@ class BlockPool:
         self._claimed: set[BlockId] = set()
         self._empty = FreeRuns(blocks)
         self._spare = int(blocks * _EXTRA_EVICTION_FRACTION)
-        self._policy = S3Fifo(blocks) if policy is None else policy
-        self._cache = Cache(blocks, self._policy)
+        self.policy = S3Fifo(blocks) if policy is None else policy
+        self._cache = Cache(blocks, self.policy)
         self.predictor = self._cache.predictor
         self._quotas = Quotas(quotas)
         self._deadlines: Deadlines[OwnerId] = Deadlines()
@@ -174,7 +174,7 @@ class BlockPool:
     def pass_time(self, now: float) -> None:
         """Advance the pool's clock to ``now``, end expired retentions, and evict cached blocks whose TTL has passed."""
         self._now = max(self._now, now)
-        self._policy.pass_time(self._now)
+        self.policy.pass_time(self._now)
         if self._cache.retained:
             self._quotas.let_go(self._cache.end_retention(self._now))
         expiry = self._cache.next_expiry()

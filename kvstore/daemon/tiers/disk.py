@@ -31,6 +31,7 @@ from kvferry.kvstore.daemon.tiers.drives import Drives
 from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, count_batch_slots, ignore_progress
 from kvferry.kvstore.disk.files import DiskFolder, measure_slot
 from kvferry.kvstore.disk.index import DiskIndex, Keep
+from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.loading import prepare_changes, read_keys
 from kvferry.kvstore.disk.records import describe, tenant_of
 from kvferry.kvstore.disk.stripes import DirectoryError, StripedFiles
@@ -485,7 +486,9 @@ class DiskTier:
         files = self._files = self._open_files(store, directories)
         limits = store.ask(lambda pool, _: pool.quotas.most)  # A namespace gets the same fraction of the disk as of memory.
         quotas = {tenant_of(namespace): blocks * files.slots // layout.blocks for namespace, blocks in limits.items()}
-        index = DiskIndex(files.slots, (), quotas, ())
+        shape = store.ask(lambda pool, _: pool.policy.class_shape)
+        lifetimes = Lifetimes(shape, files.slots, layout.blocks) if shape and files.slots else None
+        index = DiskIndex(files.slots, (), quotas, (), lifetimes)
 
         def has_arena() -> bool:
             return self._node.store_or_none is store

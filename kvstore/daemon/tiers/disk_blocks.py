@@ -358,6 +358,7 @@ class DiskBlocks:
         evicted, expired = set[BlockKey](), set[BlockKey]()
         changed = set(self._unwritten if changes.anew else ())  # Their copies may hold another block's bytes.
         on_disk = set[BlockKey]()
+        find_class = self.store.ask(lambda pool, _: pool.policy.find_class)  # It only reads, and so needs no lock.
         for event in changes.events:
             if isinstance(event, Stored):
                 if self.index.use(event.key):
@@ -372,7 +373,7 @@ class DiskBlocks:
             elif event.why is Removal.EXPIRED:
                 expired.add(event.key)
             else:
-                self.index.use(event.key)
+                self.index.release(event.key, find_class(event.key))
         obsolete = [record for key in expired | changed if (record := self.index.forget(key)) is not None]
         obsolete += self.index.forget_from(evicted)
         self._backlog.follow(changes, (on_disk - {record.key for record in obsolete}).__contains__)

@@ -12,7 +12,7 @@ from bisect import bisect
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["ReuseModel"]
+__all__ = ["MAX_RELEASES", "ReuseModel"]
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.intp]
@@ -23,7 +23,7 @@ _INNER_EDGES = _EDGES[1:-1]
 _INNER_EDGE_LIST = _INNER_EDGES.tolist()
 _NUM_BINS = len(_EDGES) - 1
 # The model is fitted to this many of the latest releases, and so follows a workload that changes.
-_MAX_RELEASES = 1 << 15
+MAX_RELEASES = 1 << 15
 _MIN_REFIT_INTERVAL, _MAX_REFIT_INTERVAL = 16, 1024  # in releases
 # Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
 _PRIOR_HAZARD = 0.05
@@ -40,26 +40,29 @@ class ReuseModel:
         self._shape = shape
         self._num_releases = self._num_reuses = self._next_fit = 0
         # Two rings, indexed by the number of a release and of a reuse.
-        self._classes = np.zeros(_MAX_RELEASES, np.intp)
-        self._times = np.zeros(_MAX_RELEASES)
-        self._unused = np.zeros(_MAX_RELEASES)
-        self._reused = np.zeros(2 * _MAX_RELEASES, np.intp)
-        self._bins = np.zeros(2 * _MAX_RELEASES, np.intp)
-        self._fractions = np.zeros(2 * _MAX_RELEASES)
-        self._values = np.zeros((0, _NUM_BINS))
+        self._classes = np.zeros(MAX_RELEASES, np.intp)
+        self._times = np.zeros(MAX_RELEASES)
+        self._unused = np.zeros(MAX_RELEASES)
+        self._reused = np.zeros(2 * MAX_RELEASES, np.intp)
+        self._bins = np.zeros(2 * MAX_RELEASES, np.intp)
+        self._fractions = np.zeros(2 * MAX_RELEASES)
+        self._hazards = np.zeros((0, _NUM_BINS))
+        # Most classes never occur, so their values are computed on demand.
+        self._values = np.zeros((math.prod(shape), _NUM_BINS))
+        self._has_values = np.zeros(math.prod(shape), np.bool_)
 
     def add_release(self, class_: int, now: float) -> int:
         """Record that blocks of a class were released, and return the number of that release."""
-        number, slot = self._num_releases, self._num_releases % _MAX_RELEASES
+        number, slot = self._num_releases, self._num_releases % MAX_RELEASES
         self._classes[slot], self._times[slot], self._unused[slot] = class_, now, 1.0
         self._num_releases += 1
         return number
 
     def add_reuse(self, release: int, fraction: float, age: float | None) -> None:
         """Record that a fraction of a release's blocks was used again. With ``age`` None, only stop waiting for that."""
-        if release < self._num_releases - _MAX_RELEASES:
+        if release < self._num_releases - MAX_RELEASES:
             return
-        self._unused[release % _MAX_RELEASES] -= fraction
+        self._unused[release % MAX_RELEASES] -= fraction
         if age is not None:
             slot = self._num_reuses % len(self._reused)
             self._reused[slot], self._bins[slot], self._fractions[slot] = release, bisect(_INNER_EDGE_LIST, age), fraction
@@ -69,14 +72,33 @@ class ReuseModel:
         """Return the expected hits per second of keeping a block of each class that was released at each time."""
         if self._num_releases >= self._next_fit:
             self._next_fit = self._num_releases + min(max(self._num_releases // 16, _MIN_REFIT_INTERVAL), _MAX_REFIT_INTERVAL)
-            self._values = _compute_values(self._fit_hazards(now))
+            self._hazards, self._has_values[:] = self._fit_hazards(now), False
+        if not self._has_values[classes].all():
+            is_needed = np.zeros_like(self._has_values)
+            is_needed[classes] = is_needed[self._classes[: self._num_releases]] = True
+            missing = np.flatnonzero(is_needed & ~self._has_values)
+            self._values[missing], self._has_values[missing] = _compute_values(self._hazards[missing]), True
         return self._values[classes, _find_bins(now - times)]
+
+    def fit_lifetimes(self, room: int, now: float) -> Floats:
+        """Return the seconds for which to keep each class, so that the ``room`` most valuable releases are kept at a time.
+
+        All are 0 if there is room for every release that has not been reused.
+        """
+        waiting = np.flatnonzero(self._unused > 0)
+        if len(waiting) <= room:
+            return np.zeros(len(self._values))
+        # A block is gone once its value has been too low, even if that rises again later.
+        lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(now)), axis=1)
+        values = lowest[self._classes[waiting], _find_bins(now - self._times[waiting])]
+        lifetimes: Floats = _EDGES[np.count_nonzero(lowest >= np.partition(values, -room - 1)[-room - 1], axis=1)]
+        return lifetimes
 
     def _fit_hazards(self, now: float) -> Floats:
         """Return, by class and bin, the chance that a block that has reached the bin is reused within it."""
         reuses, releases = slice(self._num_reuses), slice(self._num_releases)
-        fractions = self._fractions[reuses] * (self._reused[reuses] >= self._num_releases - _MAX_RELEASES)
-        reused = self._count(self._classes[self._reused[reuses] % _MAX_RELEASES], self._bins[reuses], fractions)
+        fractions = self._fractions[reuses] * (self._reused[reuses] >= self._num_releases - MAX_RELEASES)
+        reused = self._count(self._classes[self._reused[reuses] % MAX_RELEASES], self._bins[reuses], fractions)
         waiting = self._count(self._classes[releases], _find_bins(now - self._times[releases]), self._unused[releases].clip(0))
         at_risk = np.cumsum((reused + waiting)[..., ::-1], axis=-1)[..., ::-1] - waiting / 2
         every = tuple(range(len(self._shape)))

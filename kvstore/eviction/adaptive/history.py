@@ -14,7 +14,7 @@ from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 from kvferry.kvstore.holds import Block
 from kvferry.tail_keys import is_tail
 
-__all__ = ["History", "Visit"]
+__all__ = ["SHAPE", "History", "Visit"]
 
 
 class _Kind(IntEnum):
@@ -34,7 +34,7 @@ class _Kind(IntEnum):
 _TURN_EDGES = (1, 2, 3, 5, 9)
 _PAUSE_EDGES = (4.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # seconds
 _LENGTH_EDGES = (2, 8, 32, 128, 512)  # blocks
-_SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
+SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
 
 # A restore releases its blocks just before its request acquires them. That is one use, not two.
 _MIN_PAUSE_SECONDS = 0.025
@@ -80,7 +80,7 @@ class History:
     """Classifies the releases of a pool of ``num_blocks`` blocks, and reports them and their reuses to ``model``."""
 
     def __init__(self, num_blocks: int) -> None:
-        self.model = ReuseModel(_SHAPE)
+        self.model = ReuseModel(SHAPE)
         self._max_keys = max(_MIN_KEYS, 2 * num_blocks)
         self._recent: dict[BlockKey, Visit] = {}
         self._earlier: dict[BlockKey, Visit] = {}
@@ -98,6 +98,11 @@ class History:
             visit = Visit(class_, release, now, part.end - part.first, num_turns, part.pause, chain[-1].place + 1)
             self._recent.update(zip(keys[part.first : part.end], repeat(visit)))
             yield visit, slice(part.first, part.end)
+
+    def find_class(self, key: BlockKey) -> int:
+        """Return the class of a key's latest release, or 0 if that has been forgotten."""
+        visit = self._recent.get(key) or self._earlier.get(key)
+        return visit.class_ if visit else 0
 
     def _split(self, chain: Sequence[Block], keys: Sequence[BlockKey], skew: float) -> list[_Part]:
         """Divide a chain where its past changes, and count the reuses. A session's next turn joins its earlier ones."""

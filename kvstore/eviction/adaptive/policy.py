@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.eviction.adaptive.history import History, Visit
+from kvferry.kvstore.eviction.adaptive.history import SHAPE, History, Visit
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.holds import Block
 
@@ -40,6 +40,8 @@ class Adaptive(Policy):
 
     One call of :meth:`evict` ranks all runs, in NumPy. A larger pool has more runs, but also frees more spare blocks per call.
     """
+
+    class_shape = SHAPE
 
     def __init__(self, blocks: int) -> None:
         self._history = History(blocks)
@@ -91,6 +93,9 @@ class Adaptive(Policy):
 
     def __len__(self) -> int:
         return len(self._run_of)
+
+    def find_class(self, key: BlockKey) -> int:
+        return self._history.find_class(key)
 
     def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
         visits = [self._run_of[block].visit for block in blocks]

@@ -1,0 +1,58 @@
+"""Learns how long the disk should keep each class of blocks after they leave memory. Pure.
+
+The classes are those of the pool's adaptive policy. Time is counted in uses of the disk's index, not in seconds, so a lifetime
+that was granted in a quiet hour ends sooner in a busy one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from zlib import crc32
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.eviction.adaptive.hazards import MAX_RELEASES, ReuseModel
+
+__all__ = ["Lifetimes"]
+
+# The model follows about this many of the keys on a full disk. Neighbors share their fate, so a small disk samples too.
+_MAX_SAMPLED, _MAX_RATE = 4096, 1 / 8
+_FITS_PER_DISK = 8  # while as many blocks leave memory as the disk holds
+_MIN_FIT_INTERVAL = 16  # sampled keys
+_MODEL_SECONDS_PER_DISK = 64.0  # while the index is used once per slot
+_MAX_USES_PER_SLOT = 32
+
+
+class Lifetimes:
+    """Lifetimes for a disk with ``num_slots`` slots, of which ``num_mirrored`` hold blocks that are also in memory.
+
+    Attributes:
+        max_lifetime: No class has a longer one.
+    """
+
+    def __init__(self, class_shape: tuple[int, ...], num_slots: int, num_mirrored: int) -> None:
+        rate = min(_MAX_SAMPLED / num_slots, _MAX_RATE)
+        self.max_lifetime = _MAX_USES_PER_SLOT * num_slots
+        self._model = ReuseModel(class_shape)
+        self._max_hash = int(rate * (1 << 32))
+        self._room = int(rate * max(num_slots - num_mirrored, num_slots / 4))
+        self._seconds_per_use = _MODEL_SECONDS_PER_DISK / num_slots
+        self._waiting: OrderedDict[BlockKey, tuple[int, int]] = OrderedDict()  # each sampled key's release and its time
+        self._lifetimes = [0] * math.prod(class_shape)
+
+    def begin(self, key: BlockKey, class_: int, now: int) -> int:
+        """Record that a block has left memory, and return its lifetime."""
+        if crc32(key) < self._max_hash:
+            release = self._model.add_release(class_, now * self._seconds_per_use)
+            self._waiting[key] = release, now
+            if len(self._waiting) > MAX_RELEASES:
+                self._waiting.popitem(last=False)
+            if release > self._room and not release % max(self._room // _FITS_PER_DISK, _MIN_FIT_INTERVAL):
+                seconds = self._model.fit_lifetimes(self._room, now * self._seconds_per_use)
+                self._lifetimes = (seconds / self._seconds_per_use).clip(0, self.max_lifetime).astype(int).tolist()
+        return self._lifetimes[class_]
+
+    def end(self, key: BlockKey, now: int) -> None:
+        """Record that a block is in memory again, whether or not the disk still had it."""
+        if (found := self._waiting.pop(key, None)) is not None:
+            self._model.add_reuse(found[0], 1.0, (now - found[1]) * self._seconds_per_use)
