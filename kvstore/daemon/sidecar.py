@@ -49,6 +49,7 @@ from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.drives import find_hung
 from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_tiers
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.numa import NumaNode
@@ -279,7 +280,10 @@ class Sidecar:
             has_tiers = bool(config.disk_dir or config.object_url)  # A tier holds a view of the arena, which must then stay.
             can_grow = not has_tiers and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
             if has_tiers:
-                kind = partial(kind, open_tiers=partial(open_tiers, config, memory.arena.array, stack, disk_dirs=disk_dirs))
+                opening = partial(
+                    open_tiers, config, memory.arena.array, stack, disk_dirs=disk_dirs, hung=await find_hung(disk_dirs)
+                )
+                kind = partial(kind, open_tiers=opening)
             node: BasePool = kind(
                 NodeAddress(NodeId(config.node), self._incarnation),
                 DataEndpoint(host=self._host, unix=str(sockets.data), tcp=self._data_port.advertised),

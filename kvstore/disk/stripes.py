@@ -7,8 +7,11 @@ exists only in memory: each directory is a complete tier, and may be opened alon
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from types import MappingProxyType
+from typing import TypeVar
 
 import numpy as np
 
@@ -17,7 +20,9 @@ from kvferry.kvstore.disk.formats import FormatSpace
 from kvferry.kvstore.disk.records import RECORD_BYTES, Record
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, Rows, Slots
 
-__all__ = ["DirectoryError", "StripedFiles"]
+__all__ = ["DirectoryError", "Drive", "StripedFiles"]
+
+T = TypeVar("T")
 
 # Each step takes this fraction of a directory's space from its inactive formats, up to the limit.
 _GROWTH_FRACTION = 1 / 64
@@ -32,15 +37,43 @@ class DirectoryError(OSError):
         self.directory = directory
 
 
+class Drive:
+    """Runs the work that touches one directory. This one runs it on the calling thread, for as long as it takes."""
+
+    def run(self, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
+        """Return the result of ``work``.
+
+        Args:
+            is_slow: The work may take a healthy drive many seconds, as allocating a large file does.
+            undo: Gets the result instead, if that comes after a TimeoutError.
+        """
+        return work()
+
+    def close(self, close: Callable[[], object]) -> None:
+        """Call ``close`` once no earlier work is left, and ignore its OSError."""
+        with contextlib.suppress(OSError):
+            close()
+
+
 class StripedFiles:
     """Has the methods of ``DiskFiles``, for ``nbytes`` in each of the locked ``directories``. They raise DirectoryError.
+
+    After one of ``drives`` has timed out, every call fails, because the work that was left behind may still fill its buffer.
 
     Attributes:
         slots: Number of slots once no inactive format is left. Until then, only :meth:`list_allocated` ones may be used.
         paths: The format's directory within each of ``directories``.
     """
 
-    def __init__(self, directories: Sequence[Path], description: bytes, block_bytes: int, nbytes: int, stripe_slots: int) -> None:
+    def __init__(
+        self,
+        directories: Sequence[Path],
+        description: bytes,
+        block_bytes: int,
+        nbytes: int,
+        stripe_slots: int,
+        drives: Mapping[Path, Drive] = MappingProxyType({}),
+    ) -> None:
         self.directories = tuple(directories)
         self.slot_bytes = measure_slot(block_bytes)
         self._slots_each = nbytes // (self.slot_bytes + RECORD_BYTES)
@@ -48,11 +81,15 @@ class StripedFiles:
         self._stripe_slots = stripe_slots
         self._spaces: list[FormatSpace] = []
         self._files: list[DiskFiles] = []
+        self._drives = [drives.get(directory, Drive()) for directory in directories]
+        self._timeout: tuple[Path, TimeoutError] | None = None
         try:
             for number, directory in enumerate(directories):
-                with self._blaming(number):
-                    self._spaces.append(space := FormatSpace(directory, description, nbytes))
-                    self._files.append(DiskFiles(space.path, description, block_bytes, space.free_bytes))
+                self._spaces.append(
+                    space := self._run(number, partial(FormatSpace, directory, description, nbytes), is_slow=True)
+                )
+                open_files = partial(_open_files, space, description, block_bytes)
+                self._files.append(self._run(number, open_files, is_slow=True, undo=DiskFiles.close))
         except OSError:
             self.close()
             raise
@@ -61,16 +98,13 @@ class StripedFiles:
         self.checksum = self._files[0].checksum
 
     def close(self) -> None:
-        for space, files in zip(self._spaces, self._files, strict=False):
-            with contextlib.suppress(OSError):
-                space.touch()
-            with contextlib.suppress(OSError):
-                files.close()
+        for drive, space, files in zip(self._drives, self._spaces, self._files, strict=False):
+            drive.close(space.touch)
+            drive.close(files.close)
 
     def check(self) -> None:
         for number, files in enumerate(self._files):
-            with self._blaming(number):
-                files.check()
+            self._run(number, files.check)
 
     @property
     def can_grow(self) -> bool:
@@ -93,9 +127,8 @@ class StripedFiles:
         added: list[int] = []
         for number, (space, files) in enumerate(zip(self._spaces, self._files, strict=True)):
             before = files.slots
-            with self._blaming(number):
-                space.reclaim(min(before + step, self._slots_each) * (self.slot_bytes + RECORD_BYTES))
-                files.grow(space.free_bytes)
+            nbytes = min(before + step, self._slots_each) * (self.slot_bytes + RECORD_BYTES)
+            self._run(number, partial(_grow, space, files, nbytes), is_slow=True)
             added += self._join(number, np.arange(before, files.slots)).tolist()
         return added
 
@@ -103,8 +136,7 @@ class StripedFiles:
         """Yield the valid records in chunks. The directories take turns, because a prefix is spread over all of them."""
         for first in range(0, self._slots_each, CHUNK_SLOTS):
             for number, files in enumerate(self._files):
-                with self._blaming(number):
-                    slots, rows = files.read_rows(first, CHUNK_SLOTS)
+                slots, rows = self._run(number, partial(files.read_rows, first, CHUNK_SLOTS))
                 yield self._join(number, slots), rows
 
     def records(self) -> Iterator[Record]:
@@ -113,39 +145,38 @@ class StripedFiles:
 
     def forget(self, records: Sequence[Record]) -> None:
         for number, blocks in self._split(list(enumerate(records))).items():
-            with self._blaming(number):
-                self._files[number].forget([record for _, record in blocks])
+            self._run(number, partial(self._files[number].forget, [record for _, record in blocks]))
 
     def sync(self) -> None:
         for number, files in enumerate(self._files):
-            with self._blaming(number):
-                files.sync()
+            self._run(number, files.sync, is_slow=True)
 
     def find_directory(self, slot: int) -> Path:
         return self.directories[self._locate(slot)[0]]
 
     def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
         for number, own in self._split(blocks).items():
-            with self._blaming(number):
-                self._files[number].write_contents(memory, own)
+            self._run(number, partial(self._files[number].write_contents, memory, own))
 
     def write_records(self, records: Sequence[Record]) -> None:
         for number, blocks in self._split(list(enumerate(records))).items():
-            with self._blaming(number):
-                self._files[number].write_records([record for _, record in blocks])
+            self._run(number, partial(self._files[number].write_records, [record for _, record in blocks]))
 
     def read_into(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> list[int]:
         failed = []
         for number, own in self._split(blocks).items():
-            with self._blaming(number):
-                failed += self._files[number].read_into(memory, own)
+            failed += self._run(number, partial(self._files[number].read_into, memory, own))
         return failed
 
-    @contextlib.contextmanager
-    def _blaming(self, number: int) -> Iterator[None]:
+    def _run(self, number: int, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
+        """Run work on the directory with this index."""
+        if self._timeout is not None:
+            raise DirectoryError(*self._timeout)
         try:
-            yield
+            return self._drives[number].run(work, is_slow=is_slow, undo=undo)
         except OSError as error:
+            if isinstance(error, TimeoutError):
+                self._timeout = self.directories[number], error
             raise DirectoryError(self.directories[number], error) from error
 
     def _split(self, blocks: Sequence[tuple[int, Record]]) -> dict[int, list[tuple[int, Record]]]:
@@ -174,6 +205,15 @@ class StripedFiles:
     def _measure_stripe(self, first: int) -> int:
         """Return the length of the stripe that starts at a directory's slot ``first``. The last one may be short."""
         return min(self._stripe_slots, self._slots_each - first)
+
+
+def _open_files(space: FormatSpace, description: bytes, block_bytes: int) -> DiskFiles:
+    return DiskFiles(space.path, description, block_bytes, space.free_bytes)
+
+
+def _grow(space: FormatSpace, files: DiskFiles, nbytes: int) -> None:
+    space.reclaim(nbytes)
+    files.grow(space.free_bytes)
 
 
 def _move(record: Record, slot: int) -> Record:

@@ -2,13 +2,16 @@
 
 import errno
 import os
+import threading
+from concurrent import futures
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from kvferry.control import Lease
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.kvstore.daemon.tiers import disk, keeper, slots
+from kvferry.kvstore.daemon.tiers import disk, keeper, slots, watched_drive
 from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.proto.codec import api
 from kvferry.types import Pin
@@ -124,3 +127,34 @@ def test_a_wrong_path_or_the_loss_of_every_drive_is_refused_at_start(tmp_path, b
     for paths in (["good", "file"], ["dead"]):
         with pytest.raises(ConfigError, match="cannot open the disk tier"):
             lock_working_folders([tmp_path / path for path in paths])
+
+
+def test_a_drive_that_hangs_costs_only_its_blocks_until_its_io_ends(worker, monkeypatch):
+    resume, preadv, wait = threading.Event(), os.preadv, futures.wait
+    is_hanging = threading.Event()
+
+    def hang(fd, *args):
+        if "drive1" in Path(f"/proc/self/fd/{fd}").resolve().parts and not resume.is_set():
+            is_hanging.set()
+            resume.wait()
+        return preadv(fd, *args)
+
+    def wait_briefly(pending, seconds):
+        """Make only the first wait for the hung read time out, however slow the machine is."""
+        while (result := wait(pending, 0.01)).not_done:
+            if is_hanging.is_set() and hung.setdefault("read", pending) == pending:
+                break
+        return result
+
+    hung = {}
+    monkeypatch.setattr(os, "preadv", hang)
+    monkeypatch.setattr(watched_drive, "futures", SimpleNamespace(wait=wait_briefly))
+    try:
+        assert read(worker, PREFIXES[1]) == 0
+        wait_for_drives(worker, 2)
+        assert [read(worker, keys) for keys in PREFIXES] == [1, 0, 1]
+        assert "drive1 (the drive is not responding)" in worker.status().disk_error
+    finally:
+        resume.set()
+    wait_for_drives(worker, 3)
+    assert read(worker, PREFIXES[1]) == 1

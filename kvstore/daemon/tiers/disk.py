@@ -1,8 +1,8 @@
 """Schedules the disk tier's writes, restores and evictions.
 
-Restores run concurrently, and no write starts during one. An eviction waits for the restores before it and runs alone. A failed
-or full disk causes cache misses and is reopened with backoff. The other directories serve meanwhile. The only requests that it
-fails are those that must remove a block from it.
+Restores run concurrently, and no write starts during one. An eviction waits for the restores before it and runs alone. A failed,
+hung or full disk causes cache misses and is reopened with backoff. The other directories serve meanwhile. The only requests that
+it fails are those that must remove a block from it.
 
 While a thread loads the index, restores use the part that it has read, and all other operations wait.
 """
@@ -14,6 +14,7 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple, TypeVar
@@ -53,6 +54,7 @@ _POLL_SECONDS, _BUSY_POLL_SECONDS = 0.1, 0.01
 _MAX_THREADS = 16
 # A disk on which one batch takes this long is considered stalled.
 _STALL_SECONDS = 1.0
+_CLOSE_SECONDS = 3.0
 _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 1.0, 60.0
 # Clients wait this long for a disk that is opening. After that they miss, as they do on a stalled one.
 _MAX_OPEN_SECONDS = 20.0
@@ -147,6 +149,10 @@ class DiskTier:
 
         is_open = not self._is_disabled and not self._is_stalled and await self._submit(do_nothing) is not None
         return self._files.paths if is_open and self._files is not None else ()
+
+    def run_on_drive(self, path: Path, work: Callable[[Path], T]) -> T:
+        """Return ``work(path)`` for a file in one of the directories. It blocks, and raises TimeoutError if that drive hangs."""
+        return self._drives.find_drive(path).run(partial(work, path))
 
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
         """Set the level of the prefixes that end at ``keys``, until the pool generation changes."""
@@ -314,15 +320,15 @@ class DiskTier:
         """
         self._threads.shutdown(wait=False)
         if await asyncio.to_thread(self._threads.is_quiet, _STALL_SECONDS):
-            self._close_files()
-            self._drives.unlock()
+            await asyncio.wait([closing := in_own_thread(self._close_all)], timeout=_CLOSE_SECONDS)
+            closing.cancel()
         else:
             log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._shown))
 
     def _get_roots(self) -> DiskRoots:
         store = self._node.last_generation.store
         if self._roots is None or self._roots.store is not store:
-            self._roots = DiskRoots(store, self.directories)
+            self._roots = DiskRoots(store, self._drives.by_directory)
         return self._roots
 
     def _measure_opening(self) -> float:
@@ -391,7 +397,9 @@ class DiskTier:
                 _reap(running)
                 _reap(writers)
                 self._is_stalled &= self._threads.measure_longest_wait() >= _STALL_SECONDS
-                must_reopen = self._files is not None and self._files.directories != self._drives.usable
+                in_service = self._drives.usable if self._files is None else self._files.directories
+                self._drives.require_responsive(in_service)
+                must_reopen = in_service != self._drives.usable
                 if must_reopen and not running:
                     return
                 while self._queue and not must_reopen:
@@ -497,13 +505,19 @@ class DiskTier:
 
     def _open_files(self, store: Store, directories: Sequence[Path]) -> StripedFiles:
         description, block_bytes = describe(store.stored_layout, store.fingerprint), store.layout.block_bytes
-        return StripedFiles(directories, description, block_bytes, self._nbytes, count_batch_slots(measure_slot(block_bytes)))
+        stripe_slots = count_batch_slots(measure_slot(block_bytes))
+        return StripedFiles(directories, description, block_bytes, self._nbytes, stripe_slots, self._drives.by_directory)
 
     def _check(self, directory: Path) -> None:
         """Raise OSError unless a locked directory that is out of service could be used again."""
         if (store := self._node.store_or_none) is not None:
             with contextlib.closing(self._open_files(store, [directory])) as files:
                 files.check()
+
+    def _close_all(self) -> None:
+        self._close_files()
+        self._drives.unlock()
+        self._drives.shutdown()
 
     def _close_files(self) -> None:
         files, self._files = self._files, None

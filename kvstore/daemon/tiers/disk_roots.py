@@ -7,7 +7,7 @@ returns, perhaps to a later sidecar.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -17,17 +17,21 @@ from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.disk.records import describe
 from kvferry.kvstore.disk.roots import erase_root
-from kvferry.kvstore.disk.stripes import StripedFiles
+from kvferry.kvstore.disk.stripes import Drive, StripedFiles
 
 __all__ = ["DiskRoots"]
 
 
 class DiskRoots:
-    """What ``directories`` hold in the format of ``store``. One that has never been read may hold anything. Event loop only."""
+    """What the directories of ``drives`` hold in the format of ``store``.
 
-    def __init__(self, store: Store, directories: Sequence[Path]) -> None:
+    One that has never been read may hold anything. Event loop only.
+    """
+
+    def __init__(self, store: Store, drives: Mapping[Path, Drive]) -> None:
         self.store = store
-        self._may_have: dict[Path, Callable[[BlockKey], bool]] = dict.fromkeys(directories, lambda _: True)
+        self._drives = drives
+        self._may_have: dict[Path, Callable[[BlockKey], bool]] = dict.fromkeys(drives, lambda _: True)
 
     def find_directories(self, key: BlockKey) -> list[Path]:
         """Return the directories from which ``key`` could be restored, now or after a crash."""
@@ -46,7 +50,8 @@ class DiskRoots:
 
         def erase() -> Container[BlockKey]:
             wait_for_io()
-            return erase_root(directory, describe(self.store.stored_layout, self.store.fingerprint), key)
+            description = describe(self.store.stored_layout, self.store.fingerprint)
+            return self._drives[directory].run(partial(erase_root, directory, description, key), is_slow=True)
 
         def record(done: asyncio.Future[Container[BlockKey]]) -> None:
             if done.exception() is None:

@@ -39,9 +39,13 @@ class DiskThreads(Executor):
         done.add_done_callback(self._unfinished.discard)
         self._queue.put((partial(fn, *args, **kwargs), done))
         if self._num_threads < min(self._max_threads, len(self._unfinished)):
-            self._num_threads += 1
-            OwnThreads().submit(self._work)
+            self._start_thread()
         return done
+
+    def start_all(self) -> None:
+        """Start every thread now. Any thread may then submit work."""
+        while self._num_threads < self._max_threads:
+            self._start_thread()
 
     def measure_longest_wait(self) -> float:
         """Return the seconds for which the oldest running work has run."""
@@ -59,6 +63,10 @@ class DiskThreads(Executor):
         self._num_threads = 0
         if wait:
             self.is_quiet(None)
+
+    def _start_thread(self) -> None:
+        self._num_threads += 1
+        OwnThreads().submit(self._work)
 
     def _work(self) -> None:
         while self._run_next():

@@ -1,4 +1,4 @@
-"""Tracks which of a disk tier's directories work, so that a failed drive costs only its own blocks."""
+"""Tracks which of a disk tier's directories work, so that a drive that fails or hangs costs only its own blocks."""
 
 from __future__ import annotations
 
@@ -7,17 +7,18 @@ import contextlib
 import errno
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 from kvferry import logs
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.watched_drive import HANG_SECONDS, NOT_RESPONDING, WatchedDrive
 from kvferry.kvstore.disk.files import DiskFolder
-from kvferry.kvstore.disk.stripes import DirectoryError
+from kvferry.kvstore.disk.stripes import DirectoryError, Drive
 
-__all__ = ["Drives", "lock_working_folders"]
+__all__ = ["Drives", "find_hung", "lock_working_folders"]
 
 log = logging.getLogger(__name__)
 
@@ -25,11 +26,22 @@ log = logging.getLogger(__name__)
 _DRIVE_ERRORS = (errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE, errno.ENOSPC, errno.EUCLEAN)
 
 
-def lock_working_folders(paths: Sequence[Path]) -> tuple[list[DiskFolder], dict[Path, str]]:
+async def find_hung(paths: Sequence[Path]) -> list[Path]:
+    """Return those of several directories that cannot be opened in time. None counts if that is true of all."""
+    if len(paths) <= 1:
+        return []
+    probes = {in_own_thread(partial(_probe, path)): path for path in paths}
+    answered, pending = await asyncio.wait(probes, timeout=HANG_SECONDS)
+    for probe in pending:
+        probe.cancel()
+    return [path for probe, path in probes.items() if answered and probe in pending]
+
+
+def lock_working_folders(paths: Sequence[Path], hung: Collection[Path] = ()) -> tuple[list[DiskFolder], dict[Path, str]]:
     """Lock ``paths``, except on failed drives, for which it returns the causes. Raises ConfigError otherwise, or if all fail."""
-    folders, failed = [], {}
+    folders, failed = [], dict.fromkeys(hung, NOT_RESPONDING)
     with contextlib.ExitStack() as stack:
-        for path in paths:
+        for path in (each for each in paths if each not in hung):
             try:
                 folders.append(stack.enter_context(contextlib.closing(DiskFolder(path))))
             except ConfigError as error:
@@ -44,10 +56,15 @@ class Drives:
     """Owns the locks of ``folders``. ``failed`` gives the cause for each further directory that is out of service.
 
     At least one directory is always ``usable``. If that one fails too, the whole tier has failed.
+
+    Attributes:
+        by_directory: Runs the work on each directory. A single one has no time limit, since no other would gain from it.
     """
 
     def __init__(self, folders: Sequence[DiskFolder], failed: Mapping[Path, str]) -> None:
         self.directories = (*(each.path for each in folders), *failed)
+        self._watched = {path: WatchedDrive() for path in self.directories if len(self.directories) > 1}
+        self.by_directory: Mapping[Path, Drive] = self._watched or {self.directories[0]: Drive()}
         self._folders = list(folders)
         self._failed: dict[Path, str] = {}
         self._has_failed = asyncio.Event()
@@ -62,6 +79,16 @@ class Drives:
         """Name the directories that are out of service, or return ""."""
         causes = ", ".join(f"{path} ({why})" for path, why in self._failed.items())
         return causes and f"only in {causes}. Its other directories keep serving."
+
+    def require_responsive(self, paths: Sequence[Path]) -> None:
+        """Raise DirectoryError if one of these directories hangs, even if the call that noticed has no caller any more."""
+        for path in paths if self._watched else ():
+            if self._watched[path].is_hung:
+                raise DirectoryError(path, TimeoutError(errno.ETIMEDOUT, NOT_RESPONDING))
+
+    def find_drive(self, path: Path) -> Drive:
+        """Return the drive of a file in one of the directories, which may be nested."""
+        return self.by_directory[next(each for each in path.parents if each in self.by_directory)]
 
     def exclude(self, path: Path, why: str) -> bool:
         """Take a directory out of service, and return whether that was possible because another one remains."""
@@ -81,7 +108,7 @@ class Drives:
             await asyncio.sleep(pause)
             for path in list(self._failed):
                 with contextlib.suppress(OSError, ConfigError):
-                    await in_own_thread(partial(_check_locked, check, path))
+                    await in_own_thread(partial(self._check_locked, check, path))
                     del self._failed[path]
                     log.info("disk directory is back in service: %s", logs.shown(folder=path))
             checked_at = loop.time()
@@ -94,15 +121,31 @@ class Drives:
             self.unlock()
             for path in paths:
                 try:
-                    self._folders.append(DiskFolder(path))
+                    self._folders.append(self._open_folder(path))
                 except (OSError, ConfigError) as error:
                     raise DirectoryError(path, error) from error
 
     def unlock(self) -> None:
         while self._folders:
-            self._folders.pop().close()
+            folder = self._folders.pop()
+            self.by_directory[folder.path].close(folder.close)
+
+    def shutdown(self) -> None:
+        """End the drives' threads once their work is done."""
+        for drive in self._watched.values():
+            drive.shutdown()
+
+    def _open_folder(self, path: Path) -> DiskFolder:
+        return self.by_directory[path].run(partial(DiskFolder, path), undo=DiskFolder.close)
+
+    def _check_locked(self, check: Callable[[Path], None], path: Path) -> None:
+        folder = self._open_folder(path)
+        try:
+            check(path)
+        finally:
+            self.by_directory[path].close(folder.close)
 
 
-def _check_locked(check: Callable[[Path], None], path: Path) -> None:
-    with contextlib.closing(DiskFolder(path)):
-        check(path)
+def _probe(path: Path) -> None:
+    with contextlib.suppress(OSError, ConfigError):  # Locking the directory raises these again.
+        DiskFolder(path).close()

@@ -111,7 +111,7 @@ class Keeper:
         self._set_levels(store, index)
         if self._pins != self._written and (paths := await self._find_files(store)):
             pins = dict(self._pins)
-            await in_own_thread(partial(_replace_all, paths, format_pins(pins)))
+            await in_own_thread(partial(_replace_all, self._disk, paths, format_pins(pins)))
             self._written = pins
 
     async def _find_files(self, store: Store) -> list[Path]:
@@ -124,7 +124,7 @@ class Keeper:
             return
         pins: dict[BlockKey, SavedPin] = {}
         for path in paths:
-            found, corrupt = parse_pins(await in_own_thread(partial(_read, path)))
+            found, corrupt = parse_pins(await in_own_thread(partial(self._disk.run_on_drive, path, _read)))
             if corrupt:
                 fields = logs.shown(path=path, lines=len(corrupt), first=corrupt[0])
                 log.warning("ignoring corrupt lines of the pin file: %s", fields)
@@ -208,11 +208,11 @@ def _read(path: Path) -> bytes:
         return b""
 
 
-def _replace_all(paths: Sequence[Path], data: bytes) -> None:
+def _replace_all(disk: DiskTier, paths: Sequence[Path], data: bytes) -> None:
     """Replace every file that can be replaced, and then raise an error if one could not."""
     with contextlib.ExitStack() as stack:
         for path in paths:
-            stack.callback(_replace, path, data)
+            stack.callback(disk.run_on_drive, path, partial(_replace, data=data))
 
 
 def _replace(path: Path, data: bytes) -> None:

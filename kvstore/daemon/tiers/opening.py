@@ -21,15 +21,20 @@ __all__ = ["list_disk_dirs", "open_tiers"]
 
 
 def open_tiers(
-    config: DaemonConfig, arena: Bytes, stack: AsyncExitStack, node: CachePool, disk_dirs: Sequence[Path] = ()
+    config: DaemonConfig,
+    arena: Bytes,
+    stack: AsyncExitStack,
+    node: CachePool,
+    disk_dirs: Sequence[Path] = (),
+    hung: Sequence[Path] = (),
 ) -> tuple[DiskTier | None, ObjectTier | None]:
     """Open the tiers that ``config`` names, until ``stack`` is closed. Raises ConfigError if one cannot be used.
 
-    ``disk_dirs`` replaces ``config.disk_dir`` for a pool that several ranks share.
+    ``disk_dirs`` replaces ``config.disk_dir`` for a pool that several ranks share. Those in ``hung`` are not touched.
     """
     disk = objects = None
     if config.disk_dir is not None:
-        (first, *others), failed = lock_working_folders(disk_dirs or [config.disk_dir])
+        (first, *others), failed = lock_working_folders(disk_dirs or [config.disk_dir], hung)
         disk = DiskTier(node, arena, first, config.disk_bytes, config.disk_write, others, failed)
         stack.push_async_callback(disk.close)
     if config.object_url:

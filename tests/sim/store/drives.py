@@ -21,7 +21,7 @@ _REAL = SimpleNamespace(**vars(os), io_open=io.open)
 
 @dataclass(eq=False)
 class Drive:
-    """``fault`` is "", "fail", "read_only", "stall", "slow_open" or "fill_up"."""
+    """``fault`` is "", "fail", "read_only", "stall", "hang", "slow_open" or "fill_up". A hang lasts for a whole round."""
 
     path: Path
     fault: str = ""
@@ -90,7 +90,7 @@ class FileSystem:
 
     def _wait(self, drive, *, writes=False, reads_index=False):
         self._loop.pause(self._io_seconds * self._random.random())
-        while self._loop.is_on_thread and (drive.fault == "stall" or (drive.fault == "slow_open" and reads_index)):
+        while self._loop.is_on_thread and (drive.fault in ("stall", "hang") or (drive.fault == "slow_open" and reads_index)):
             self._loop.block(drive.waiting.append)
         if drive.fault == "fail" or (drive.fault == "read_only" and writes):
             code = errno.EIO if drive.fault == "fail" else errno.EROFS

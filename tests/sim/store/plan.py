@@ -47,6 +47,7 @@ def draw_plan(seed: int) -> Plan:
     if pool == "shared" and "released" not in features and Random(f"joint {seed}").random() < 0.3:
         features.add("joint")
     kinds = PROCESS_FAULTS + (DRIVE_FAULTS if has_disk else ("damage",) * ("objects" in features))
+    hangs = ("hang",) * (has_disk and num_drives > 1 and Random(f"hang {seed}").random() < 0.3)
     pool_blocks = 36 if "objects" in features else random.choice((6, 12, 12, 18, 36))
     return Plan(
         seed=seed,
@@ -63,5 +64,5 @@ def draw_plan(seed: int) -> Plan:
         num_values=random.randint(1, 3) if pool == "values" else random.choice((0, 0, 1)),
         num_rounds=random.randint(1, 3),
         features=frozenset(features),
-        faults=tuple(random.sample(kinds, random.choice((0, 1, 1, 1, 2, 2, 3)))),
+        faults=tuple(random.sample(kinds, random.choice((0, 1, 1, 1, 2, 2, 3)))) + hangs,
     )

@@ -66,6 +66,11 @@ def failed_drive_keeps_the_old_value(*_):
     return False
 
 
+@_replaces("kvstore.daemon.tiers.watched_drive.WatchedDrive.run", "needless miss")
+def hung_drive_stalls_the_others(_, __, work, **___):
+    return work()
+
+
 @_replaces("kvstore.daemon.tiers.disk.DiskTier.flush", "not written: a clean stop")
 async def no_flush(*_):
     pass

@@ -28,8 +28,9 @@ _SHM = "/dev/shm"
 _SESSION_SECONDS = 7.0  # after which a sidecar ends the session of a frozen client
 _WRITE_SECONDS = 1.2  # after which an idle disk has written everything
 _JOINT_SECONDS = 10.5  # after which a sidecar discards blocks that only some ranks wrote
+_HANG_SECONDS = 37.0  # after which a sidecar has reopened its disk without a drive that hangs
 _MAX_OVERTAKING_READS = 30
-_LASTING_FAULTS = ("fail", "read_only", "stall", "slow_open", "fill_up")
+_LASTING_FAULTS = ("fail", "read_only", "stall", "hang", "slow_open", "fill_up")
 
 
 class World:
@@ -130,6 +131,8 @@ class World:
             await self._strike(fault)
         for play in traffic:
             await play()
+        if faults == ["hang"]:
+            await self._outlast_hang()
         if has_frozen := bool(self._frozen):
             await self._outlast_frozen()
         if has_crashed := bool(faults and random.random() < 0.6 and {"crash", "power_loss"} & {*plan.faults}):
@@ -276,7 +279,9 @@ class World:
     async def _audit(self):
         """Read everything at once. Whatever is intact on a working drive must hit, unless a write can evict it meanwhile."""
         host, plan = self._host, self.plan
-        has_only_dead_drives = host.is_up and not self._is_disturbed and all(each.fault in ("", "fail") for each in host.drives)
+        has_only_dead_drives = (
+            host.is_up and not self._is_disturbed and all(each.fault in ("", "fail", "hang") for each in host.drives)
+        )
         is_checked = (self.is_calm or has_only_dead_drives) and self._has_roomy_disk and not self.has_quarantine
         media = Media([each for each in host.drives if not each.fault]) if is_checked else Media([])
 
@@ -412,6 +417,16 @@ class World:
         if self.plan.pool == "own":
             await self._change_tenant()
         await self.random.choice((self._evict_all, self._put_new, self._put_new))()
+
+    async def _outlast_hang(self):
+        """Once a call has hung for long enough, the other drives must serve their blocks and take new ones."""
+        await self._audit()
+        if any(each.waiting for each in self._host.drives):
+            await asyncio.sleep(_HANG_SECONDS)
+            self._is_disturbed = False
+            await self._audit()
+            self._is_disturbed = True
+            await self._put_all()
 
     async def _change_tenant(self):
         """Give a pool that is not shared to a new client. The earlier one closes, unless it is frozen."""

@@ -1,0 +1,70 @@
+"""Gives the system calls on one drive a time limit, so that a drive that hangs fails like any other."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS
+from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
+from kvferry.kvstore.disk.stripes import Drive
+
+__all__ = ["HANG_SECONDS", "NOT_RESPONDING", "WatchedDrive"]
+
+T = TypeVar("T")
+
+HANG_SECONDS = 5.0
+NOT_RESPONDING = "the drive is not responding"
+_SLOW_FACTOR = 6
+# A wait has several steps, so that a pause of the whole process costs only one of them.
+_NUM_STEPS = 5
+
+
+class WatchedDrive(Drive):
+    """Runs work on threads of its own, and raises TimeoutError if that takes too long. Create it on the event loop.
+
+    Work that has timed out may still change the drive's files and use its descriptors. Until it ends, the drive refuses all
+    other work and closes nothing.
+    """
+
+    def __init__(self) -> None:
+        self._threads = DiskThreads(THREADS)
+        self._threads.start_all()
+        self._overdue: set[Future[Any]] = set()
+        self._unclosed: deque[Callable[[], object]] = deque()
+
+    @property
+    def is_hung(self) -> bool:
+        return bool(self._overdue)
+
+    def run(self, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
+        if self.is_hung:
+            raise TimeoutError(errno.ETIMEDOUT, NOT_RESPONDING)
+        done: Future[T] = self._threads.submit(self._clean_up_and_run, work)
+        step_seconds = HANG_SECONDS * (_SLOW_FACTOR if is_slow else 1) / _NUM_STEPS
+        if any(not futures.wait([done], step_seconds).not_done for _ in range(_NUM_STEPS)):
+            return done.result()
+        self._overdue.add(done)
+        done.add_done_callback(self._overdue.discard)
+        if undo is not None:
+            self._unclosed.append(lambda: done.exception() or undo(done.result()))
+        raise TimeoutError(errno.ETIMEDOUT, NOT_RESPONDING)
+
+    def close(self, close: Callable[[], object]) -> None:
+        self._unclosed.append(close)
+        with contextlib.suppress(OSError):
+            self.run(lambda: None)
+
+    def shutdown(self) -> None:
+        self._threads.shutdown(wait=False)
+
+    def _clean_up_and_run(self, work: Callable[[], T]) -> T:
+        while self._unclosed and not self._overdue:
+            with contextlib.suppress(OSError, IndexError):  # Another thread may have taken the last one.
+                self._unclosed.popleft()()
+        return work()
