@@ -11,14 +11,16 @@ from collections import OrderedDict
 from zlib import crc32
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.eviction.adaptive.hazards import MAX_RELEASES, ReuseModel
+from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 
 __all__ = ["Lifetimes"]
 
 # The model follows about this many of the keys on a full disk. Neighbors share their fate, so a small disk samples too.
 _MAX_SAMPLED, _MAX_RATE = 4096, 1 / 8
+# It learns from the keys of this many turnovers of the disk, within bounds.
+_WINDOW_DISKS, _MIN_WINDOW, _MAX_WINDOW = 32, 1 << 10, 1 << 15
 _FITS_PER_DISK = 8  # while as many blocks leave memory as the disk holds
-_MIN_FIT_INTERVAL = 16  # sampled keys
+_MIN_FIT_INTERVAL = 128  # sampled keys
 _MODEL_SECONDS_PER_DISK = 64.0  # while the index is used once per slot
 _MAX_USES_PER_SLOT = 32
 
@@ -33,9 +35,10 @@ class Lifetimes:
     def __init__(self, class_shape: tuple[int, ...], num_slots: int, num_mirrored: int) -> None:
         rate = min(_MAX_SAMPLED / num_slots, _MAX_RATE)
         self.max_lifetime = _MAX_USES_PER_SLOT * num_slots
-        self._model = ReuseModel(class_shape)
         self._max_hash = int(rate * (1 << 32))
         self._room = int(rate * max(num_slots - num_mirrored, num_slots / 4))
+        self._window = min(max(_WINDOW_DISKS * self._room, _MIN_WINDOW), _MAX_WINDOW)
+        self._model = ReuseModel(class_shape, self._window)
         self._seconds_per_use = _MODEL_SECONDS_PER_DISK / num_slots
         self._waiting: OrderedDict[BlockKey, tuple[int, int]] = OrderedDict()  # each sampled key's release and its time
         self._lifetimes = [0] * math.prod(class_shape)
@@ -45,7 +48,7 @@ class Lifetimes:
         if crc32(key) < self._max_hash:
             release = self._model.add_release(class_, now * self._seconds_per_use)
             self._waiting[key] = release, now
-            if len(self._waiting) > MAX_RELEASES:
+            if len(self._waiting) > self._window:
                 self._waiting.popitem(last=False)
             if release > self._room and not release % max(self._room // _FITS_PER_DISK, _MIN_FIT_INTERVAL):
                 seconds = self._model.fit_lifetimes(self._room, now * self._seconds_per_use)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from itertools import compress, repeat
 from operator import attrgetter
 from zlib import crc32
 
@@ -24,9 +23,9 @@ __all__ = ["SIZE_FACTORS", "HitPredictor"]
 SIZE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
 _ACTUAL, _ABSENT = SIZE_FACTORS.index(1.0), len(SIZE_FACTORS)
 # The miniature of the actual size has at most this many keys.
-_MAX_SAMPLED = 1024
+_MAX_SAMPLED = 256
 # The miniatures evict once this fraction of that one has been added.
-_BATCH_FRACTION = 1 / 64
+_BATCH_FRACTION = 1 / 32
 _TIE_BREAK = 1e-13  # relative value that a key gains for each key that was released before it
 _get_key: Callable[[Block], BlockKey] = attrgetter("key")
 
@@ -60,7 +59,7 @@ class HitPredictor:
 
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:
         """Follow blocks that the policy has just received. ``num_protected`` other blocks are pinned or retained."""
-        if not (sampled := list(compress(blocks, self._select(map(_get_key, blocks))))[-self._size :]):
+        if not (sampled := [blocks[index] for index in self._select(map(_get_key, blocks))[-self._size :]]):
             return
         rows = np.array(list(map(self._find_row, map(_get_key, sampled))))
         self._num_pending += int(np.count_nonzero(self._levels[rows]))
@@ -81,7 +80,7 @@ class HitPredictor:
         self._counted_at = now
         self._num_asked = weight * self._num_asked + len(keys)
         self._num_found = weight * self._num_found + num_found
-        rows = list(map(self._row_of.get, compress(keys, self._select(keys)), repeat(-1)))
+        rows = [self._row_of.get(keys[index], -1) for index in self._select(keys)]
         self._num_found_by_level *= weight
         self._num_found_by_level += np.bincount(self._levels[rows], minlength=_ABSENT + 1)
 
@@ -93,8 +92,10 @@ class HitPredictor:
         ratios = ((self._num_found + found - found[_ACTUAL]) / self._num_asked).clip(0, 1)
         return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
 
-    def _select(self, keys: Iterable[BlockKey]) -> Iterable[bool]:
-        return map(self._max_hash.__ge__, map(crc32, keys))
+    def _select(self, keys: Iterable[BlockKey]) -> list[int]:
+        """Return the indices of the sampled keys."""
+        indices: list[int] = (np.fromiter(map(crc32, keys), np.int64) <= self._max_hash).nonzero()[0].tolist()
+        return indices
 
     def _find_row(self, key: BlockKey) -> int:
         """Return the row of a key, which gets an empty one if it is new."""

@@ -13,8 +13,10 @@ import numpy as np
 from kvferry.errors import InternalError
 from kvferry.kvstore.disk.formats import scan_index
 from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, KEY, PARENT, ROW_WORDS, TENANT, TURN, compute_seals, list_keys
+from kvferry.kvstore.eviction.adaptive.history import SHAPE
 from kvferry.kvstore.pool.journal import Stored
 
 __all__ = ["IndexFigures", "measure_index"]
@@ -49,7 +51,7 @@ async def measure_index(folder: Path, num_blocks: int) -> IndexFigures:
     before, started = _measure_resident_bytes(), time.perf_counter()
 
     def load() -> tuple[DiskIndex, float, float]:
-        index = DiskIndex(num_blocks, allocated=())
+        index = DiskIndex(num_blocks, allocated=(), lifetimes=Lifetimes(SHAPE, num_blocks, 0))
         for slots, rows in scan_index(folder):
             index.slots.load(slots, rows)
         lookup_seconds = time.perf_counter() - started

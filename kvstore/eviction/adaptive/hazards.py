@@ -12,7 +12,7 @@ from bisect import bisect
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["MAX_RELEASES", "ReuseModel"]
+__all__ = ["ReuseModel"]
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.intp]
@@ -22,8 +22,6 @@ _EDGES = np.concatenate(([0.0], 2.0 ** np.arange(-4, 16.5, 0.5)))
 _INNER_EDGES = _EDGES[1:-1]
 _INNER_EDGE_LIST = _INNER_EDGES.tolist()
 _NUM_BINS = len(_EDGES) - 1
-# The model is fitted to this many of the latest releases, and so follows a workload that changes.
-MAX_RELEASES = 1 << 15
 _MIN_REFIT_INTERVAL, _MAX_REFIT_INTERVAL = 16, 1024  # in releases
 # Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
 _PRIOR_HAZARD = 0.05
@@ -34,35 +32,41 @@ _MAX_PRIOR_RELEASES = 256
 
 
 class ReuseModel:
-    """A class is a flat index into an array of ``shape``. Its parent class has the same features, except for the last."""
+    """A class is a flat index into an array of ``shape``. Its parent class has the same features, except for the last.
 
-    def __init__(self, shape: tuple[int, ...]) -> None:
+    The model is fitted to the latest ``window`` releases, and so follows a workload that changes.
+    """
+
+    def __init__(self, shape: tuple[int, ...], window: int = 1 << 15) -> None:
+        self._window = window
         self._shape = shape
         self._num_releases = self._num_reuses = self._next_fit = 0
         # Two rings, indexed by the number of a release and of a reuse.
-        self._classes = np.zeros(MAX_RELEASES, np.intp)
-        self._times = np.zeros(MAX_RELEASES)
-        self._unused = np.zeros(MAX_RELEASES)
-        self._reused = np.zeros(2 * MAX_RELEASES, np.intp)
-        self._bins = np.zeros(2 * MAX_RELEASES, np.intp)
-        self._fractions = np.zeros(2 * MAX_RELEASES)
-        self._hazards = np.zeros((0, _NUM_BINS))
-        # Most classes never occur, so their values are computed on demand.
+        self._classes = np.zeros(self._window, np.intp)
+        self._times = np.zeros(self._window)
+        self._unused = np.zeros(self._window)
+        self._reused = np.zeros(2 * self._window, np.intp)
+        self._bins = np.zeros(2 * self._window, np.intp)
+        self._fractions = np.zeros(2 * self._window)
+        # Most classes never occur, and are left out of the fit.
+        self._seen: set[int] = set()
         self._values = np.zeros((math.prod(shape), _NUM_BINS))
-        self._has_values = np.zeros(math.prod(shape), np.bool_)
 
     def add_release(self, class_: int, now: float) -> int:
         """Record that blocks of a class were released, and return the number of that release."""
-        number, slot = self._num_releases, self._num_releases % MAX_RELEASES
+        number, slot = self._num_releases, self._num_releases % self._window
         self._classes[slot], self._times[slot], self._unused[slot] = class_, now, 1.0
         self._num_releases += 1
+        if class_ not in self._seen:
+            self._seen.add(class_)
+            self._next_fit = 0
         return number
 
     def add_reuse(self, release: int, fraction: float, age: float | None) -> None:
         """Record that a fraction of a release's blocks was used again. With ``age`` None, only stop waiting for that."""
-        if release < self._num_releases - MAX_RELEASES:
+        if release < self._num_releases - self._window:
             return
-        self._unused[release % MAX_RELEASES] -= fraction
+        self._unused[release % self._window] -= fraction
         if age is not None:
             slot = self._num_reuses % len(self._reused)
             self._reused[slot], self._bins[slot], self._fractions[slot] = release, bisect(_INNER_EDGE_LIST, age), fraction
@@ -70,14 +74,10 @@ class ReuseModel:
 
     def estimate_values(self, classes: Ints, times: Floats, now: float) -> Floats:
         """Return the expected hits per second of keeping a block of each class that was released at each time."""
-        if self._num_releases >= self._next_fit:
+        if self._seen and self._num_releases >= self._next_fit:
             self._next_fit = self._num_releases + min(max(self._num_releases // 16, _MIN_REFIT_INTERVAL), _MAX_REFIT_INTERVAL)
-            self._hazards, self._has_values[:] = self._fit_hazards(now), False
-        if not self._has_values[classes].all():
-            is_needed = np.zeros_like(self._has_values)
-            is_needed[classes] = is_needed[self._classes[: self._num_releases]] = True
-            missing = np.flatnonzero(is_needed & ~self._has_values)
-            self._values[missing], self._has_values[missing] = _compute_values(self._hazards[missing]), True
+            seen = np.array(sorted(self._seen), np.intp)
+            self._values[seen] = _compute_values(self._fit_hazards(seen, now))
         return self._values[classes, _find_bins(now - times)]
 
     def fit_lifetimes(self, room: int, now: float) -> Floats:
@@ -89,28 +89,36 @@ class ReuseModel:
         if len(waiting) <= room:
             return np.zeros(len(self._values))
         # A block is gone once its value has been too low, even if that rises again later.
-        lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(now)), axis=1)
+        lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(np.arange(len(self._values)), now)), axis=1)
         values = lowest[self._classes[waiting], _find_bins(now - self._times[waiting])]
         lifetimes: Floats = _EDGES[np.count_nonzero(lowest >= np.partition(values, -room - 1)[-room - 1], axis=1)]
         return lifetimes
 
-    def _fit_hazards(self, now: float) -> Floats:
-        """Return, by class and bin, the chance that a block that has reached the bin is reused within it."""
-        reuses, releases = slice(self._num_reuses), slice(self._num_releases)
-        fractions = self._fractions[reuses] * (self._reused[reuses] >= self._num_releases - MAX_RELEASES)
-        reused = self._count(self._classes[self._reused[reuses] % MAX_RELEASES], self._bins[reuses], fractions)
-        waiting = self._count(self._classes[releases], _find_bins(now - self._times[releases]), self._unused[releases].clip(0))
-        at_risk = np.cumsum((reused + waiting)[..., ::-1], axis=-1)[..., ::-1] - waiting / 2
-        every = tuple(range(len(self._shape)))
-        hazards: Floats = (reused.sum(every) + _PRIOR_HAZARD) / (at_risk.sum(every) + 1)
-        for num_features in range(1, len(self._shape) + 1):
-            others = every[num_features:]
-            hazards = _refine(hazards, reused.sum(others, keepdims=True), at_risk.sum(others, keepdims=True))
-        return hazards.reshape(-1, _NUM_BINS)
+    def _fit_hazards(self, classes: Ints, now: float) -> Floats:
+        """Return, by class and bin, the chance that a block that has reached the bin is reused within it.
 
-    def _count(self, classes: Ints, bins: Ints, weights: Floats) -> Floats:
-        cells = np.bincount(classes * _NUM_BINS + bins, weights, math.prod(self._shape) * _NUM_BINS)
-        return cells.astype(np.float64, copy=False).reshape(*self._shape, _NUM_BINS)
+        ``classes`` ascend, and include all that have a release.
+        """
+        reuses, releases = slice(self._num_reuses), slice(self._num_releases)
+        row_of = np.zeros(len(self._values), np.intp)
+        row_of[classes] = np.arange(len(classes))
+        rows = row_of[self._classes[releases]]
+        fractions = self._fractions[reuses] * (self._reused[reuses] >= self._num_releases - self._window)
+        reused = _count(len(classes), rows[self._reused[reuses] % self._window], self._bins[reuses], fractions)
+        waiting = _count(len(classes), rows, _find_bins(now - self._times[releases]), self._unused[releases].clip(0))
+        at_risk = np.cumsum((reused + waiting)[:, ::-1], axis=1)[:, ::-1] - waiting / 2
+        hazards: Floats = np.broadcast_to((reused.sum(0) + _PRIOR_HAZARD) / (at_risk.sum(0) + 1), reused.shape)
+        for num_features in range(1, len(self._shape) + 1):
+            is_first = np.diff(classes // math.prod(self._shape[num_features:]), prepend=-1) > 0
+            firsts = np.flatnonzero(is_first)
+            hazards = _refine(hazards[firsts], np.add.reduceat(reused, firsts), np.add.reduceat(at_risk, firsts))
+            hazards = hazards[is_first.cumsum() - 1]
+        return hazards
+
+
+def _count(num_rows: int, rows: Ints, bins: Ints, weights: Floats) -> Floats:
+    cells = np.bincount(rows * _NUM_BINS + bins, weights, num_rows * _NUM_BINS)
+    return cells.astype(np.float64, copy=False).reshape(num_rows, _NUM_BINS)
 
 
 def _find_bins(ages: Floats) -> Ints:
