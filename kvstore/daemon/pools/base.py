@@ -38,7 +38,7 @@ from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
 from kvferry.refusals import Refusals
 from kvferry.security import get_credentials
 from kvferry.transfer.engine import Engine
-from kvferry.types import GrantId, NodeAddress, PoolCounts
+from kvferry.types import GrantId, NodeAddress, PoolCounts, Role
 from kvferry.waiting import wait_for_event
 
 __all__ = ["BasePool", "GenerationFactory", "WorkerSession", "supports_order"]
@@ -118,18 +118,20 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
             why=f"it has {arena_bytes} bytes, and {layout.blocks} blocks need {layout.pool_bytes}",
             hint="Give the sidecar a larger --pool-bytes, or the engine a smaller KV cache.",
         )
+    flag = "--store-bytes" if worker.role is Role.STORE else "--pool-bytes"
     if layout.blocks == 0:
         raise MemoryUnavailableError(
             "the pool cannot hold a single block",
             where=Where(stage=Stage.ATTACH, peer=str(address)),
             why=f"it has {arena_bytes} bytes, a block of {layout.block_tokens} tokens needs {layout.block_bytes}",
-            hint="Give the sidecar a larger --pool-bytes.",
+            hint=f"Give the sidecar a larger {flag}.",
         )
     needed = layout.blocks_for(worker.context)
     if needed > layout.blocks and not worker.gives_blocks:  # A staging pool moves longer prompts in segments.
         log.warning(
-            "the pool cannot hold one sequence of the maximum context length: %s. Increase --pool-bytes.",
+            "the pool cannot hold one sequence of the maximum context length: %s. Increase %s.",
             logs.shown(context=worker.context, needs_bytes=needed * layout.block_bytes, pool_bytes=arena_bytes),
+            flag,
         )
     return layout
 
@@ -182,7 +184,7 @@ class BasePool:
         self.changed, self.drained = asyncio.Event(), asyncio.Event()
         self.session_or_none: WorkerSession | None = None
         self.generation_or_none: PoolGeneration | None = None  # None before the first worker and between generations
-        self._is_engine_managed = False  # whether the engine allocates the current generation's blocks
+        self.is_engine_managed = False  # whether the engine allocates the current generation's blocks
         self._pending: asyncio.Future[None] | None = None  # a thread that is closing a generation or growing the arena
         self._may_lack_arena = False  # Growing releases the old arena first, and has failed.
         self._num_sessions = 0
@@ -212,7 +214,7 @@ class BasePool:
             refusals=self.refusals.counts(),
             namespaces=self.lookups.uses(),
             reload_error=credentials.describe_failure() if (credentials := get_credentials()) else "",
-            engine_managed=self._is_engine_managed and self.session_or_none is not None,
+            engine_managed=self.is_engine_managed and self.session_or_none is not None,
             rails=generation.regions.rails() if generation else (),
         )
 
@@ -369,7 +371,7 @@ class BasePool:
         self._closed_readers = [reader for reader in (*self._closed_readers, session.bells) if not reader.join(0.0)]
 
     async def _prepare_generation(self, layout: Layout, arranged: Layout, worker: WorkerInfo) -> None:
-        is_reusable = not self._is_engine_managed and not worker.gives_blocks
+        is_reusable = not self.is_engine_managed and not worker.gives_blocks
         if (previous := self.generation_or_none) is not None:
             if is_reusable and previous.serves(layout, worker.fingerprint) and supports_order(worker, previous.store.layout):
                 return
@@ -393,7 +395,7 @@ class BasePool:
             await self._finish_pending()
         self.generation_or_none = self.new_generation(arranged, worker.fingerprint, self.incoming.notify)
         self.generation_or_none.store.stored_layout = layout
-        self._is_engine_managed = worker.gives_blocks
+        self.is_engine_managed = worker.gives_blocks
         self.lookups.serve(self.generation_or_none.store)
 
     async def _finish_pending(self) -> None:

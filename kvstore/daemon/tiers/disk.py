@@ -439,10 +439,10 @@ class DiskTier:
             self._failure = ""
 
     async def _open_current(self) -> DiskBlocks:
-        """Wait for a pool generation, and open its files afresh. After a failure, the old index may describe lost writes."""
+        """Wait for a pool generation that caches blocks, and open its files afresh, since a failure may have lost writes."""
         self._blocks, self._store = None, None
         while True:
-            if (store := self._node.store_or_none) is None:
+            if (store := self._node.store_or_none) is None or self._node.is_engine_managed:
                 self._drop_queue()
                 self._wakeup.clear()
                 await wait_for_event(self._wakeup, _POLL_SECONDS)

@@ -142,6 +142,15 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     assert made.attendance.bells.join(30)
 
 
+async def test_no_files_are_allocated_for_an_engine_that_manages_its_blocks(world: World, tmp_path: Path) -> None:
+    await world.stop()
+    world.node.is_engine_managed = True
+    world.tier = DiskTier(world.node, world.arena, DiskFolder(unused := tmp_path / "unused"), DISK_BYTES)
+    world.running = asyncio.create_task(world.tier.run())
+    assert await world.tier.find_format_dirs() == ()
+    assert not list(unused.iterdir())
+
+
 async def test_what_continues_a_stored_prefix_is_brought_and_nothing_stays_held(world: World) -> None:
     content = await world.keep(5)
     assert await world.tier.bring(KEYS[:5], 0) == 5
