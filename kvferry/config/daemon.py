@@ -130,7 +130,7 @@ class DaemonConfig(RdmaOptions, MtlsOptions):
     disk_write: DiskWrite = disk_write_option()
     path: PathPolicy = path_option()
     eviction: Eviction = memory_option(
-        Eviction.S3FIFO,
+        Eviction.ADAPTIVE,
         "Which cached blocks are evicted first. adaptive: those least likely to be used soon, as learned from the traffic. "
         "s3fifo: blocks used only once. lru: least recently used. ttl: as lru, and blocks "
         "also expire after --ttl. gdsf: lowest recomputation cost, weighted by hit count.",

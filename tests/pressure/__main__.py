@@ -20,7 +20,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make pressure", description="Check a block pool under twice the demand it can hold.")
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--blocks", type=int, default=4000)
-    parser.add_argument("--eviction", type=Eviction, choices=list(Eviction), default=Eviction.S3FIFO)
+    parser.add_argument("--eviction", type=Eviction, choices=list(Eviction), default=Eviction.ADAPTIVE)
     parser.add_argument("--seed", type=int, default=secrets.randbits(32))
     given = parser.parse_args()
     if not given.minutes > 0:

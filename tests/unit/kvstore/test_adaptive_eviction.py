@@ -74,6 +74,32 @@ def test_a_restore_before_its_request_is_not_a_reuse():
     assert hits > 0.95 * count_hits(trace, Eviction.ADAPTIVE)
 
 
+def count_hits_behind_an_engine(trace, eviction, num_blocks, num_engine_blocks):
+    """Return the store's hits if it sees only the blocks that the engine's LRU cache lacks."""
+    engine = BlockPool(num_engine_blocks, policy_of(Eviction.LRU, num_engine_blocks, 0))
+    pool, hits = BlockPool(num_blocks, policy_of(eviction, num_blocks, 0)), 0
+    for request in trace:
+        keys, now = request.keys[: min(num_blocks, num_engine_blocks)], request.seconds
+        if (hidden := serve(engine, keys, now)) < len(keys):
+            hits += serve(pool, keys[hidden:], now, after=keys[hidden - 1] if hidden else None)
+    return hits
+
+
+def test_learns_although_the_engine_hides_the_quick_turns():
+    """Each turn has a follow-up that the engine serves but for its new block, before the pause that only the store bridges."""
+    turns = generate_sessions(1, 0, 400, lasting=20, once=60)
+    names = [request.keys[0].split(b"/")[0].decode() for request in turns]
+    quick = [
+        TraceRequest(request.seconds + 0.2, make_keys(name, len(request.keys) + 1))
+        for request, name in zip(turns, names, strict=True)
+        if len(request.keys) < 60
+    ]
+    trace = sorted(turns + quick, key=lambda request: request.seconds)
+    possible = count_hits_behind_an_engine(trace, Eviction.LRU, 30_000, 150)
+    assert count_hits_behind_an_engine(trace, Eviction.ADAPTIVE, NUM_BLOCKS, 150) > 0.8 * possible
+    assert count_hits_behind_an_engine(trace, Eviction.S3FIFO, NUM_BLOCKS, 150) < 0.5 * possible
+
+
 @pytest.mark.parametrize("num_needed", [1, 2, 3, 6])
 def test_a_prefix_outlasts_its_tail(num_needed):
     pool, keys = BlockPool(8, policy_of(Eviction.ADAPTIVE, 8, 0)), make_keys("prefix", 6)
