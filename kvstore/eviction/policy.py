@@ -45,6 +45,12 @@ class Policy(ABC):
     def pass_time(self, now: float) -> None:  # noqa: B027 - optional
         """Learn the current time, which the pool announces before it removes or evicts blocks."""
 
+    def spare_latest(self, num_blocks: int) -> None:  # noqa: B027 - optional
+        """Ask that a block stay while ``num_blocks`` others are evicted, so that a lower tier can copy it first.
+
+        Only a policy that may evict the latest blocks first needs to act on this. The largest request counts.
+        """
+
     def find_class(self, key: BlockKey) -> int:
         """Return the class of a block that is cached or was evicted recently, as a flat index into ``class_shape``."""
         return 0

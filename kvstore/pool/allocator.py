@@ -45,6 +45,9 @@ __all__ = ["BlockPool"]
 # pool of 10,000 blocks, a 100-block allocation then spans 15 runs instead of 68.
 _EXTRA_EVICTION_FRACTION = 1 / 256
 
+# A lower tier may lag behind by this fraction of the blocks that it does not hold back.
+_COPY_WINDOW_FRACTION = 1 / 4
+
 _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
 """Placeholder for an owner that holds no blocks."""
 
@@ -282,6 +285,10 @@ class BlockPool:
         """Return the block stored under each key, or None. The blocks are not held, so any later call may evict them."""
         found = map(self._cache.get, keys)
         return tuple(None if entry is None else entry.id for entry in found)
+
+    def spare_for_copies(self, num_held_back: int = 0) -> None:
+        """Give a lower tier time to copy new blocks, which it begins once ``num_held_back`` newer ones have been stored."""
+        self.policy.spare_latest(num_held_back + int((len(self._blocks) - num_held_back) * _COPY_WINDOW_FRACTION))
 
     def count_lookup(self, keys: Sequence[BlockKey]) -> None:
         """Tell :attr:`predictor` that a request asks for the prefix ``keys``."""

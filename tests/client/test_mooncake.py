@@ -48,8 +48,8 @@ def test_lease_ends(open_mooncake, monkeypatch):
     assert store.remove("key") == 0
 
 
-def test_found_value_outlives_later_ones(open_mooncake):
-    store = open_mooncake()
+def test_found_value_outlives_later_ones(open_mooncake, start_sidecar):
+    store = open_mooncake(start_sidecar(eviction="s3fifo"))  # The adaptive policy may keep the plain value too.
     assert (store.put("found", make(100_000)), store.is_exist("found"), store.put("plain", make(100_000))) == (0, 1, 0)
     for number in range(16):
         store.put(str(number), bytes(100_000))

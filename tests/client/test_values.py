@@ -195,8 +195,8 @@ def test_stored_format(connect, start_sidecar):
     assert sidecar.call(api.FIND_BLOCKS, FindBlocks((BlockKey(head), BlockKey(second))), "store0") == 2
 
 
-def test_retained_value_outlives_later_ones(connect):
-    client = connect(None)
+def test_retained_value_outlives_later_ones(connect, start_sidecar):
+    client = connect(None, start_sidecar(eviction="s3fifo"))  # The adaptive policy may keep the plain value too.
     client.put_value("put", make(100_000), retention_seconds=600)
     client.put_values(["read", "plain"], [make(100_000), make(100_000)])
     assert all([client.get_value("read", retention_seconds=600), client.get_value("plain")])

@@ -95,7 +95,9 @@ class DiskBlocks:
         self._threads = threads
         self._num_threads = num_threads
         self._has_arena = has_arena
-        self._backlog = Backlog(int(store.layout.blocks * _MAX_DIRTY_FRACTION) if write is DiskWrite.BACK else 0)
+        num_dirty = int(store.layout.blocks * _MAX_DIRTY_FRACTION) if write is DiskWrite.BACK else 0
+        self._backlog = Backlog(num_dirty)
+        store.ask(lambda pool, _: pool.spare_for_copies(num_dirty))
         self._buffers = SlotBuffers(store.layout, files.slot_bytes, count_batch_slots(files.slot_bytes), store.stored_layout)
         self._restores: dict[OwnerId, Restore] = {}
         self._unwritten: set[BlockKey] = set()  # blocks that have a slot, but whose contents are not on disk yet

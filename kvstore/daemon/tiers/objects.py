@@ -60,6 +60,7 @@ class _Pool:
         self.store = store
         self.folder = folder_of(store.stored_layout, store.fingerprint)
         self.backlog = RunBacklog()
+        store.ask(lambda pool, _: pool.spare_for_copies())
         self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)  # Provides the format for downloaded objects.
         self.spare_buffers: list[SlotBuffer] = []
         self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)

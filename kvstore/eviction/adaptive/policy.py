@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import compress, count, pairwise, repeat
@@ -22,6 +22,7 @@ _get_key, _get_parent = attrgetter("key"), attrgetter("parent")
 # The policy's clock advances by at least this much per release, so that it can learn from a trace with coarse timestamps.
 _MIN_TICK_SECONDS = 0.01
 _MIN_RANKED = 64
+_SPARED_VALUE = 1e3  # more hits per second than the model ever promises
 _TIE_BREAK = 1e-13  # relative value that a run gains for each release before it
 
 
@@ -53,6 +54,12 @@ class Adaptive(Policy):
         self._times = np.zeros(blocks)
         self._releases = np.zeros(blocks, np.intp)
         self._now = 0.0
+        self._num_spared = self._num_evicted = 0
+        self._evictions: deque[tuple[int, float]] = deque()  # the total before each recent eviction, and its time
+        self._spared_since = 0.0
+
+    def spare_latest(self, num_blocks: int) -> None:
+        self._num_spared = max(self._num_spared, num_blocks)
 
     def pass_time(self, now: float) -> None:
         self._now = max(self._now, now)
@@ -81,6 +88,7 @@ class Adaptive(Policy):
                 self._drop_run(run)
 
     def evict(self, count: int) -> list[Block]:
+        self._follow_evictions(count)
         evicted: list[Block] = []
         for num_ranked in (count + _MIN_RANKED, len(self._runs)):
             self._evict_in_order(self._rank(num_ranked), count, evicted)
@@ -102,7 +110,16 @@ class Adaptive(Policy):
         return [visit.class_ for visit in visits], [visit.released_at for visit in visits]
 
     def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
-        return self._history.model.estimate_values(classes, times, self._now)
+        values = self._history.model.estimate_values(classes, times, self._now)
+        ahead = times - self._spared_since
+        return np.where(ahead > 0, _SPARED_VALUE + ahead, values) if self._num_spared else values
+
+    def _follow_evictions(self, count: int) -> None:
+        """Stop sparing the blocks that have outlasted enough others, and then count an eviction that begins."""
+        while self._evictions and self._num_evicted - self._evictions[0][0] >= self._num_spared:
+            self._spared_since = self._evictions.popleft()[1]
+        self._evictions.append((self._num_evicted, self._now))
+        self._num_evicted += count
 
     def _rank(self, max_runs: int) -> list[_Run]:
         """Return the least valuable runs in the order of eviction. Among equal ones, the oldest comes first."""

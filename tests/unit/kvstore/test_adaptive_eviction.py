@@ -74,6 +74,17 @@ def test_a_restore_before_its_request_is_not_a_reuse():
     assert hits > 0.95 * count_hits(trace, Eviction.ADAPTIVE)
 
 
+@pytest.mark.parametrize("num_held_back", [0, 300])
+def test_worthless_blocks_stay_until_a_lower_tier_has_copied_them(num_held_back):
+    pool, recent = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0)), []
+    pool.spare_for_copies(num_held_back)
+    for number in range(300):
+        serve(pool, make_keys(f"returns {number % 40}", 1), number)
+        serve(pool, keys := make_keys(f"never returns {number}", 10), number + 0.5)
+        recent = [*recent, *keys][-(num_held_back + 20) :]
+        assert None not in pool.find(recent)
+
+
 def count_hits_behind_an_engine(trace, eviction, num_blocks, num_engine_blocks):
     """Return the store's hits if it sees only the blocks that the engine's LRU cache lacks."""
     engine = BlockPool(num_engine_blocks, policy_of(Eviction.LRU, num_engine_blocks, 0))
