@@ -170,7 +170,7 @@ async def test_cancelled_put_waits_for_its_copy_and_stores_nothing(start_sidecar
 
 
 def test_store_that_does_not_fit_names_its_setting(connect, start_sidecar):
-    with pytest.raises(errors.MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\), or"):
+    with pytest.raises(errors.MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\)"):
         connect(sidecar=start_sidecar(store_bytes="500000GiB")).lookup(TOKENS)
 
 
