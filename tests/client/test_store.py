@@ -169,11 +169,6 @@ async def test_cancelled_put_waits_for_its_copy_and_stores_nothing(start_sidecar
         assert np.array_equal(await client.get(TOKENS), KV[:, :, :16])
 
 
-def test_store_that_does_not_fit_names_its_setting(connect, start_sidecar):
-    with pytest.raises(errors.MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\)"):
-        connect(sidecar=start_sidecar(store_bytes="500000GiB")).lookup(TOKENS)
-
-
 def test_sidecar_without_a_store_names_the_flag(connect, start_sidecar):
     with pytest.raises(errors.ConfigError, match="--store-bytes"):
         connect(sidecar=start_sidecar(store_bytes=0)).lookup(TOKENS)

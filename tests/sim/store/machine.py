@@ -198,7 +198,7 @@ class Machine:
             (framed.FramedChannel, "try_connect", self._connect_framed),
             (rpc, "connect", self.net.connect),
             (rpc, "new_server", self._create_server),
-            (rpc, "bind", lambda server, address, advertise="": server.bind(address)),
+            (rpc, "bind", lambda server, address, *_, **__: server.bind(address)),
             (bucket, "obstore", self.bucket),
             (bucket, "_open", lambda _: None),
             (bucket, "Random", lambda: random),
