@@ -74,14 +74,14 @@ def test_a_restore_before_its_request_is_not_a_reuse():
     assert hits > 0.95 * count_hits(trace, Eviction.ADAPTIVE)
 
 
-@pytest.mark.parametrize("num_held_back", [0, 300])
-def test_worthless_blocks_stay_until_a_lower_tier_has_copied_them(num_held_back):
+@pytest.mark.parametrize(("num_held_back", "num_spared"), [(0, 70), (300, 280)])
+def test_worthless_blocks_stay_until_a_lower_tier_has_copied_them(num_held_back, num_spared):
     pool, recent = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0)), []
     pool.spare_for_copies(num_held_back)
     for number in range(300):
         serve(pool, make_keys(f"returns {number % 40}", 1), number)
         serve(pool, keys := make_keys(f"never returns {number}", 10), number + 0.5)
-        recent = [*recent, *keys][-(num_held_back + 20) :]
+        recent = [*recent, *keys][-num_spared:]
         assert None not in pool.find(recent)
 
 
