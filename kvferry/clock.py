@@ -17,6 +17,9 @@ class Clock(Protocol):
 class SystemClock:
     """The machine's monotonic clock."""
 
+    def __init__(self) -> None:
+        self.now = time.monotonic  # type: ignore[method-assign]  # A router reads it 40 times per request.
+
     def now(self) -> float:
         return time.monotonic()
 

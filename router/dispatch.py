@@ -185,7 +185,7 @@ class Run(Generic[T]):
         Raises the KvferryError that ended the request.
         """
         self._cluster.stall_listeners[self] = self._leave_stalled
-        self._start_timer()
+        self._start_timer(min(self._rules.deadline, self._arrived + self._idle_seconds))  # It cannot expire sooner.
         try:
             self._execute(self._machine.start())
             while self._end is None:
@@ -417,14 +417,14 @@ class Run(Generic[T]):
         progressed_at = max(progressed_at, self._consumed_at, -math.inf if self._drained.is_set() else self.client_read_at())
         return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
 
-    def _start_timer(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(self.seconds_left(), self._check_timeout)
+    def _start_timer(self, expires_at: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(max(expires_at - self._now(), 0.001), self._check_timeout)
 
     def _check_timeout(self) -> None:
         """End the request, or re-arm the timer if it made progress. This is cheaper than resetting a timer for each token."""
         self.recall()
-        if self._now() < self._expires_at():
-            self._start_timer()
+        if self._now() < (expires_at := self._expires_at()):
+            self._start_timer(expires_at)
         else:
             self._handle(steps.DeadlinePassed())
 

@@ -86,4 +86,7 @@ class Feedback:
 
 
 def _find_count(pattern: re.Pattern[bytes], body: bytes) -> int | None:
-    return int(found[-1]) if (found := pattern.findall(body)) else None
+    """Return the last match. Looking behind the usage first saves scanning the generated text."""
+    start = body.rfind(b'"usage"')
+    found = (start > 0 and pattern.findall(body, start)) or pattern.findall(body)
+    return int(found[-1]) if found else None

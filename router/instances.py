@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError
 from kvferry.formats import find_handoff_differences, suggest_fix
@@ -95,23 +95,25 @@ class Instance:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """The instances that serve one request. They may be the same instance."""
+    """The instances that serve one request. They may be the same instance.
+
+    Attributes:
+        key: Their names.
+        is_aggregated: Whether this is one instance that works without a hand-off.
+    """
 
     prefill: Instance
     decode: Instance
+    key: tuple[str, str] = field(init=False, repr=False, compare=False)
+    is_aggregated: bool = field(init=False, repr=False, compare=False)
 
-    @property
-    def key(self) -> tuple[str, str]:
-        return self.prefill.name, self.decode.name
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "key", (self.prefill.name, self.decode.name))
+        object.__setattr__(self, "is_aggregated", self.decode.standalone and self.prefill.name == self.decode.name)
 
     @property
     def model(self) -> str:
         return self.decode.models[0]
-
-    @property
-    def is_aggregated(self) -> bool:
-        """Whether this is one instance that works without a hand-off."""
-        return self.decode.standalone and self.prefill.name == self.decode.name
 
     @property
     def max_tokens(self) -> float:

@@ -15,7 +15,7 @@ from operator import itemgetter
 
 from kvferry.clock import Clock
 
-__all__ = ["Countdown", "RunningClock", "running_timeout"]
+__all__ = ["Countdown", "Countdowns", "RunningClock", "running_timeout"]
 
 _TICK_SECONDS = 0.1
 # Of a longer gap between two ticks, only this much counts as running time.
@@ -44,9 +44,10 @@ class RunningClock:
 
     def count_lost(self, since: float) -> float:
         """Return the seconds after ``since`` in which the router did not run."""
-        lost = min(self._measure_stall(), max(0.0, self._clock.now() - since))
-        if (index := bisect_right(self._stalls, since, key=itemgetter(1))) < len(self._stalls):
-            start, _, lost_before = self._stalls[index]
+        if lost := self._measure_stall():
+            lost = min(lost, max(0.0, self._clock.now() - since))
+        if self._stalls and self._stalls[-1][1] > since:
+            start, _, lost_before = self._stalls[bisect_right(self._stalls, since, key=itemgetter(1))]
             lost += self._lost_seconds - lost_before - max(0.0, since - start)
         return lost
 
@@ -102,6 +103,35 @@ class Countdown:
             self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._step)
         else:
             self._on_expiry()
+
+
+class Countdowns:
+    """Countdowns of the same length that share one timer. It suits those that are nearly always cancelled at once."""
+
+    def __init__(self, seconds: float) -> None:
+        self._num_steps = max(_MIN_STEPS, seconds // _TICK_SECONDS)
+        self._step_seconds = seconds / self._num_steps
+        self._steps_left: dict[Callable[[], None], float] = {}
+        self._is_ticking = False
+
+    def start(self, on_expiry: Callable[[], None]) -> None:
+        """Call ``on_expiry`` as :class:`Countdown` would, or up to one step later."""
+        self._steps_left[on_expiry] = self._num_steps + self._is_ticking  # The current step has already begun.
+        if not self._is_ticking:
+            self._is_ticking = True
+            asyncio.get_running_loop().call_later(self._step_seconds, self._step)
+
+    def cancel(self, on_expiry: Callable[[], None]) -> None:
+        self._steps_left.pop(on_expiry, None)
+
+    def _step(self) -> None:
+        expired = [each for each, num_left in self._steps_left.items() if num_left <= 1]
+        self._steps_left = {each: num_left - 1 for each, num_left in self._steps_left.items() if num_left > 1}
+        self._is_ticking = bool(self._steps_left)
+        if self._is_ticking:
+            asyncio.get_running_loop().call_later(self._step_seconds, self._step)
+        for on_expiry in expired:
+            on_expiry()
 
 
 @contextlib.asynccontextmanager

@@ -173,7 +173,7 @@ class Controller:
     def _must_wait(self, demand: Demand, now: float) -> bool:
         if not _has_prompt(demand):
             return False
-        if self._exceeds_tpot(demand, now) or self._would_starve_another(demand, now):
+        if self._exceeds_tpot(demand, now) or (self._refused and self._would_starve_another(demand, now)):
             return True
         if any(self._has_room(record, now) for record in self._list_prefills(demand)):
             return False

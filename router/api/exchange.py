@@ -40,7 +40,7 @@ from kvferry.router.api.sse import DONE
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.cluster import Cluster
 from kvferry.router.dispatch import Run
-from kvferry.router.lag import Countdown
+from kvferry.router.lag import Countdowns
 
 __all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
 
@@ -89,6 +89,7 @@ class Admission:
         self.num_inflight_bytes = 0
         self.total_seconds = config.request_timeout or math.inf
         self.idle_seconds = get_idle_seconds(config)
+        self.idle_countdowns = Countdowns(self.idle_seconds)  # Each lasts until the body has arrived and has a run.
         self.keep_alive_seconds = config.sse_keep_alive
         self._request_metrics: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         cluster.gate.configure(config)
@@ -150,8 +151,6 @@ class Exchange:
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
     """
 
-    _idle: Countdown  # Limits the time until the body has arrived and the request has a run.
-
     def __init__(self, admission: Admission, endpoint: Endpoint, request: web.Request) -> None:
         self.id = secrets.token_hex(12)
         self.principal = get_principal(request)
@@ -191,7 +190,7 @@ class Exchange:
         self._end_idle_timeout()
 
     def _end_idle_timeout(self) -> None:
-        self._idle.cancel()
+        self._admission.idle_countdowns.cancel(self._expire)
         if not self._is_aborted and not self._timeout.expired():
             seconds = self.deadline + _GRACE_SECONDS - self._admission.cluster.clock.now()
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds if seconds < math.inf else None)
@@ -210,11 +209,11 @@ class Exchange:
         self._is_serving = True
         try:
             async with self._timeout:
-                self._idle = Countdown(self.idle_seconds, self._expire)
+                self._admission.idle_countdowns.start(self._expire)
                 try:
                     await self._endpoint.handle(self, await self._read_body())
                 finally:
-                    self._idle.cancel()
+                    self._admission.idle_countdowns.cancel(self._expire)
         except web.HTTPRequestEntityTooLarge:
             message = f"the request body exceeds the limit of {self._admission.max_body_bytes} bytes (--max-body-bytes)"
             self.respond(plain_error_response(413, message, "request_too_large"), "too_large")

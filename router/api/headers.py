@@ -36,9 +36,9 @@ def build_inbound(headers: CIMultiDict[str], http_version: str) -> CIMultiDict[s
 
     Do this before adding any field of the router's own, which a client could otherwise remove.
     """
-    for name in _list_connection_options(headers):
-        headers.popall(name, None)
-    headers.popall("connection", None)
+    if "connection" in headers:
+        for name in (*_list_connection_options(headers), "connection"):
+            headers.popall(name, None)
     headers.add("via", f"{http_version} kvferry")
     return headers
 
@@ -50,15 +50,16 @@ def is_utf8(value: str) -> bool:
 
 def filter_headers(headers: Mapping[str, str]) -> CIMultiDict[str]:
     """Return the fields of a request or response to forward, by lower-case name."""
-    kept, options = CIMultiDict[str](), _list_connection_options(headers)
-    for given, value in headers.items():
-        if (name := given.lower()) not in _NOT_FORWARDED and name not in options:
-            add_field(kept, name, value)
+    dropped = _NOT_FORWARDED | _list_connection_options(headers) if "connection" in headers else _NOT_FORWARDED
+    fields = [(name, value) for given, value in headers.items() if (name := given.lower()) not in dropped]
+    if len(dict(fields)) == len(fields):
+        return CIMultiDict(fields)
+    kept: CIMultiDict[str] = CIMultiDict()
+    for name, value in fields:
+        add_field(kept, name, value)
     return kept
 
 
 def _list_connection_options(headers: Mapping[str, str]) -> set[str]:
-    if "connection" not in headers:
-        return set()
     values = [value for name, value in headers.items() if name.lower() == "connection"]
     return {option.strip(" \t").lower() for value in values for option in value.split(",")}

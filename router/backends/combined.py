@@ -105,7 +105,8 @@ class CombinedBackend:
 
     async def _handle(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:
         """Pass a request to one of the engines that implement its route. The body is parsed only if there is a choice."""
-        active = [proxy.engine for proxy in self._list_active()] + [REFERENCE] * bool(self.reference.list_workers())
+        active = [engine for engine, proxy in self._proxies.items() if proxy.monitors]
+        active += [REFERENCE] * bool(self.reference.list_workers())
         engines = [engine for engine in active if engine in endpoints]
         fallback = endpoints.get(REFERENCE) or next(iter(endpoints.values()))
         if len(engines) > 1:

@@ -106,24 +106,30 @@ class ProxyAttempt(ABC, Generic[M]):
     async def _relay_decode(self, body: Outgoing | None) -> Ending:
         """Send the decode request, emit its response as it arrives, and return the end of it."""
         request, self._is_decoding = self._request, True
-        with self._allow_moves(), await self._open(self._decode, body) as response:
-            if self._trail and ACTION_HEADER not in response.headers:
-                self._drop_trail(response)
-            if not (self._is_resumed and request.is_stream):
-                request.status, request.headers = response.status, filter_headers(response.headers)
-                request.is_stream = request.headers.get("content-type", "").lower().startswith("text/event-stream")
-                request.is_chunked = "transfer-encoding" in response.headers
-            output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
+        movable = self._allow_moves()
+        try:
+            with await self._open(self._decode, body) as response:
+                if self._trail and ACTION_HEADER not in response.headers:
+                    self._drop_trail(response)
+                if not (self._is_resumed and request.is_stream):
+                    request.status, request.headers = response.status, filter_headers(response.headers)
+                    request.is_stream = request.headers.get("content-type", "").lower().startswith("text/event-stream")
+                    request.is_chunked = "transfer-encoding" in response.headers
+                output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
+        finally:
+            if movable:
+                self._mover.remove(movable)
         if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
             raise failure
         return steps.Decoded(last=True), await self._inspect(output, last=True)
 
-    def _allow_moves(self) -> contextlib.AbstractContextManager[None]:
+    def _allow_moves(self) -> Movable | None:
         request, call = self._request, self._call
         if not (self._trail and request.is_movable):
-            return contextlib.nullcontext()
+            return None
         known = self._decode, self._run, self._trail, request.model, request.move_targets
-        return self._mover.track(Movable(*known, call.body, call.path, call.headers, request.num_samples))
+        self._mover.add(movable := Movable(*known, call.body, call.path, call.headers, request.num_samples))
+        return movable
 
     def _drop_trail(self, response: Response) -> None:
         """Go on without a trail, which the instance has ignored. If it was to resume a stream, it has started over."""

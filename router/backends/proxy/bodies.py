@@ -49,6 +49,8 @@ _UNFINISHED = re.compile(rb'"finish_reason": ?null')
 _SERVER_ERROR = re.compile(rb'"(?:status_)?code": ?5\d\d\b')
 _MESSAGE = re.compile(rb'"message": ?"((?:[^"\\]|\\.){0,1000})')
 
+_skip_json = msgspec.json.Decoder(msgspec.Raw).decode
+
 
 class _NonFinite(float):
     """NaN or an infinity. msgspec would write such a ``float`` as null, but refuses a subclass."""
@@ -71,13 +73,14 @@ def parse(raw: bytes | bytearray) -> Any:
 
 def is_json(raw: bytes) -> bool:
     """Return whether :func:`parse` would accept ``raw``. This is several times faster if it is standard JSON."""
-    with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
-        msgspec.json.decode(raw, type=msgspec.Raw)
-        return True
-    with contextlib.suppress(ValueError):
-        parse(raw)
-        return True
-    return False
+    try:
+        try:
+            _skip_json(raw)
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            parse(raw)
+    except ValueError:
+        return False
+    return True
 
 
 def write(value: object) -> bytes:

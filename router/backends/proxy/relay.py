@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import re
-import secrets
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any
@@ -72,7 +72,7 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
 
 def build_headers(exchange: Exchange, body_id: object = None) -> dict[str, str]:
     """Return the headers for the engines. ``body_id`` is a request ID in the body, which a header of ours would override."""
-    ids = secrets.token_hex(24)
+    ids = f"{random.getrandbits(192):048x}"  # They are no secret, so they need no system call.
     trace = f"00-{ids[:32]}-{ids[32:]}-01"  # W3C Trace Context, so that both instances share a trace.
     headers = {"traceparent": trace, **filter_headers(exchange.headers)}
     if (given := exchange.headers.get("x-request-id")) and given.isascii():

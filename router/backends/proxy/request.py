@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, TypeVar
@@ -119,7 +118,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.transcript: Transcript | None = None
         self.is_movable = True
         self.num_samples = 1
-        self.move_targets: Counter[str] = Counter()
+        self.move_targets: dict[str, int] = {}
         self.misses: MissTracker | None = None
         self._ranks: Mapping[str, int] = {}  # Those of the latest attempt.
         self._obstacle: str | None = None

@@ -10,7 +10,7 @@ from typing import cast
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from kvferry.router.api.bulk import write_in_slices
-from kvferry.router.api.headers import add_field, is_utf8
+from kvferry.router.api.headers import add_field
 from kvferry.router.api.spliced import MAX_COPIED_BYTES, Outgoing, Piece
 from kvferry.router.backends.proxy.http.response import Response
 
@@ -120,10 +120,16 @@ class Connection(asyncio.Protocol):
             raise HttpParserError("a response without a request")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if self._response and not self._response.status:  # Trailers are ignored.
-            text = value.rstrip().decode(errors="surrogateescape")
-            if is_utf8(text):
-                add_field(self._response.headers, name.decode("latin-1").lower(), text)
+        if (response := self._response) is None or response.status:  # Trailers are ignored.
+            return
+        try:
+            field, text = name.decode("latin-1").lower(), value.rstrip().decode()
+        except UnicodeDecodeError:  # aiohttp could not send it.
+            return
+        if field in response.headers:
+            add_field(response.headers, field, text)
+        else:
+            response.headers[field] = text
 
     def on_headers_complete(self) -> None:
         if (response := self._response) is None:

@@ -77,7 +77,7 @@ class Response:
 
     def __init__(self, peer: str, source: Source) -> None:
         self.status = 0
-        self.headers = CIMultiDict[str]()
+        self.headers: CIMultiDict[str] = CIMultiDict()
         self._peer, self._failure = peer, ""
         self._source: Source | None = source  # None once the response has ended.
         self._parts: list[bytes] = []

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -59,7 +58,7 @@ class Movable:
     run: Run[Any]
     trail: Trail
     model: str
-    tried: Counter[str]
+    tried: dict[str, int]
     body: Mapping[str, Any]
     path: str
     headers: Mapping[str, str]
@@ -81,13 +80,11 @@ class Mover:
         self._monitors = monitors
         self._attempts: dict[Movable, float] = {}  # When each started.
 
-    @contextlib.contextmanager
-    def track(self, attempt: Movable) -> Iterator[None]:
+    def add(self, attempt: Movable) -> None:
         self._attempts[attempt] = self._cluster.clock.now()
-        try:
-            yield
-        finally:
-            del self._attempts[attempt]
+
+    def remove(self, attempt: Movable) -> None:
+        del self._attempts[attempt]
 
     def sweep(self, leaving: Collection[str]) -> None:
         """Start moving whatever can be moved now. Call this again for requests that had no output or no place to go."""
@@ -129,8 +126,8 @@ class Mover:
     def _move(self, attempt: Movable, leaving: Collection[str], offer: Offer | None = None) -> None:
         target = self._find_target(attempt, leaving)
         if target and attempt.run.move(target, offer if self._makes_offers(target) else None):
-            attempt.tried[target] += 1
-            del attempt.tried[attempt.name]  # It may come back after a restart.
+            attempt.tried[target] = attempt.tried.get(target, 0) + 1
+            attempt.tried.pop(attempt.name, None)  # It may come back after a restart.
             self._monitors[target].free_tokens -= _count_room(attempt.trail)
 
     def _makes_offers(self, name: str) -> bool:

@@ -50,7 +50,9 @@ def find_obstacle(path: str, body: Mapping[str, Any]) -> str | None:
     """Return why a request cannot have a trail, or None if it can."""
     if path not in PATHS:
         return "this route cannot be resumed"
-    return next((why for name, why in _OBSTACLES.items() if name in body and is_set(body, name)), None)
+    if _OBSTACLES.keys().isdisjoint(body):
+        return None
+    return next((why for name, why in _OBSTACLES.items() if is_set(body, name)), None)
 
 
 def split_withheld(events: bytes) -> tuple[bytes, Withheld | None]:
@@ -86,7 +88,7 @@ class Trail:
         """Return the headers of a request with ``action``. The default is that of the decode request."""
         action = action or (Action.RESUME if self.is_resumed else Action.RECORD)
         value = f"{action} {self._id} {_encode(offer).decode()}" if offer else f"{action} {self._id}"
-        return {ACTION_HEADER: value, FEATURES_HEADER: Feature.SILENT.value}
+        return {ACTION_HEADER: value, FEATURES_HEADER: Feature.SILENT}
 
     def get_fields(self) -> dict[str, str]:
         """Return what a request needs in its body besides the client's fields."""
