@@ -18,8 +18,10 @@ class Cutter:
     """Serves ``target`` under any number of URLs. Each stream takes the number of events to pass from ``cuts``.
 
     Attributes:
-        fault: What follows them: "drop", "end", "crash", "garbage", "hang" or "leave". A URL that hangs stops responding
-            altogether. One that leaves holds the stream, and asks for its requests to be moved.
+        fault: What follows them: "drop", "end", "crash", "garbage", "hang", "hold" or "leave". A URL that hangs stops
+            responding altogether. One that leaves holds the stream, and asks for its requests to be moved.
+        num_held: The events that "hold" has kept back.
+        num_offers: The resumed streams that came with an offer of KV.
         withheld: If set, it receives the prefill responses in place of the caller.
         plans: The cuts of particular requests, by their ``x-test-plan`` header.
         has_plugin: Whether to pass kvferry's headers on. Without them, the engine seems to lack the plug-in.
@@ -37,6 +39,8 @@ class Cutter:
     is_leaving: bool = False
     spoils_offers: bool = False
     trails: list = field(default_factory=list)
+    num_held: int = 0
+    num_offers: int = 0
 
     @contextlib.asynccontextmanager
     async def listening(self, num_urls):
@@ -58,6 +62,7 @@ class Cutter:
         headers |= self._select(request.headers)
         if headers.get("x-kvferry-trail", "").startswith("resume "):
             self.trails.append([*map(json.loads, (await request.json())["kvferry_trail"].splitlines())])
+            self.num_offers += "addresses" in headers["x-kvferry-trail"]
         async with self._session.request(request.method, url, data=await request.read(), headers=headers) as source:
             headers = {"content-type": source.content_type, **self._select(source.headers)}
             if self.is_leaving:
@@ -75,6 +80,9 @@ class Cutter:
             await response.prepare(request)
             with contextlib.suppress(ConnectionError):
                 while event := await source.content.readuntil(b"\n\n"):
+                    if not num_left and self.fault == "hold":
+                        self.num_held += 1
+                        continue
                     if not num_left:
                         await self._fail(request, response)
                         break

@@ -1,5 +1,7 @@
 """Hand-offs and HiCache for a sliding-window hybrid with SGLang's default memory pools."""
 
+import asyncio
+import contextlib
 import random
 import re
 import time
@@ -9,6 +11,10 @@ from functools import partial
 import numpy as np
 import pytest
 
+from kvferry.config import Engine
+from tests.fakes import cluster
+from tests.fakes.agent_streams import ONLY_BYTES, QUESTION, TEXT, Sdks, approximate, build_case, count, summarize
+from tests.fakes.failover import Cutter
 from tests.fakes.verify import ADMIN_KEY, audit, check_passes, get_place
 from tests.sglang.checks import NIXL, Pair, assert_idle, count_nixl_bytes, count_sent_bytes, flush, read_tokens
 from tests.sglang.servers import PAGE_SIZE, Servers, build_hicache_arguments, wait_until
@@ -95,6 +101,54 @@ def test_windows_are_handed_off_and_pass_sglangs_checksums(gemma):
     assert len(sent & received) >= len(PROMPTS)
     with gemma.planting(when="received", kind="foreign", layer=1, block=10):
         assert "KV checksum mismatch" in Pair(gemma.prefill, gemma.decode).generate(PROMPTS[0][:200]).text
+
+
+async def move_stream(gemma, old, new, caplog, *, is_far_behind=False):
+    """Move a stream whose client has stopped after 20 events, and return whether its KV went with it.
+
+    The old instance is then ahead by a few tokens, or by more than a page.
+    """
+    case = build_case(TEXT, 120, prompt=QUESTION * 3, logprobs=1, ignore_eos=True, **ONLY_BYTES)
+    source, target = Cutter(old.wait().url, has_plugin=True, fault="hold"), Cutter(new.wait().url, has_plugin=True)
+    async with (
+        source.listening(1) as first,
+        target.listening(1) as second,
+        cluster.serving([], prefill=(gemma.prefill.wait().url,), decode=first + second, engine=Engine.SGLANG) as router,
+        contextlib.aclosing(Sdks(router.url)) as sdks,
+    ):
+        expected, events = summarize(TEXT, await sdks.read(*case)), []
+        record = router.router.cluster.registry.records[second[0]]
+        source.cuts, target.is_leaving = [20], True
+        await cluster.eventually(lambda: not record.is_ready, "only the old instance takes requests", 60)
+        old.post("/slow_down", forward_sleep_time=0.1).raise_for_status()
+        try:
+            reading = asyncio.create_task(sdks.read(*case, events=events))
+            await cluster.eventually(lambda: len(events) == 20, "the stream has stopped", 120)
+            await cluster.eventually(lambda: source.num_held > 3 * PAGE_SIZE * is_far_behind, "the instance is ahead", 120)
+            old.post("/slow_down", forward_sleep_time=0.5).raise_for_status()
+            source.is_leaving, target.is_leaving = True, False
+            await cluster.eventually(lambda: len(events) > 20, "the stream has moved", 120)
+        finally:
+            old.post("/slow_down", forward_sleep_time=None).raise_for_status()
+        assert summarize(TEXT, await reading) == approximate(expected)
+        assert await count(router, "moved") == 1
+    assert_idle(old, new)
+    return bool(target.num_offers) and "moves without its KV" not in caplog.text
+
+
+@pytest.mark.sglang_ci
+async def test_request_moves_with_its_window(gemma, caplog):
+    """The router takes the instance for two, which saves starting another."""
+    assert await move_stream(gemma, gemma.decode, gemma.decode, caplog)
+
+
+async def test_window_moves_to_another_instance_unless_it_has_slid_too_far(gemma, caplog):
+    flags = CHECKSUMS, "--disaggregation-decode-enable-radix-cache"
+    eager = gemma.start_instance("eager", "decode", *flags, SGLANG_SWA_EVICTION_INTERVAL="1")
+    assert await move_stream(gemma, gemma.decode, eager, caplog)
+    assert not await move_stream(gemma, eager, gemma.decode, caplog, is_far_behind=True)
+    assert "moves without its KV" in caplog.text
+    eager.kill()
 
 
 def test_windows_cross_tensor_parallel_sizes_and_are_audited(gemma, wide):

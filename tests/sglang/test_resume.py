@@ -41,6 +41,7 @@ CASES = {
     "samples": build_case(TEXT, 6, n=3, prompt="Hi", **ONLY_BYTES),
     "regex": build_case(TEXT, 20, regex="[a-m]{4}-[0-9]{4}-[n-z]{4}"),
     "stop string": build_case(TEXT, 20, regex="[a-z]{6}STOP[a-z]{6}", stop=["STOP", "xST?"]),
+    "start of a stop string": build_case(TEXT, 20, regex="aSTOxSTObST", stop=["STOP"]),
 }
 
 

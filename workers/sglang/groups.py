@@ -70,6 +70,7 @@ class Groups:
     Attributes:
         num_shards: The most shards that any array has, or 0 if the sharding of one is unknown.
         rewrites_prefix: Whether a request's blocks include those of the prefix that the decode side has cached.
+        has_only_attention: Whether all groups are plain K and V, of full attention or a sliding window.
         dtypes: Names the types of each entry's values in all stages. The arrays are bytes, so their shapes do not tell those.
 
     Raises:
@@ -92,6 +93,11 @@ class Groups:
             for name in self._order
         ]
         self.rewrites_prefix = any(kind in _WITH_PREFIX for kind, _ in self._order)
+        self.has_only_attention = all(
+            entry.kind in ("kv", "swa") and isinstance(each.origin.pool, MHATokenToKVPool)
+            for entry in entries
+            for each in entry.buffers
+        )
         sharded = [each.tp_sizes for group in self.groups for each in group.arrays if not each.is_replicated]
         self.num_shards = max(map(max, sharded), default=1) if all(sharded) else 0
         dtypes = gather({_name_dtype(entry.kind, each) for entry in entries for each in entry.buffers})

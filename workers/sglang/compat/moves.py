@@ -11,12 +11,15 @@ from functools import partial
 from typing import Any
 
 from sglang.srt.disaggregation.utils import all_reduce_flags, pre_alloc_fill_len
+from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import AbortReq, ShutdownReq
 from sglang.srt.managers.scheduler_components.request_list import KeyedReqList, ListKind, move
 from sglang.srt.mem_cache.common import kv_to_page_indices
 from torch.distributed import ReduceOp
 
-from kvferry.workers.engine_check import intercept
+from kvferry.errors import StaleGrantError
+from kvferry.workers.engine_check import find_missing, intercept
+from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.constants import OFFER
 
 __all__ = [
@@ -26,7 +29,9 @@ __all__ = [
     "fill_metadata",
     "flush_output",
     "is_running",
+    "keep_windows",
     "list_pages",
+    "list_windows",
     "observe_answers",
     "observe_orders",
     "receive_offers",
@@ -105,6 +110,28 @@ class Releases:
         """Release a request's KV if it has ended."""
         if release := self._pending.pop(request, None):
             release()
+
+
+def keep_windows(is_offered: Callable[[Any], bool]) -> bool:
+    """Stop SGLang from freeing the pages that slide out of an offered request's windows. Return False if that is impossible."""
+    if find_missing(needs.WINDOW_MOVES) or envs.SGLANG_OPT_RELEASE_PREFILL_SWA.get():  # It lets the prefix cache evict them.
+        return False
+    from sglang.srt.managers.schedule_batch import ScheduleBatch
+
+    def evict(original: Callable[..., None], batch: Any, /, req: Any, *args: Any, **kwargs: Any) -> None:
+        if not is_offered(req):
+            original(batch, req, *args, **kwargs)
+
+    intercept(ScheduleBatch, "_evict_swa", evict)
+    return True
+
+
+def list_windows(queue: Any, request: Any, start: int, end: int, page_size: int) -> list[Any]:
+    """Return the pages of each window as it was after ``end`` tokens. Raises StaleGrantError if one has been freed since."""
+    for name, length in queue._storage().retained_window_lengths().items():
+        if max(start, end - length) // page_size * page_size < request.kv.get_evicted_seqlen(name):
+            raise StaleGrantError("the sliding window has moved on", why="the client is too far behind the instance")
+    return list(queue.state_transfer_payloads(request, total_prefix_len=start, seq_len=end))
 
 
 def is_running(scheduler: Any, request: Any) -> bool:

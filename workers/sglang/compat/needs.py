@@ -25,6 +25,7 @@ __all__ = [
     "STORAGE",
     "TESTED",
     "WEIGHT_FETCHES",
+    "WINDOW_MOVES",
     "require",
 ]
 
@@ -251,6 +252,16 @@ MOVES = _list_needs(
         "disaggregation.utils:": "all_reduce_flags(flags,group,op) pre_alloc_fill_len(req) "
         "MetadataBuffers.bootstrap_room MetadataBuffers.cached_tokens",
         "mem_cache.common:": "kv_to_page_indices(kv_indices,page_size)",
+    },
+)
+
+WINDOW_MOVES = _list_needs(
+    "to move requests with their sliding windows",
+    {
+        _DECODE_QUEUE: "state_transfer_payloads(req,total_prefix_len,seq_len) _storage",
+        "managers.": "schedule_batch:ScheduleBatch._evict_swa(req) req:ReqKvInfo.get_evicted_seqlen(sub_pool)",
+        "mem_cache.kv.storage:": "KVStorage.retained_window_lengths",
+        "environ:": "Envs.SGLANG_OPT_RELEASE_PREFILL_SWA",
     },
 )
 

@@ -1,8 +1,9 @@
 """Hands the KV of a running request from one decode instance to another, for a move.
 
 The request goes on while it is offered, so it is ahead of the router's trail. The receiver names the tokens that it needs, whose
-KV later steps do not change. Recurrent states and sliding windows cannot be wound back like that, so models with cache groups
-make no offers. Neither does speculative decoding, which also needs the last hidden states.
+KV later steps do not change. An offered request keeps the pages that slide out of its windows. Recurrent states and rings cannot
+be wound back like that, so models with other cache groups make no offers. Neither does speculative decoding, which also needs the
+last hidden states.
 """
 
 from __future__ import annotations
@@ -47,8 +48,10 @@ class Moves:
 
     def __init__(self, manager: DecodeManager, queue: Any) -> None:
         self._manager, self._queue, self._scheduler = manager, queue, queue.scheduler
-        self._has_only_pages = not manager.has_groups and self._scheduler.spec_algorithm.is_none()
         self._senders: dict[Any, _Sender] = {}  # By request. All attention ranks have the same ones, in the same order.
+        self._has_only_pages = manager.has_only_attention and self._scheduler.spec_algorithm.is_none()
+        if self._has_only_pages and manager.has_groups:
+            self._has_only_pages = compat.keep_windows(self._senders.__contains__)
         self._releases = compat.Releases(queue, self._senders.__contains__, self._end)
         compat.observe_orders(self._scheduler, self._offer, self._poll)
         compat.receive_offers(queue, self._create_receiver)
@@ -60,7 +63,7 @@ class Moves:
             offer.num_output_tokens = compat.flush_output(self._scheduler, request)
             if self._has_only_pages:
                 self._end(request)
-                self._senders[request] = _Sender(manager, self._scheduler, name, request)
+                self._senders[request] = _Sender(manager, self._queue, name, request)
                 offer.addresses = gather(self._scheduler, manager.cache.address)
         return msgspec.json.encode(offer).decode()
 
@@ -92,9 +95,9 @@ class Moves:
 class _Sender(Transfer):
     """Waits for the receiver's note, and sends the pages that it names."""
 
-    def __init__(self, manager: DecodeManager, scheduler: Any, name: str, request: Any) -> None:
+    def __init__(self, manager: DecodeManager, queue: Any, name: str, request: Any) -> None:
         super().__init__(request.bootstrap_room)
-        self._manager, self._scheduler, self._name, self._request = manager, scheduler, name, request
+        self._manager, self._queue, self._name, self._request = manager, queue, name, request
         self._expected = manager.watch(manager.cache.expect(name, timeout=_OFFER_SECONDS))
         self._job: Job[Any] = self._expected
 
@@ -122,11 +125,13 @@ class _Sender(Transfer):
         pairing = manager.pair(self._name, manager.sizes, Position(note.pp_size, 1, note.tp_size))
         if not (num_receivers := pairing.count_receivers(manager.position)):
             return False
-        pages = compat.list_pages(self._scheduler, self._request, note.start, note.end, manager.spec.block_tokens)
+        tokens = self._request, note.start, note.end, manager.spec.block_tokens
+        pages = compat.list_pages(self._queue.scheduler, *tokens)
+        windows = manager.list_other_blocks(compat.list_windows(self._queue, *tokens)) if manager.has_groups else []
         outgoing = manager.cache.send(self._name, len(pages), num_receivers=num_receivers, timeout=_TRANSFER_SECONDS)
         self._job = manager.watch(outgoing)
         digests = describe_inputs(self._request, note.end).digests
-        outgoing.write(pages, metadata=pack_metadata(manager.identity.weight_version, b"", digests))
+        outgoing.write(pages, other_blocks=windows, metadata=pack_metadata(manager.identity.weight_version, b"", digests))
         return True
 
     def _release_peers(self) -> None:
@@ -164,8 +169,11 @@ class _Receiver(Receiver):
         try:
             pairing = manager.pair(self._name, Position(1, 1, len(self._ranks)), manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
+            windows = manager.list_other_blocks(state_indices)
             # A leaving sender may vanish at any time, and a failed direct transfer would keep these pages.
-            incoming = manager.cache.receive(self._name, kv_indices, sources, note=note, staged=True, timeout=_TRANSFER_SECONDS)
+            incoming = manager.cache.receive(
+                self._name, kv_indices, sources, other_blocks=windows, note=note, staged=True, timeout=_TRANSFER_SECONDS
+            )
             self._job = self._incoming = manager.watch(incoming)
             if bystanders := [self._ranks[rank] for rank in pairing.list_bystanders(manager.position)]:
                 self.calls.append(manager.cache.notify(self._name, bystanders, note).future)

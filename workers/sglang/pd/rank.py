@@ -174,6 +174,10 @@ class Manager(BaseKVManager):
     def has_groups(self) -> bool:
         return self._groups is not None
 
+    @property
+    def has_only_attention(self) -> bool:
+        return self._groups is None or self._groups.has_only_attention
+
     def register_to_bootstrap(self) -> None:
         """Do nothing, because only prefill ranks register."""
 
